@@ -214,16 +214,6 @@ impl Directory {
         true
     }
 
-    /// The other datacenters, and whether the servers of each accept derived tokens, according to its own gateways.
-    pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
-        let mut map = BTreeMap::new();
-        for record in self.records.values().filter(|r| r.site.datacenter != self.own.datacenter && !r.site.left) {
-            *map.entry(record.site.datacenter.as_str()).or_default() |=
-                record.site.takes_derived && record.sole_source().is_none();
-        }
-        map
-    }
-
     /// Updates the other gateways of our datacenter, so that peers of one gateway learn of all; returns whether they changed.
     pub fn set_colleagues(&mut self, mut others: Vec<Gateway>) -> bool {
         others.retain(|g| g.name != self.whole.gateway && !g.addresses.is_empty());
@@ -572,8 +562,11 @@ impl Directory {
             let heard = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
             heard && !expired(r.newest().until)
         });
-        self.digest.take();
-        before != self.records.len()
+        let any = before != self.records.len();
+        if any {
+            self.digest.take();
+        }
+        any
     }
 
     /// All records, our own first.

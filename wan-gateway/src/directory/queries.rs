@@ -102,16 +102,31 @@ impl Directory {
 
     /// All other datacenters that were not removed, and are proven.
     pub fn counted(&self, removed: &BTreeSet<String>) -> BTreeMap<&str, NameStatus> {
-        let mut known = self.datacenters();
-        known.retain(|dc, _| !removed.contains(*dc) && self.is_proven(dc));
-        known
+        self.proven().into_iter().filter(|dc| !removed.contains(*dc)).map(|dc| (dc, self.known(dc))).collect()
     }
 
     /// Other datacenters confirmed by one of their own gateways, signed or over its link, and thus not invented. They stay proven after the
     /// certificate expires. So do those from files of older releases, which list no source.
     pub fn proven(&self) -> BTreeSet<&str> {
-        let others = self.records.values().filter(|r| r.site.datacenter != self.own.datacenter);
-        others.filter(|r| r.is_confirmed()).map(|r| r.site.datacenter.as_str()).collect()
+        let confirmed = self.records.values().filter(|r| r.is_confirmed());
+        confirmed.map(|r| r.site.datacenter.as_str()).filter(|dc| *dc != self.own.datacenter).collect()
+    }
+
+    /// The proven datacenters whose gateways did not all leave, and whether the servers of each accept derived tokens, according to its own
+    /// gateways.
+    pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
+        let of = |dc| {
+            let there = self.records_of(dc).filter(|r| !r.site.left);
+            let takes =
+                there.map(|r| r.site.takes_derived && r.sole_source().is_none()).reduce(|one, other| one | other);
+            Some((dc, takes?))
+        };
+        self.proven().into_iter().filter_map(of).collect()
+    }
+
+    /// Number of records of other gateways, proven or not.
+    pub fn size(&self) -> usize {
+        self.records.len()
     }
 
     /// Whether a datacenter is our own or proven: see [`Directory::proven`].
@@ -127,10 +142,10 @@ impl Directory {
 
     /// The records to gossip: without unproven datacenters, which may be invented.
     pub fn gossiped(&self) -> Vec<GatewayRecord> {
-        let proven = self.proven();
-        let is_told =
-            |site: &GatewayRecord| site.datacenter == self.own.datacenter || proven.contains(site.datacenter.as_str());
-        self.sites().into_iter().filter(is_told).collect()
+        let mut told = self.proven();
+        told.insert(&self.own.datacenter);
+        let others = told.into_iter().flat_map(|dc| self.records_of(dc)).map(Record::outgoing);
+        std::iter::once(self.own.clone()).chain(others).collect()
     }
 
     /// Neighbours of each datacenter, according to its gateways.
@@ -145,13 +160,13 @@ impl Directory {
     /// Contradictions between the records of other datacenters, for diagnoses. `linked`: whether a gateway is linked.
     pub fn anomalies(&self, linked: impl Fn(&str, &str) -> bool) -> Anomalies {
         let mut found = Anomalies::default();
-        for datacenter in self.datacenters().keys() {
+        for datacenter in self.proven() {
             let all: Vec<&GatewayRecord> = self.of(datacenter).filter(|site| !site.left).collect();
             let linked: Vec<&&GatewayRecord> = all.iter().filter(|site| linked(datacenter, &site.gateway)).collect();
             let alive: BTreeSet<&str> =
                 linked.iter().flat_map(|site| &site.gateways).map(|g| g.name.as_str()).collect();
             let gone = all.iter().filter(|site| !linked.is_empty() && !alive.contains(site.gateway.as_str()));
-            found.retired.extend(gone.map(|site| ((*datacenter).to_owned(), site.gateway.clone())));
+            found.retired.extend(gone.map(|site| (datacenter.to_owned(), site.gateway.clone())));
             let servers = |site: &GatewayRecord| site.servers.iter().map(|s| s.name.clone()).collect::<BTreeSet<_>>();
             let apart = linked.iter().enumerate().any(|(i, one)| {
                 let one = servers(one);
@@ -163,7 +178,7 @@ impl Directory {
                     format!("{} ({})", site.gateway, servers(site).into_iter().collect::<Vec<_>>().join(" "))
                 };
                 let clusters: Vec<String> = linked.iter().map(of).collect();
-                found.split.insert((*datacenter).to_owned(), clusters.join(", "));
+                found.split.insert(datacenter.to_owned(), clusters.join(", "));
             }
         }
         found

@@ -1,6 +1,6 @@
 //! Status of all datacenters for operators and servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
@@ -38,13 +38,16 @@ pub struct Status {
 }
 
 impl Status {
-    /// Status of all datacenters: our own first, then by state and round trip.
+    /// Status of all datacenters: our own first, then by state and round trip. Those known by hearsay only are left out.
     pub fn show(&mut self, now: Instant, directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<SiteStatus> {
         let own = directory.own().datacenter.clone();
-        let mut all = directory.datacenters();
+        let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
         // A refused datacenter may have no record.
-        for (dc, _) in links.iter().filter(|(_, link)| !link.name_taken.is_empty()) {
+        for (dc, _) in links
+            .iter()
+            .filter(|(dc, link)| !link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No)
+        {
             all.entry(dc).or_insert(NameStatus::Yes);
         }
         self.since.retain(|dc, _| all.contains_key(dc.as_str()));
@@ -112,11 +115,9 @@ mod tests {
             left,
             ..GatewayRecord::default()
         };
-        directory.merge(
-            now,
-            Source { datacenter: "hub", unix_ms: 1, signs: false },
-            vec![site("b", false), site("c", false), site("d", true)],
-        );
+        for (from, dc, left) in [("b", "b", false), ("c", "c", false), ("d", "d", true), ("b", "hearsay", false)] {
+            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![site(dc, left)]);
+        }
         let up = LinkView { up: true, rtt: Duration::from_millis(5), ..LinkView::default() };
         let mut status = Status::default();
         let links = BTreeMap::from([("c".to_owned(), up)]);

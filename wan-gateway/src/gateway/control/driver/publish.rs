@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{Candidate, LinkStatus, SiteState};
+use causeway_proto::federation::v1::{Candidate, LinkStatus};
 
 use super::{ActiveLink, ControlLoop, GATHER, ROUTES_WITHIN, SAVE, SHOW, SHOWN_WITHIN, certificate_time, next_due};
 use crate::calls::relay::explain;
@@ -14,8 +14,8 @@ use crate::calls::routes;
 use crate::calls::routes::Sources;
 use crate::diagnostics::link_status::driver as gauges;
 use crate::diagnostics::link_status::{LinkMetrics, LinkSnapshot};
-use crate::directory::LinkView;
 use crate::directory::path;
+use crate::directory::{LinkView, NameStatus};
 use crate::federation::signed_record;
 use crate::link::driver::handle::Link;
 use crate::link::{ConnId, State};
@@ -124,11 +124,7 @@ impl ControlLoop {
         // A configured peer that never answered belongs to no known datacenter: its error is shown with our own.
         views.entry(own).or_default().last_error = self.links.unplaced_error().to_owned();
         let mut shown = self.status.show(now, &self.directory, &views);
-        shown.retain(|s| {
-            let Some(site) = &s.site else { return true };
-            let is_there = s.state() == SiteState::Linked || !s.name_taken.is_empty();
-            !removed.contains(&site.datacenter) && (is_there || self.directory.is_proven(&site.datacenter))
-        });
+        shown.retain(|status| status.site.as_ref().is_none_or(|site| !removed.contains(&site.datacenter)));
         // Our own servers are shown even if other datacenters may not know them.
         for site in shown.iter_mut().filter(|status| status.local).filter_map(|status| status.site.as_mut()) {
             site.servers.clone_from(&self.servers);
@@ -261,8 +257,7 @@ impl ControlLoop {
         self.carried = carried;
         let is_linked = |dc: &str, gateway: &str| up.iter().any(|(_, d, g)| d == dc && g == gateway);
         self.parts.anomalies.store(Arc::new(self.directory.anomalies(is_linked)));
-        let known = self.directory.datacenters();
-        self.transports.retain(|dc| known.contains_key(dc));
+        self.transports.retain(|dc| self.directory.known(dc) != NameStatus::No);
         if !self.parts.removed.load().is_empty() {
             self.close_removed_links();
         }
