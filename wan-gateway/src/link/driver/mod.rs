@@ -13,6 +13,7 @@ use bytes::Bytes;
 use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::GossipFrame;
 use prost::Message;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
 use self::handle::{Link, LinkEvent};
@@ -26,8 +27,19 @@ use crate::transport::{CloseCode, DisconnectReason, ReceivedFrame};
 const FRAME_TIME: Duration = Duration::from_secs(5);
 /// Largest gossip frame, in bytes.
 const MAX_FRAME: usize = 4 << 20;
+/// Bytes from which on a frame takes long to parse.
+const LONG_FRAME: usize = 32 << 10;
 /// Interval at which the UDP port of a silent peer is probed, and timeout for an answer.
 const PORT_PROBE_EVERY: Duration = Duration::from_millis(500);
+
+/// Does work on gossip. If it may take long, calls get another thread meanwhile.
+pub(crate) fn beside_calls<T>(may_be_long: bool, work: impl FnOnce() -> T) -> T {
+    if may_be_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
+}
 
 /// Runs a connection until it is closed: receives gossip, answers probes. `calls` serves its calls, and ends with it.
 pub(crate) async fn run(
@@ -72,7 +84,7 @@ async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<
         let (event, cost) = match link.conn.receive_message(MAX_FRAME, FRAME_TIME).await {
             Ok(ReceivedFrame::Whole(bytes)) => {
                 link.traffic.gossip.received(bytes.len());
-                let event = parse_message(link.id, &bytes);
+                let event = beside_calls(bytes.len() >= LONG_FRAME, || parse_message(link.id, &bytes));
                 let records = match &event {
                     Some(LinkEvent::Frame(_, frame)) => frame.sites.len() + frame.signed.len(),
                     _ => 0,

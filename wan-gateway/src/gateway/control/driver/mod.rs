@@ -24,7 +24,6 @@ use causeway_proto::member::Members;
 use causeway_proto::peer::Peer;
 use quinn::{Endpoint, VarInt};
 use rustls_pki_types::UnixTime;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -53,6 +52,7 @@ use crate::federation::membership::GatewayError;
 use crate::federation::membership::driver::RemovedDatacenters;
 use crate::federation::signed_record::{Fingerprint, RecordSigner};
 use crate::link::driver as links;
+use crate::link::driver::beside_calls;
 use crate::link::driver::handle::{Link, LinkEvent};
 use crate::link::driver::message::{Question, Report};
 use crate::link::peer_limits;
@@ -85,6 +85,8 @@ const REST: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_millis(100);
 /// Events applied before their effects are carried out.
 const BATCH: usize = 256;
+/// Records from which on any turn of the loop may take a millisecond, however short the one before it was.
+const MANY_RECORDS: usize = 256;
 
 /// A request of [`super::Gateway`] to the control loop.
 pub(crate) enum Command {
@@ -329,15 +331,6 @@ fn pause_after(took: Duration) -> Duration {
     if took < Duration::from_millis(1) { Duration::ZERO } else { (took * 3).min(REST) }
 }
 
-/// Runs a part of the loop. If the last turn took long, calls get another thread meanwhile.
-fn beside_calls<T>(was_long: bool, part: impl FnOnce() -> T) -> T {
-    if was_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-        tokio::task::block_in_place(part)
-    } else {
-        part()
-    }
-}
-
 impl ControlLoop {
     pub(crate) fn new(mut parts: Parts) -> Self {
         let now = Instant::now();
@@ -432,12 +425,12 @@ impl ControlLoop {
         let mut qlog = self.parts.dialler.qlog.changes();
         let mut members_open = true;
         let mut commands_open = true;
-        let (mut was_long, mut applied) = (false, Duration::ZERO);
+        let (mut may_be_long, mut applied) = (false, Duration::ZERO);
         loop {
             let begun = Instant::now();
-            beside_calls(was_long, || self.advance());
+            beside_calls(may_be_long, || self.advance());
             let rest = pause_after(begun.elapsed());
-            was_long = !pause_after(begun.elapsed() + applied).is_zero();
+            may_be_long = !pause_after(begun.elapsed() + applied).is_zero() || self.directory.size() >= MANY_RECORDS;
             applied = Duration::ZERO;
             if !rest.is_zero() && stop.run_until_cancelled(tokio::time::sleep(rest)).await.is_none() {
                 break;
@@ -447,7 +440,7 @@ impl ControlLoop {
                 () = stop.cancelled() => break,
                 event = events.recv() => {
                     let begun = Instant::now();
-                    beside_calls(was_long, || {
+                    beside_calls(may_be_long, || {
                         let rest = std::iter::from_fn(|| events.try_recv().ok());
                         event.into_iter().chain(rest.take(BATCH)).for_each(|event| self.apply_event(event));
                     });
