@@ -57,8 +57,11 @@ pub const HELLO: Duration = Duration::from_secs(5);
 /// Time in which calls wait for a new link after one behind a shared address broke: when a load balancer or a gateway that forwards stops, all
 /// TCP links through it break, and are dialled again at once.
 pub const REDIAL: Duration = Duration::from_secs(1);
-/// Time after which a draining connection is closed.
+/// Time after which a draining connection is closed, counted from the last sign of a transfer on it: bytes that were written may still be in
+/// buffers along the way.
 pub const DRAIN: Duration = Duration::from_secs(10);
+/// Time after which it is closed whatever it carries.
+pub const DRAIN_MAX: Duration = Duration::from_secs(600);
 
 /// Concurrent dials to gateways known from gossip. Configured targets are not limited.
 pub const DIALS: usize = 32;
@@ -183,6 +186,11 @@ pub enum Event {
         /// The connection.
         conn: ConnId,
     },
+    /// The connection moves far more bytes than probes and gossip do, as for a snapshot.
+    Transferring {
+        /// The connection.
+        conn: ConnId,
+    },
     /// A timer is due.
     Tick,
 }
@@ -247,6 +255,8 @@ struct Conn {
     renew: bool,
     /// The peer sends no new calls on it.
     given_up: bool,
+    /// Last sign of a transfer.
+    transferred: Option<Instant>,
 }
 
 impl Conn {
@@ -264,12 +274,18 @@ impl Conn {
         self.kind == TransportKind::Relay
     }
 
+    /// When it is closed, if it is draining.
+    fn drained_at(&self) -> Instant {
+        let last = self.transferred.map_or(self.since, |at| at.max(self.since));
+        (last + DRAIN).min(self.since + DRAIN_MAX)
+    }
+
     /// When its next timer is due.
     fn due(&self) -> Instant {
         let probe = self.asked.map_or(self.next_probe, |asked| asked + self.window());
         let state = match self.state {
             State::Greeting => Some(self.since + HELLO),
-            State::Draining => Some(self.since + DRAIN),
+            State::Draining => Some(self.drained_at()),
             State::Suspected => Some(self.silent + PATIENCE),
             State::Lost => Some(self.since + LOST_FOR),
             State::Up | State::Closed => None,
@@ -439,8 +455,10 @@ impl Links {
     pub fn handle(&mut self, now: Instant, event: Event) {
         // What to dial depends on timers and states. Most events are answers to probes and timers for the next probe: with fifty
         // datacenters it would be expensive to check all targets for each.
-        let routine = matches!(event, Event::Heard { .. } | Event::Acknowledged { .. } | Event::Doubted { .. })
-            || matches!(event, Event::Tick) && !self.dials_due(now);
+        let routine = matches!(
+            event,
+            Event::Heard { .. } | Event::Acknowledged { .. } | Event::Doubted { .. } | Event::Transferring { .. }
+        ) || matches!(event, Event::Tick) && !self.dials_due(now);
         let before = self.effects.len();
         match event {
             Event::Targets(targets) => self.set_targets(now, targets),
@@ -469,8 +487,15 @@ impl Links {
                 }
             }
             Event::Drained { conn } => {
-                if self.state(conn) == State::Draining {
+                // A response that was written may not have arrived yet.
+                let is_empty = |c: &Conn| c.transferred.is_none_or(|at| now >= at + DRAIN);
+                if self.conns.get(&conn).is_some_and(|c| c.state == State::Draining && is_empty(c)) {
                     self.drop_conn(conn, CloseCode::Superseded);
+                }
+            }
+            Event::Transferring { conn } => {
+                if let Some(conn) = self.conns.get_mut(&conn) {
+                    conn.transferred = Some(now);
                 }
             }
             Event::Closed { conn, end, why } => self.closed(now, conn, end, why),
@@ -638,6 +663,7 @@ impl Links {
                 tcp_closed_at: None,
                 renew: false,
                 given_up: false,
+                transferred: None,
             },
         );
     }
@@ -811,7 +837,8 @@ impl Links {
             // Operators are shown since when a connection is up, and no timer depends on it.
             let since = (conn.state != State::Up).then_some(&mut conn.since);
             let times = [&mut conn.heard, &mut conn.silent, &mut conn.next_probe];
-            for at in times.into_iter().chain(since).chain(&mut conn.asked).chain(&mut conn.tcp_closed_at) {
+            let optional = [&mut conn.asked, &mut conn.tcp_closed_at, &mut conn.transferred];
+            for at in times.into_iter().chain(since).chain(optional.into_iter().flatten()) {
                 *at = (*at + late).min(now);
             }
         }
@@ -828,7 +855,7 @@ impl Links {
                     self.drop_conn(id, CloseCode::Silent);
                     continue;
                 }
-                State::Draining if age >= DRAIN => {
+                State::Draining if now >= conn.drained_at() => {
                     self.drop_conn(id, CloseCode::Stopping);
                     continue;
                 }

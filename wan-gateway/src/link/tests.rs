@@ -170,6 +170,27 @@ fn a_connection_that_came_back_while_we_dialled_may_finish_its_calls() {
     );
 }
 
+#[test]
+fn a_replaced_connection_finishes_its_transfers() {
+    let secs = Duration::from_secs;
+    for (lasts, closed) in [(secs(0), DRAIN), (secs(45), secs(45) + DRAIN), (secs(3600), DRAIN_MAX)] {
+        let (mut links, t0) = start();
+        up(&mut links, t0, 1, "g", None);
+        links.handle(t0, Event::Drain { conn: 1 });
+        let mut now = t0;
+        while links.state(1) == State::Draining {
+            if now <= t0 + lasts {
+                links.handle(now, Event::Transferring { conn: 1 });
+            }
+            // No call is counted any more once its response is written.
+            links.handle(now, Event::Drained { conn: 1 });
+            run(&mut links, now, now + secs(1), |_, _, _| {});
+            now += secs(1);
+        }
+        assert_eq!(now - t0, closed, "a transfer of {lasts:?}");
+    }
+}
+
 /// With a renewed certificate all targets are dialled at once, and two may lead to one gateway. The greetings on the two connections cross.
 #[test]
 fn of_two_connections_that_were_dialled_at_once_both_ends_keep_the_same() {

@@ -142,6 +142,17 @@ impl Transport {
         }
     }
 
+    /// Bytes sent and received.
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Quic(conn) => {
+                let stats = conn.stats();
+                stats.udp_tx.bytes + stats.udp_rx.bytes
+            }
+            Self::Tcp(tcp) => tcp.sent() + tcp.received(),
+        }
+    }
+
     /// Statistics; `None` for TCP.
     pub(crate) fn counts(&self) -> Option<Counts> {
         match self {

@@ -7,10 +7,15 @@ use crate::load::{one_link, standby};
 use crate::support::*;
 use crate::wan::Wan;
 use bytes::Bytes;
+use causeway_gateway::link::DRAIN;
 use causeway_proto::access::DerivedToken;
+use causeway_proto::door::{Door, Request};
 use causeway_proto::rejection::Reason;
+use futures::StreamExt;
 use http::HeaderValue;
-use http_body_util::BodyExt;
+use http_body::Frame;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use tonic::body::Body;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_both_ways_over_one_connection() {
@@ -47,6 +52,42 @@ async fn large_bodies_both_ways() {
     }
     let refused = ask(&one.door(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
     assert!(refused.is_err(), "over the limit");
+}
+
+/// Pieces of a slow response: together they take longer than an idle link is kept once it is replaced.
+const PIECES: usize = 120;
+static PIECE: [u8; 32 << 10] = [7; 32 << 10];
+
+/// Servers that send their answers to reads slowly, as a thin line does.
+fn slowly(servers: Door, _: &str) -> Door {
+    Door::from_fn(move |request: Request| {
+        let servers = servers.clone();
+        async move {
+            let is_read = request.uri().path() == GET;
+            let (head, mut body) = servers.call(request).await?.into_parts();
+            if is_read {
+                let pieces = futures::stream::iter(0..PIECES).then(|_| async {
+                    tokio::time::sleep(DRAIN * 12 / 10 / PIECES as u32).await;
+                    Ok(Frame::data(Bytes::from_static(&PIECE)))
+                });
+                body = Body::new(StreamBody::new(pieces.chain(BodyStream::new(body))));
+            }
+            Ok(http::Response::from_parts(head, body))
+        }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_response_outlives_the_replacement_of_its_link() {
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let two = Plan { wrap: Some(slowly), ..federation.site("dc2") }.start().await;
+    let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    until("a link over QUIC", || one.is_up("gw-dc2", "quic")).await;
+    let response = one.door().call(request(GET, "dc2", "")).await.unwrap();
+    // Links are replaced to be traced.
+    one.gateway().set_qlog(Some(federation.dir.0.join("traces")));
+    let (_, body) = read(response).await.unwrap();
+    assert_eq!(body.len(), PIECES * PIECE.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,6 +80,8 @@ struct Shared {
     code: AtomicU32,
     /// Bytes received on streams.
     received: AtomicU64,
+    /// Bytes of frames sent.
+    sent: AtomicU64,
     rtt_us: AtomicU64,
     /// Whether a probe has measured `rtt_us`.
     sampled: AtomicBool,
@@ -144,6 +146,7 @@ impl Tcp {
             close: close.clone(),
             code: AtomicU32::new(CloseCode::Stopping as u32),
             received: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
             rtt_us: AtomicU64::new(u64::try_from(made.handshake_time.unwrap_or(FIRST_RTT).as_micros()).unwrap_or(0)),
             sampled: AtomicBool::new(false),
             asked: Mutex::new(None),
@@ -325,6 +328,11 @@ impl Tcp {
         self.shared.received.load(Ordering::Relaxed)
     }
 
+    /// Bytes sent.
+    pub(crate) fn sent(&self) -> u64 {
+        self.shared.sent.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn close(&self, code: CloseCode) {
         self.shared.code.store(code as u32, Ordering::Relaxed);
         self.shared.close.cancel();
@@ -472,6 +480,7 @@ impl Pump {
             }
             write.write_all(&frame).await?;
             write.flush().await?;
+            self.shared.sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
         }
     }
 }

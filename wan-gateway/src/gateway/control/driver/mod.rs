@@ -85,6 +85,8 @@ const REST: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_millis(100);
 /// Events applied before their effects are carried out.
 const BATCH: usize = 256;
+/// Bytes in a second from which on a link carries a transfer; probes take a tenth of that.
+const TRANSFER: u64 = 8 << 10;
 /// Records from which on any turn of the loop may take a millisecond, however short the one before it was.
 const MANY_RECORDS: usize = 256;
 
@@ -176,6 +178,8 @@ struct ActiveLink {
     calls: (u64, Instant),
     /// Bytes of calls in both directions, and when they last grew.
     used: (u64, Instant),
+    /// Bytes of the connection in both directions, up to a second ago.
+    bytes: u64,
     /// Whether this gateway retired the relayed link.
     retired: bool,
     /// Number of links in the path of a relayed link that we dialled.
@@ -750,6 +754,7 @@ impl ControlLoop {
             remote: (from, 0),
             calls: (0, now),
             used: (0, now),
+            bytes: link.conn.bytes(),
             retired: false,
             hops,
             wide: None,
@@ -861,6 +866,7 @@ impl ControlLoop {
         for id in alive {
             self.record_round_trip(now, id, Some(since));
         }
+        self.note_transfers(now);
         if self.cached_paths.as_ref().is_none_or(|(until, _)| now >= *until) {
             self.update_targets(now);
         }
@@ -893,6 +899,20 @@ impl ControlLoop {
         {
             // The requester may have stopped waiting.
             let _ = done.send(());
+        }
+    }
+
+    /// Reports links that carry a transfer: once a second, and at each turn for those that are about to be closed.
+    fn note_transfers(&mut self, now: Instant) {
+        let is_due = now >= self.publish_at;
+        for (id, held) in self.held.iter_mut().filter(|(_, held)| is_due || held.link.state() == State::Draining) {
+            let bytes = held.link.conn.bytes();
+            if bytes.saturating_sub(held.bytes) >= TRANSFER {
+                self.links.handle(now, Event::Transferring { conn: *id });
+            }
+            if is_due {
+                held.bytes = bytes;
+            }
         }
     }
 
