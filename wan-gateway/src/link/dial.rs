@@ -164,6 +164,11 @@ impl Dialing {
         }
     }
 
+    /// Whether the first attempt since the target was linked is due or in flight, up to the peer's greeting.
+    pub(super) fn is_first_attempt(&self) -> bool {
+        self.failures == 0 && (self.state != DialState::Linked || self.greeting)
+    }
+
     /// Whether the target was ever linked.
     pub(super) fn answered(&self) -> bool {
         self.answered

@@ -875,6 +875,7 @@ impl Links {
             }
             let missed = self.conns.get(&id).is_some_and(|c| c.state == State::Up && c.misses > 0);
             let beside = missed && self.other_just_suspected(now, id);
+            let awaits_dial = self.state(id) == State::Suspected && self.is_dialled_again(id);
             let Some(conn) = self.conns.get_mut(&id) else { continue };
             if conn.asked.is_none() && conn.next_probe <= now {
                 conn.asked = Some(now);
@@ -882,11 +883,13 @@ impl Links {
             }
             let tcp_closed_at = conn.tcp_closed_at.is_some();
             // The peer gets time to answer, counted from the break of the TCP connection: the network may just have recovered. QUIC's next
-            // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1).
-            let given = conn.tcp_closed_at.is_some_and(|at| {
-                let silent = at.saturating_duration_since(conn.heard);
-                now >= at + TCP_CLOSED_WINDOW.max(conn.rtt * 2).max(silent)
-            });
+            // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
+            // TCP, too: an end that can dial lets the first dial decide.
+            let given = !awaits_dial
+                && conn.tcp_closed_at.is_some_and(|at| {
+                    let silent = at.saturating_duration_since(conn.heard);
+                    now >= at + TCP_CLOSED_WINDOW.max(conn.rtt * 2).max(silent)
+                });
             if conn.state == State::Greeting && conn.dialled.is_some() && conn.misses >= MISSES {
                 // The handshake got through, but nothing after it: UDP is partly blocked.
                 self.drop_conn(id, CloseCode::Silent);
@@ -899,6 +902,12 @@ impl Links {
                 self.set_state(now, id, State::Lost);
             }
         }
+    }
+
+    /// Whether the gateway of this connection is being dialled, and no attempt has failed yet.
+    fn is_dialled_again(&self, id: ConnId) -> bool {
+        let to = self.conns.get(&id).and_then(|conn| Some((conn.datacenter.as_str(), conn.gateway.as_deref()?)));
+        to.is_some() && self.dialings.values().any(|dialing| dialing.identity() == to && dialing.is_first_attempt())
     }
 
     /// Other connections to the same gateway; they are probed from the first missed probe on, since they may have to take over.

@@ -330,6 +330,26 @@ fn a_gateway_whose_tcp_connection_broke_is_known_dead_soon() {
     assert_eq!(changes, [(State::Suspected, ms(1070)), (State::Lost, ms(1470))]);
 }
 
+/// A firewall that takes over from another one resets TCP connections, and drops UDP for a moment.
+#[test]
+fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
+    let (mut links, t0) = start();
+    let key = learnt_key("b", "g");
+    links.handle(t0, Event::Targets(vec![learnt("b", "g")]));
+    up(&mut links, t0, 1, "g", Some((key.clone(), 0)));
+    tcp_up(&mut links, t0, 2, "g");
+    links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: "reset".into() });
+    let mut dial = None;
+    run(&mut links, t0, t0 + ms(1800), |_, _, effect| match effect {
+        Effect::Dial { key: dialled, attempt, .. } if dialled == key => dial = Some(attempt),
+        _ => {}
+    });
+    assert_eq!(links.state(1), State::Suspected, "calls wait");
+    links.handle(t0 + ms(1800), Event::DialFailed { key, attempt: dial.unwrap(), why: "refused".into() });
+    run(&mut links, t0 + ms(1800), t0 + ms(1800) + SUSPECT_EVERY, |_, _, _| {});
+    assert_eq!(links.state(1), State::Lost);
+}
+
 /// Gateways behind one address forward TCP connections to each other. When one of them stops, those of the others break with it, and QUIC is
 /// silent until the load balancer notices.
 #[test]

@@ -17,6 +17,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+const WRITERS: u32 = 16;
+
 /// Clients that write without a pause, each time a different word.
 struct Writers {
     since: Instant,
@@ -87,7 +89,7 @@ async fn f6_links_cut_at_random_moments() {
     standby(&one, &two).await;
     let seed = 1;
     let mut rng = StdRng::seed_from_u64(seed);
-    let writers = Writers::start(&one.door(), 16);
+    let writers = Writers::start(&one.door(), WRITERS);
     for round in 0..6 {
         moment(&mut rng, 400).await;
         match round % 3 {
@@ -105,7 +107,10 @@ async fn f6_links_cut_at_random_moments() {
                 wan.blackout(false);
             }
         }
-        one.linked("dc2").await;
+        // Outages that follow each other unnoticed would add up to one in which writes are rightly refused.
+        let before = two.toy.arrivals.load(Ordering::SeqCst);
+        until("writes go on", || two.toy.arrivals.load(Ordering::SeqCst) > before + 4 * WRITERS as usize).await;
+        standby(&one, &two).await;
     }
     moment(&mut rng, 400).await;
     writers.judge(&format!("links cut (seed {seed})"), &two.toy).await;
@@ -135,7 +140,7 @@ async fn f6_one_of_two_gateways_killed() {
     for (site, _) in &far {
         standby(&one, site).await;
     }
-    let writers = Writers::start(&one.door(), 16);
+    let writers = Writers::start(&one.door(), WRITERS);
     until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
     let chosen = {
         let sites = one.gateway().sites();
