@@ -83,6 +83,7 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         &t::GATEWAY_LAN_PORT,
         &t::GATEWAY_CONGESTION,
         &t::GATEWAY_RELAY,
+        &t::GATEWAY_DRAIN_TIME,
         &t::GATEWAY_PROXY,
         &t::GATEWAY_CERT_FILE,
         &t::GATEWAY_KEY_FILE,

@@ -10,6 +10,7 @@ use causeway_agent::http::call::backend::Action;
 use causeway_gateway::Gateway;
 use causeway_proto::member::Member;
 use causeway_server::server::Server;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::agent::Agent;
@@ -91,9 +92,14 @@ pub(super) fn leave_action(ended: mpsc::Sender<ShutdownReason>, gossip: Gossip) 
 impl Node {
     /// Runs until a signal, `leave` or (for children of `causeway dev` and tests) the end of standard input.
     pub(super) async fn until_told_to_end(mut self) -> ExitCode {
-        let end = self.wait_for_end().await;
+        let mut signals = Signals::listen();
+        let end = self.wait_for_end(&mut signals).await;
         tracing::info!(?end, "ending");
         systemd::notify(systemd::STOPPING);
+        // Before it leaves the gossip pool: from then on the other gateways take no packets from this one.
+        if matches!(end, ShutdownReason::Stop | ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
+            self.wait_for_load_balancer(&mut signals).await;
+        }
         if matches!(end, ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
             self.gossip.leave().await;
         }
@@ -142,20 +148,19 @@ impl Node {
         if end == ShutdownReason::Broken { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 
-    async fn wait_for_end(&mut self) -> ShutdownReason {
-        use tokio::signal::unix::{SignalKind, signal};
-        let listen = |kind| signal(kind).ok();
-        let mut int = listen(SignalKind::interrupt());
-        let mut term = listen(SignalKind::terminate());
-        let mut hup = listen(SignalKind::hangup());
-        async fn next(signal: &mut Option<tokio::signal::unix::Signal>) {
-            match signal {
-                Some(signal) => {
-                    signal.recv().await;
-                }
-                None => std::future::pending().await,
-            }
+    /// Gives a load balancer time to take this gateway out, unless the node is told to end once more.
+    async fn wait_for_load_balancer(&mut self, signals: &mut Signals) {
+        let time = self.shared.plan.settings.duration(&t::GATEWAY_DRAIN_TIME);
+        if !time.is_zero() && self.gateway.as_ref().is_some_and(|gateway| gateway.fail_health_checks()) {
+            tracing::info!(
+                ?time,
+                "closed the TCP port; forwarding for the other gateways until a load balancer has noticed"
+            );
+            let _ = tokio::time::timeout(time, self.wait_for_end(signals)).await;
         }
+    }
+
+    async fn wait_for_end(&mut self, Signals { int, term, hup }: &mut Signals) -> ShutdownReason {
         let orphaned = orphaned();
         tokio::pin!(orphaned);
         let (plan, gossip) = (&self.shared.plan, &self.gossip);
@@ -170,8 +175,8 @@ impl Node {
         tokio::pin!(broken);
         loop {
             tokio::select! {
-                () = next(&mut int) => return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT),
-                () = next(&mut term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
+                () = next(int) => return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT),
+                () = next(term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
                 Some(end) = self.ends.recv() => return end,
                 () = &mut orphaned => return ShutdownReason::Stop,
                 why = &mut broken => {
@@ -182,13 +187,37 @@ impl Node {
                     );
                     return ShutdownReason::Broken;
                 }
-                () = next(&mut hup) => {
+                () = next(hup) => {
                     if let Err(error) = self.reloader.reload().await {
                         tracing::error!(%error, "cannot reload the configuration; keeping the current one");
                     }
                 }
             }
         }
+    }
+}
+
+/// The signals that a node handles; `None`: the handler could not be installed.
+struct Signals {
+    int: Option<Signal>,
+    term: Option<Signal>,
+    hup: Option<Signal>,
+}
+
+impl Signals {
+    fn listen() -> Self {
+        let [int, term, hup] =
+            [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(|kind| signal(kind).ok());
+        Self { int, term, hup }
+    }
+}
+
+async fn next(signal: &mut Option<Signal>) {
+    match signal {
+        Some(signal) => {
+            signal.recv().await;
+        }
+        None => std::future::pending().await,
     }
 }
 

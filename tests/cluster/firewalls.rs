@@ -2,14 +2,14 @@
 //! `wan-gateway/benches/outages` and `benches/links` measure the latencies.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
+use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, signal, wait};
 use crate::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ fn runtime() -> Runtime {
 
 /// Starts a WAN emulator with this round trip in front of a gateway.
 fn before(runtime: &Runtime, gateway: &Node) -> Wan {
-    let wan = runtime.block_on(Wan::to(SocketAddr::from(([127, 0, 0, 1], gateway.wan))));
+    let wan = runtime.block_on(Wan::to(port_of(gateway)));
     wan.delay(RTT / 2, Duration::ZERO);
     wan
 }
@@ -213,10 +213,18 @@ fn r1_r2_s1_s3_s4_an_outbound_only_site_joins_and_stays_linked() {
 
 /// Starts two datacenters of a server, a gateway and an agent each, except dc2's gateway, which dials out through the emulator.
 fn spoke(name: &str, runtime: &Runtime) -> (Federation, Wan) {
+    spoke_with(name, runtime, |_| {})
+}
+
+/// As [`spoke`], with a change of the block `gateway` of dc1.
+fn spoke_with(name: &str, runtime: &Runtime, more: impl FnOnce(&mut Value)) -> (Federation, Wan) {
     let mut federation = Federation::prepare(name, 2, 1);
     let wan = before(runtime, federation.node("dc1-gateway"));
     let addr = wan.addr.to_string();
-    change(federation.node("dc1-gateway"), |c| c["gateway"]["advertise"] = json!([addr]));
+    change(federation.node("dc1-gateway"), |c| {
+        c["gateway"]["advertise"] = json!([addr]);
+        more(&mut c["gateway"]);
+    });
     change(federation.node("dc2-gateway"), |c| {
         c["gateway"]["peers"] = json!([addr]);
         c["gateway"]["listen"] = json!("none");
@@ -327,42 +335,74 @@ fn t2_one_of_two_gateways_killed_fails_no_read() {
     load.unharmed("one of two gateways killed with kill -9");
 }
 
-/// Two gateways behind one public address stop and start in turn, as for an upgrade. The load balancer, which sends everything to one of them,
-/// notices a second late that it is down.
-#[test]
-fn gateways_behind_one_address_restarted_in_turn_fail_no_read() {
-    let runtime = runtime();
-    let (mut federation, wan) = spoke("in-turn", &runtime);
+/// Two gateways of dc1 behind one public address, whose load balancer sends everything to the first.
+const BEHIND_ONE: [&str; 2] = ["dc1-gateway", "dc1-gateway-2"];
+
+fn both_linked(federation: &Federation) {
+    for name in BEHIND_ONE {
+        wait(&format!("a link to {name}"), SOON, || match path(federation.node(name), "dc2") {
+            path if path == "quic" => Ok(()),
+            path => Err(path),
+        });
+    }
+}
+
+/// Starts [`BEHIND_ONE`] with this `gateway.drain_time`, and reads in both directions.
+fn behind_one_address(name: &str, runtime: &Runtime, drain_time: &str) -> (Federation, Wan, Load) {
+    let (mut federation, wan) = spoke_with(name, runtime, |gateway| gateway["drain_time"] = json!(drain_time));
     federation.add_gateway("dc1");
     federation.node_mut("dc1-gateway-2").start();
     federation.node_mut("dc2-gateway").start();
-    let gateways = ["dc1-gateway", "dc1-gateway-2"];
-    let linked = |federation: &Federation| {
-        for name in gateways {
-            wait(&format!("a link to {name}"), SOON, || match path(federation.node(name), "dc2") {
-                path if path == "quic" => Ok(()),
-                path => Err(path),
-            });
-        }
-    };
-    linked(&federation);
+    both_linked(&federation);
     let both = [("dc1", "dc2"), ("dc2", "dc1")].map(|(from, to)| (federation.agent(from).http, to));
     for (port, dc) in both {
         wait("an answer", SOON, || {
             http::request(port, "GET", &format!("/v1/kv/load?raw&dc={dc}"), b"").ok().map(|_| ())
         });
     }
-    let load = Load::start(&both, Duration::from_millis(40));
+    (federation, wan, Load::start(&both, Duration::from_millis(40)))
+}
+
+fn port_of(gateway: &Node) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], gateway.wan))
+}
+
+/// The gateways stop at once and start in turn, as for an upgrade. The load balancer notices a second late that one is down.
+#[test]
+fn gateways_behind_one_address_restarted_in_turn_fail_no_read() {
+    let runtime = runtime();
+    let (mut federation, wan, load) = behind_one_address("in-turn", &runtime, "0s");
     for (stops, stays) in [(0, 1), (1, 0)] {
         load.goes_on_for(Duration::from_millis(500));
-        federation.node_mut(gateways[stops]).terminate();
+        federation.node_mut(BEHIND_ONE[stops]).terminate();
         beat(Instant::now() + Duration::from_secs(1));
-        wan.lead_to(SocketAddr::from(([127, 0, 0, 1], federation.node(gateways[stays]).wan)));
-        federation.node_mut(gateways[stops]).start();
-        linked(&federation);
+        wan.lead_to(port_of(federation.node(BEHIND_ONE[stays])));
+        federation.node_mut(BEHIND_ONE[stops]).start();
+        both_linked(&federation);
     }
     load.goes_on_for(Duration::from_millis(500));
     load.unharmed("both gateways restarted in turn");
+}
+
+/// However long the load balancer takes to notice, reads are answered through the gateway that was told to stop.
+#[test]
+fn a_gateway_that_stops_fails_health_checks_first_and_goes_on_forwarding() {
+    let runtime = runtime();
+    let (mut federation, wan, load) = behind_one_address("lame", &runtime, "1h");
+    let [stops, stays] = BEHIND_ONE.map(|name| federation.node(name));
+    signal(stops.child.as_ref().unwrap(), "TERM");
+    wait("the health check to fail", SOON, || match TcpStream::connect(port_of(stops)) {
+        Ok(_) => Err("it accepts connections".into()),
+        Err(_) => Ok(()),
+    });
+    load.goes_on_for(Duration::from_secs(2));
+    both_linked(&federation);
+    wan.lead_to(port_of(stays));
+    load.goes_on_for(Duration::from_secs(1));
+    // The second signal.
+    federation.node_mut(BEHIND_ONE[0]).terminate();
+    load.goes_on_for(Duration::from_secs(1));
+    load.unharmed("a gateway stopped");
 }
 
 /// The public address changes: the operators announce the new one, then the old one leads nowhere. The other datacenter can only dial out, and

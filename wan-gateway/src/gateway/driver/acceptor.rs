@@ -13,6 +13,7 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 
 use super::tunnels::Tunnels;
 use crate::calls::flows::driver::Flows;
@@ -137,8 +138,8 @@ impl Acceptor {
         }
     }
 
-    /// Accepts TCP connections until stopped.
-    pub(super) async fn tcp(self, listener: TcpListener) {
+    /// Accepts TCP connections until `listening` is cancelled.
+    pub(super) async fn tcp(self, listener: TcpListener, listening: CancellationToken) {
         // Limited by address: a client that sends nothing must not keep others out. The limit allows for fifty datacenters that dial again
         // and again from behind one address.
         let handshakes = self.handshakes;
@@ -147,7 +148,7 @@ impl Acceptor {
         let acceptor = Arc::new(self);
         loop {
             let accepted = tokio::select! {
-                () = acceptor.context.stop.cancelled() => return,
+                () = listening.cancelled() => return,
                 accepted = causeway_certs::serve::accept(&listener) => accepted,
             };
             let (stream, from) = match accepted {

@@ -28,6 +28,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::directory_service::{DirectoryService, Examiner, MAX_EXAMINATIONS};
+use self::tunnels::Tunnels;
 use super::control::driver::Command;
 use super::{Dependencies, Extras, StartError};
 use crate::calls::credentials;
@@ -76,6 +77,15 @@ pub struct Gateway {
     material: Arc<Material>,
     views: ViewMultiplexer,
     flows: Flows,
+    listeners: Listeners,
+}
+
+/// What accepts connections at the gateway's address.
+#[derive(Debug)]
+struct Listeners {
+    /// Closes the TCP port.
+    tcp: CancellationToken,
+    colleagues: Tunnels,
 }
 
 impl Gateway {
@@ -297,6 +307,16 @@ impl Gateway {
     /// Address of the UDP socket; TCP has the same.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
+    }
+
+    /// Where other gateways share this one's address: closes the TCP port, so that the health checks of a load balancer fail, and returns
+    /// `true`. Links go on, and so does forwarding for the others, until this gateway is stopped.
+    pub fn fail_health_checks(&self) -> bool {
+        let is_shared = self.config.listen.is_some() && self.listeners.colleagues.any();
+        if is_shared {
+            self.listeners.tcp.cancel();
+        }
+        is_shared
     }
 
     /// Announces that this gateway leaves for good (if it is the last one, that the datacenter leaves), and stops.

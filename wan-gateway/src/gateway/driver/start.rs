@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Acceptor;
 use super::tunnels::Tunnels;
-use super::{Gateway, remote_door};
+use super::{Gateway, Listeners, remote_door};
 use crate::calls::credentials::{self, Releases};
 use crate::calls::flows::driver::{Flows, Parts as FlowsParts};
 use crate::calls::routes::Routes;
@@ -108,7 +108,7 @@ impl Gateway {
         let flows = common.flows(services);
         let dialler = common.dialler();
         let (events_sender, events) = mpsc::channel(EVENTS);
-        common.accept(sockets, &dialler.qlog, join.clone(), &flows, &events_sender);
+        let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &flows, &events_sender);
         let history = common.follow_sites(saved.history);
         let knows_tokens = shared_state.is_some();
         let (claims, own_claims) = watch::channel(Vec::new());
@@ -156,6 +156,7 @@ impl Gateway {
             join,
             dialler,
             flows,
+            listeners,
             config: common.config,
             routes: common.routes,
             sites: common.sites,
@@ -353,7 +354,7 @@ impl Common {
         join: Option<Arc<JoinService>>,
         flows: &Flows,
         events: &mpsc::Sender<LinkEvent>,
-    ) {
+    ) -> Listeners {
         let colleagues = Tunnels {
             own: self.config.node_name.as_str().into(),
             datacenter: self.config.datacenter.as_str().into(),
@@ -376,13 +377,15 @@ impl Common {
             join,
             flows: flows.clone(),
         };
+        let listeners = Listeners { tcp: self.context.stop.child_token(), colleagues: colleagues.clone() };
         if let Some(listener) = sockets.listener {
-            self.context.tasks.spawn(acceptor.clone().tcp(listener));
+            self.context.tasks.spawn(acceptor.clone().tcp(listener, listeners.tcp.clone()));
         }
         if let Some(server) = sockets.server {
             self.context.tasks.spawn(colleagues.run());
             self.context.tasks.spawn(acceptor.quic(sockets.endpoint, server));
         }
+        listeners
     }
 
     /// Returns a function that sends a value to the control loop as this command; its result is `false` once the loop has ended.

@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const MAX_NAME: usize = 256;
 
 /// Tunnels to the gateways that share an address with this one.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Tunnels {
     pub(super) own: Arc<str>,
     pub(super) datacenter: Arc<str>,
