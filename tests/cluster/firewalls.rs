@@ -338,10 +338,10 @@ fn t2_one_of_two_gateways_killed_fails_no_read() {
 /// Two gateways of dc1 behind one public address, whose load balancer sends everything to the first.
 const BEHIND_ONE: [&str; 2] = ["dc1-gateway", "dc1-gateway-2"];
 
-fn both_linked(federation: &Federation) {
+fn both_linked(federation: &Federation, transport: &str) {
     for name in BEHIND_ONE {
         wait(&format!("a link to {name}"), SOON, || match path(federation.node(name), "dc2") {
-            path if path == "quic" => Ok(()),
+            path if path == transport => Ok(()),
             path => Err(path),
         });
     }
@@ -353,7 +353,7 @@ fn behind_one_address(name: &str, runtime: &Runtime, drain_time: &str) -> (Feder
     federation.add_gateway("dc1");
     federation.node_mut("dc1-gateway-2").start();
     federation.node_mut("dc2-gateway").start();
-    both_linked(&federation);
+    both_linked(&federation, "quic");
     let both = [("dc1", "dc2"), ("dc2", "dc1")].map(|(from, to)| (federation.agent(from).http, to));
     for (port, dc) in both {
         wait("an answer", SOON, || {
@@ -378,10 +378,25 @@ fn gateways_behind_one_address_restarted_in_turn_fail_no_read() {
         beat(Instant::now() + Duration::from_secs(1));
         wan.lead_to(port_of(federation.node(BEHIND_ONE[stays])));
         federation.node_mut(BEHIND_ONE[stops]).start();
-        both_linked(&federation);
+        both_linked(&federation, "quic");
     }
     load.goes_on_for(Duration::from_millis(500));
     load.unharmed("both gateways restarted in turn");
+}
+
+/// Without UDP all links lead through the gateway that the load balancer chose, and break with it. The first dial still reaches that one.
+#[test]
+fn a_gateway_killed_behind_one_address_fails_no_read_over_tcp() {
+    let runtime = runtime();
+    let (mut federation, wan, load) = behind_one_address("tcp-only", &runtime, "0s");
+    wan.block_udp(true);
+    both_linked(&federation, "tcp");
+    let dials = wan.tcp_connections();
+    federation.node_mut(BEHIND_ONE[0]).kill();
+    wait("a dial to each", SOON, || if wan.tcp_connections() >= dials + 2 { Ok(()) } else { Err("none".into()) });
+    wan.lead_to(port_of(federation.node(BEHIND_ONE[1])));
+    load.goes_on_for(Duration::from_secs(2));
+    load.unharmed("the gateway that carried all links killed");
 }
 
 /// However long the load balancer takes to notice, reads are answered through the gateway that was told to stop.
@@ -396,7 +411,7 @@ fn a_gateway_that_stops_fails_health_checks_first_and_goes_on_forwarding() {
         Err(_) => Ok(()),
     });
     load.goes_on_for(Duration::from_secs(2));
-    both_linked(&federation);
+    both_linked(&federation, "quic");
     wan.lead_to(port_of(stays));
     load.goes_on_for(Duration::from_secs(1));
     // The second signal.

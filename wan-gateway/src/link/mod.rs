@@ -55,8 +55,8 @@ const PAUSED: Duration = Duration::from_secs(1);
 /// Timeout for the first gossip frame of the peer.
 pub const HELLO: Duration = Duration::from_secs(5);
 /// Time in which calls wait for a new link after one behind a shared address broke: when a load balancer or a gateway that forwards stops, all
-/// TCP links through it break, and are dialled again at once.
-pub const REDIAL: Duration = Duration::from_secs(1);
+/// TCP links through it break. Dials reach the gateway that died until the load balancer has noticed, so calls wait as long as for a silent link.
+pub const REDIAL: Duration = Duration::from_secs(4);
 /// Time after which a draining connection is closed, counted from the last sign of a transfer on it: bytes that were written may still be in
 /// buffers along the way.
 pub const DRAIN: Duration = Duration::from_secs(10);
