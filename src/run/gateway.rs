@@ -11,6 +11,7 @@ use causeway_agent::views::Views;
 use causeway_certs::authority::Authority;
 use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
+use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
 use causeway_gateway::federation::join::{CreateError, Purpose};
 use causeway_gateway::federation::membership::{GatewayError, Readmission};
@@ -56,7 +57,23 @@ pub(super) async fn start(
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
     let (Some(wanted), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
-    let config = Config {
+    let config = Config { access: shared.acl.access(plan), ..config(plan, wanted) };
+    let home = shared.home(servers);
+    let dependencies = Dependencies { material: material.clone(), servers: home.clone(), members: gossip.members() };
+    // Consul's KV store is only read.
+    let keeps = shared.consul.is_none();
+    let shared_state = keeps.then(|| SharedState::servers(shared.acl.bearing(home, Tokens::agent)));
+    let extras = Extras { authority, shared_state, services: Some(services) };
+    let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
+    let listen = (wanted.lan_port, "the servers of this datacenter (gateway.lan_port)");
+    let door = settled_by_servers(gateway.door(), gossip.keyring_door(), &plan.datacenter);
+    shared.serve(listen, Some(material), door, None).await?;
+    Ok(Some(Arc::new(gateway)))
+}
+
+/// Settings of a gateway, without those that it passes to joining datacenters.
+fn config(plan: &Plan, wanted: &GatewayPlan) -> Config {
+    Config {
         node_name: plan.node_name.clone(),
         datacenter: plan.datacenter.clone(),
         domain: plan.domain.clone(),
@@ -70,19 +87,25 @@ pub(super) async fn start(
         qlog_dir: wanted.qlog_dir.clone(),
         send_tokens_to: wanted.send_tokens_to.clone(),
         proxy: proxy(&wanted.proxy, |name| std::env::var(name).ok()),
-        access: shared.acl.access(plan),
-    };
-    let home = shared.home(servers);
-    let dependencies = Dependencies { material: material.clone(), servers: home.clone(), members: gossip.members() };
-    // Consul's KV store is only read.
-    let keeps = shared.consul.is_none();
-    let shared_state = keeps.then(|| SharedState::servers(shared.acl.bearing(home, Tokens::agent)));
-    let extras = Extras { authority, shared_state, services: Some(services) };
-    let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
-    let listen = (wanted.lan_port, "the servers of this datacenter (gateway.lan_port)");
-    let door = settled_by_servers(gateway.door(), gossip.keyring_door(), &plan.datacenter);
-    shared.serve(listen, Some(material), door, None).await?;
-    Ok(Some(Arc::new(gateway)))
+        access: None,
+    }
+}
+
+/// Checks the ways to the peers of the plan's gateway, without a running agent. The error is for operators.
+pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, String> {
+    let wanted = plan.gateway.as_ref().ok_or("this configuration has no gateway: name that of a machine with one")?;
+    let material = Material::load(wanted.tls.clone(), &plan.domain).map_err(|e| e.to_string())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
+    let found = runtime.block_on(Gateway::examine_peers(config(plan, wanted), material));
+    // A lookup of a name may still be waiting for the resolver.
+    runtime.shutdown_background();
+    Ok(found.map_err(|e| e.to_string())?.into_iter().map(finding).collect())
+}
+
+/// A finding as the HTTP API has it.
+fn finding(found: doctor::Finding) -> Finding {
+    let doctor::Finding { at, verdict, check, subject, found, advice } = found;
+    Finding { at, verdict: verdict.as_str(), check: check.to_owned(), subject, found, advice }
 }
 
 /// RPC that replaces secrets in the configuration of a node.
@@ -255,15 +278,7 @@ impl FederationBackend for GatewayPort {
     fn doctor(&self, datacenter: Option<String>) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>> {
         Box::pin(async move {
             let findings = self.0.doctor(datacenter).await.map_err(BackendError::NotFound)?;
-            let of = |f: causeway_gateway::diagnostics::doctor::Finding| Finding {
-                at: f.at,
-                verdict: f.verdict.as_str(),
-                check: f.check.to_owned(),
-                subject: f.subject,
-                found: f.found,
-                advice: f.advice,
-            };
-            Ok(findings.into_iter().map(of).collect())
+            Ok(findings.into_iter().map(finding).collect())
         })
     }
 }

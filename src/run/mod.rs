@@ -39,6 +39,7 @@ use crate::plan::Plan;
 use crate::plan::sources::Sources;
 
 pub use self::check::{check, check_machine};
+pub use self::gateway::examine_peers;
 pub use self::node::END_WITH_STDIN;
 
 /// Runs an agent until it is stopped.

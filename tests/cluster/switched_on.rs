@@ -105,8 +105,22 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let unused: Vec<String> = names.filter(|name| name.ends_with(".pem") && !settings.contains(name)).collect();
     assert!(unused.is_empty(), "neither the settings nor `env` name {unused:?}");
     fs::rename(one.join("dc2"), two.join("dc2")).unwrap();
-    let primary = Running::start(&bin, &one, first);
     let _secondary = Running::start(&bin, &two, second);
+    // Before its first link dc2 knows no token, and is told how to find out why there is none.
+    let doctor = "causeway federation doctor -config-dir";
+    let refused = wait("a refusal", SOON, || match said(&run(&two, ". dc2/env && causeway federation doctor")) {
+        text if text.contains("403") => Ok(text),
+        text => Err(text),
+    });
+    assert!(refused.contains(doctor), "{refused}");
+    let alone = run(&two, &format!("{doctor} dc2"));
+    let text = said(&alone);
+    assert!(alone.status.code() == Some(2) && text.contains(&at(1)) && text.contains("no gateway listens"), "{text}");
+    let primary = Running::start(&bin, &one, first);
+    wait("the way to dc1 to pass", SOON, || match run(&two, &format!("{doctor} dc2")) {
+        out if out.status.success() => Ok(()),
+        out => Err(said(&out)),
+    });
     let done = wait("the last line", SOON, || match run(&one, &format!("{env} && {last}")) {
         out if out.status.success() => Ok(said(&out)),
         out => Err(format!("{}\n{}", said(&out), primary.log())),

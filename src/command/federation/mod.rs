@@ -20,7 +20,8 @@ use serde_json::{Value, json};
 use self::access::TokenPlan;
 use super::cli::printable::{cell, printable};
 use super::cli::{Command, FORMAT, Input, columns, flag, print_out};
-use super::client;
+use super::client::{self, ApiError};
+use crate::plan::sources::Sources;
 
 /// `federation token create`.
 pub static TOKEN: Command = Command {
@@ -121,7 +122,15 @@ pub static DOCTOR: Command = Command {
     operands: "[DATACENTER]",
     about: "Check DNS, UDP, TCP, proxy, MTU, certificates and clocks at both ends",
     more: "The other end checks, too, if there is a link. Exit code 2 if a check fails. Changes nothing.",
-    flags: &[flag("json", "", "Print JSON."), FORMAT],
+    flags: &[
+        flag("json", "", "Print JSON."),
+        FORMAT,
+        flag(
+            "config-dir",
+            "dir",
+            "Ask no agent: check the ways to gateway.peers with the configuration and certificate of a gateway in this directory.",
+        ),
+    ],
     http: true,
     run: doctor,
 };
@@ -470,17 +479,39 @@ fn gateway(input: &Input) -> ExitCode {
 
 fn doctor(input: &Input) -> ExitCode {
     let name = input.operands.first().map(String::as_str).unwrap_or_default();
-    client::run(input, "Error asking the gateway", |api| {
-        let found = api.get(&format!("/v1/federation/doctor/{}", client::escape(name, false)))?;
-        let all = found.as_array().cloned().unwrap_or_default();
-        let failed = all.iter().any(|f| f["Verdict"] == "FAIL");
-        if wants_json(input) {
-            print_json(&found);
-        } else {
-            print_out(&checkup(&all));
+    if let Some(dir) = input.value("config-dir") {
+        if !name.is_empty() {
+            return misuse("With -config-dir, gateway.peers are checked: leave out the datacenter");
         }
-        Ok(if failed { ExitCode::from(2) } else { ExitCode::SUCCESS })
-    })
+        let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
+        return match plan.map_err(|e| e.to_string()).and_then(|plan| crate::run::examine_peers(&plan)) {
+            Ok(found) => report(input, &json!(found)),
+            Err(error) => misuse(&format!("Cannot check {dir}: {error}")),
+        };
+    }
+    let mut is_shut_out = false;
+    let code = client::run(input, "Error asking the gateway", |api| {
+        let found = api.get(&format!("/v1/federation/doctor/{}", client::escape(name, false)));
+        is_shut_out = matches!(found, Err(ApiError::Unreachable { .. } | ApiError::Refused { code: 403, .. }));
+        Ok(report(input, &found?))
+    });
+    if is_shut_out {
+        eprintln!(
+            "A datacenter knows no token before its first link. On a gateway's machine, `causeway federation doctor -config-dir DIR` needs neither a token nor an agent."
+        );
+    }
+    code
+}
+
+/// Prints findings; the exit code says whether a check failed.
+fn report(input: &Input, found: &Value) -> ExitCode {
+    let all = found.as_array().map_or(&[][..], Vec::as_slice);
+    if wants_json(input) {
+        print_json(found);
+    } else {
+        print_out(&checkup(all));
+    }
+    if all.iter().any(|f| f["Verdict"] == "FAIL") { ExitCode::from(2) } else { ExitCode::SUCCESS }
 }
 
 /// Formats findings, grouped by the datacenter that made them.

@@ -137,6 +137,9 @@ impl Doctor {
         let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &ways, &linked));
         found.splice(0..0, super::uplink(&ways, &linked).into_iter().chain(links));
         found.extend(findings.into_iter().flatten());
+        for finding in &mut found {
+            finding.at.clone_from(&self.config.datacenter);
+        }
         Ok(found)
     }
 

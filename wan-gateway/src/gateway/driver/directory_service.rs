@@ -64,9 +64,6 @@ impl Examiner {
         let far = futures::future::join_all(others.iter().map(|dc| self.far_end(dc)));
         let (here, there) = tokio::join!(Box::pin(doctor.examine(datacenter.clone())), far);
         let mut found = here?;
-        for finding in &mut found {
-            finding.at.clone_from(&self.config.datacenter);
-        }
         found.extend(there.into_iter().flatten());
         Ok(found)
     }

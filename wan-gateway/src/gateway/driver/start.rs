@@ -1,7 +1,7 @@
 #![allow(clippy::disallowed_methods, reason = "reads the disk, opens sockets, starts the gateway's tasks")]
 //! The start of a gateway, step by step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,6 +27,8 @@ use crate::calls::flows::driver::{Flows, Parts as FlowsParts};
 use crate::calls::routes::Routes;
 use crate::calls::views::driver::{Bounds, ViewMultiplexer};
 use crate::config::Config;
+use crate::diagnostics::doctor::Finding;
+use crate::diagnostics::doctor::driver::Doctor;
 use crate::diagnostics::history::History;
 use crate::diagnostics::history::driver as history;
 use crate::directory::Anomalies;
@@ -169,6 +171,38 @@ impl Gateway {
             removals: common.removals,
             authority: common.authority,
             material: common.material,
+        })
+    }
+}
+
+impl Gateway {
+    /// Checks the certificate, the proxy and the ways to the configured peers of a gateway that need not run. Opens no port, makes no link
+    /// and reads no data directory.
+    pub fn examine_peers(
+        config: Config,
+        material: Arc<Material>,
+    ) -> BoxFuture<'static, Result<Vec<Finding>, StartError>> {
+        Box::pin(async move {
+            let stop = CancellationToken::new();
+            let _stops = stop.clone().drop_guard();
+            let dialler = Dialler {
+                endpoint: Sockets::open(&config.node_name, None, None, &rand::random())?.endpoint,
+                tls: Tls::new(Arc::clone(&material), &config.domain, None),
+                context: TcpContext { settings: Arc::new(config.transport()), tasks: Tasks::new(), stop },
+                qlog: Qlog::new(&config.node_name, None),
+                guard: Arc::new(Guard::new(&[], None, &config.peers)),
+            };
+            let doctor = Doctor {
+                config: Arc::new(config),
+                dialler,
+                material,
+                sites: watch::channel(Arc::default()).1,
+                anomalies: Arc::default(),
+                removed: Arc::default(),
+                met: BTreeMap::new(),
+            };
+            // It fails only for a datacenter that is asked for by name.
+            Ok(doctor.examine(None).await.unwrap_or_default())
         })
     }
 }
