@@ -235,8 +235,9 @@ impl Doctor {
         address.is_proven =
             ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.has_met(datacenter, ip));
         address.is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
+        address.has_links = !self.linked().is_empty();
         let is_readmitted = |datacenter: &String| self.material.readmitted(datacenter).is_some();
-        address.is_behind = address.datacenter.as_ref().is_some_and(is_readmitted) || !self.linked().is_empty();
+        address.is_behind = address.datacenter.as_ref().is_some_and(is_readmitted) || address.has_links;
         if let Some(to) = to {
             address.from = source_address(to).await;
         }

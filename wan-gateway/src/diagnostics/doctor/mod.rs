@@ -169,6 +169,8 @@ pub(crate) struct Address {
     pub(crate) is_proven: bool,
     /// Whether its datacenter is linked, perhaps at another address.
     pub(crate) is_linked: bool,
+    /// Whether any datacenter is linked, so that advertised addresses are known.
+    pub(crate) has_links: bool,
     /// Whether its gateway has a UDP link that it dialled itself.
     pub(crate) dials_us: bool,
     /// Whether the check was requested for its datacenter by name.
@@ -239,7 +241,14 @@ impl Address {
             }
             // Only our configuration names it.
             Fault::Refused if self.datacenter.is_none() => "the host answers, and no gateway listens there: start it or, if it is gone for good, remove the address from gateway.peers here".to_owned(),
+            Fault::Refused if self.private && self.text.rsplit_once(':').is_some_and(|(host, _)| host == self.from) => format!(
+                "this machine has that private address itself: {datacenter} uses the same range in another network, and is not reached by it. If there is no link, look at the other checks; else set gateway.advertise there to the address that others reach"
+            ),
             Fault::Refused => format!("the host answers, and no gateway listens there: start it, or correct gateway.advertise at {datacenter}"),
+            _ if self.datacenter.is_none() && self.has_links => format!(
+                "{}. No datacenter advertises this address: if it is an old one, replace it in gateway.peers here instead",
+                self.network_advice(protocol, fault)
+            ),
             _ if self.private && !self.is_proven && (self.is_linked || fault != Fault::NoRoute) => format!(
                 "{} is a private address. Where {datacenter} is not on one private network with this gateway, set gateway.advertise there to the address that others reach; else {}",
                 self.text,
@@ -486,6 +495,20 @@ mod tests {
     use causeway_proto::federation::v1::{Gateway, GatewayRecord};
 
     use super::*;
+
+    #[test]
+    fn an_old_peer_and_an_address_of_our_own_are_told_from_a_firewall_and_a_stopped_gateway() {
+        let peer = |has_links| Address { text: "198.51.100.1:443".into(), has_links, ..Address::default() };
+        let is_old = |has_links| peer(has_links).advice("UDP", Fault::Silent).contains("gateway.peers");
+        assert!(is_old(true) && !is_old(false));
+        let advice = |from: &str| {
+            let (text, datacenter) = ("10.2.0.1:443".into(), Some("dc2".into()));
+            Address { text, datacenter, private: true, from: from.into(), ..Address::default() }
+                .advice("TCP", Fault::Refused)
+        };
+        assert!(advice("10.2.0.1").starts_with("this machine has that private address"));
+        assert!(advice("10.2.0.7").contains("start it"));
+    }
 
     #[test]
     fn verdicts() {
