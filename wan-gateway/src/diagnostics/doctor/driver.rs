@@ -109,12 +109,19 @@ impl Doctor {
             }
         }
         addresses.truncate(MAX);
+        let is_shared = |address: &&Address| addresses.iter().filter(|other| other.text == address.text).count() > 1;
+        let shared_by: Vec<Option<String>> =
+            addresses.iter().map(|address| Some(address).filter(is_shared)?.gateway.clone()).collect();
         let looks: Vec<BoxFuture<'_, AddressReport>> = addresses
             .into_iter()
             .map(|address| Box::pin(self.check_address(address)) as BoxFuture<'_, AddressReport>)
             .collect();
         let looked: Vec<AddressReport> = futures::stream::iter(looks).buffered(SIDE_BY_SIDE).collect().await;
-        let (findings, ways): (Vec<_>, Vec<_>) = looked.into_iter().unzip();
+        let (mut findings, ways): (Vec<_>, Vec<_>) = looked.into_iter().unzip();
+        for (found, gateway) in findings.iter_mut().zip(shared_by) {
+            let Some(gateway) = gateway else { continue };
+            found.iter_mut().for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
+        }
         // General findings come first.
         let mut ways: Vec<DialResult> = ways.into_iter().flatten().collect();
         // Read the state again: links that had just failed at the start are reported as down by now.
