@@ -26,7 +26,9 @@ pub enum GatewayError {
     #[error("the gateway {0} is alive: stop it first, or its record comes back")]
     Alive(String),
     /// It is not a known gateway of our datacenter.
-    #[error("unknown gateway {0}: run this at a gateway of its own datacenter")]
+    #[error(
+        "unknown gateway {0}: it has left or was removed already, or it belongs to another datacenter; then run this at a gateway of its own datacenter"
+    )]
     Unknown(String),
     /// There is no certificate to sign with.
     #[error("cannot sign the removal: this gateway needs a gateway certificate and its key")]
