@@ -94,11 +94,11 @@ async fn keep(material: Arc<Material>, door: Door) {
             continue;
         }
         match renew(&material, &door).await {
-            Ok(()) => tracing::info!(?material, "renewed a certificate"),
+            Ok(()) => tracing::info!(%material, "renewed a certificate"),
             Err(why) => {
                 let why = why.to_string();
                 if why != told {
-                    tracing::info!(?material, why, "cannot renew a certificate that is due; retrying");
+                    tracing::info!(%material, why, "cannot renew a certificate that is due; retrying");
                 }
                 told = why;
             }

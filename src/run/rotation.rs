@@ -136,10 +136,10 @@ impl Rotation {
             let (mut known, mut nobody) = (BTreeSet::new(), false);
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
                 match renewal::renew(&material, &door).await {
-                    Ok(()) => tracing::info!(?material, "renewed a certificate for the new authority"),
+                    Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
                     Err(why) => {
                         nobody |= matches!(why, RenewError::NoKey(_));
-                        tracing::warn!(?material, %why, "cannot renew a certificate for the new authority");
+                        tracing::warn!(%material, %why, "cannot renew a certificate for the new authority");
                     }
                 }
             }

@@ -167,7 +167,7 @@ impl Material {
         let mut expiry = ExpiryLog::default();
         loop {
             if let Some(notice) = self.validity().and_then(|validity| expiry.due(validity, SystemTime::now())) {
-                tracing::warn!(material = ?self, %notice, "renew a certificate");
+                tracing::warn!(material = %self, %notice, "renew a certificate");
             }
             tokio::select! {
                 () = &mut stop => return,
@@ -182,7 +182,7 @@ impl Material {
                 Ok(Ok(changed)) => {
                     complaint.clear();
                     if changed {
-                        tracing::info!(material = ?self, "certificates reloaded");
+                        tracing::info!(material = %self, "certificates reloaded");
                     }
                 }
                 Ok(Err(LoadError(text))) if text != complaint => {

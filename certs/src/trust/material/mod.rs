@@ -338,6 +338,16 @@ fn require(wanted: &Identity, has: &[Identity], files: &Files) -> Result<(), Loa
     )))
 }
 
+impl std::fmt::Display for Material {
+    /// Names the certificate by its file, for logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.files.load().cert {
+            Some(cert) => write!(f, "{}", cert.display()),
+            None => f.write_str("authorities without a certificate"),
+        }
+    }
+}
+
 impl std::fmt::Debug for Material {
     /// Shows files and identities, never keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
