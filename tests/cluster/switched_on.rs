@@ -139,6 +139,8 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     };
     assert_eq!(ask("")[1], "world\n");
     assert_eq!(said(&here(&two, "dc2", "causeway kv get hello")), "world\n");
+    let elsewhere = format!("bash -c '. {}/dc2/env && causeway kv get hello'", two.display());
+    assert_eq!(said(&run(&strange, &elsewhere)), "world\n", "from another directory");
     // An unknown token, then none.
     let made_up = "unset CONSUL_HTTP_TOKEN_FILE; CONSUL_HTTP_TOKEN=9f2b7c1e-0000-4000-8000-000000000001";
     assert!(

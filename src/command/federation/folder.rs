@@ -33,7 +33,7 @@ pub(super) struct Site {
     /// Host and port shared by all its gateways: a load balancer or port forwarding.
     pub(super) public: Option<(String, u16)>,
     /// Location of its folder on these machines, with a trailing slash, for the command line and systemd, which cannot derive it. Empty:
-    /// the working directory, and the settings directory of the systemd unit.
+    /// wherever `env` lies, and the settings directory of the systemd unit.
     pub(super) dir: String,
     /// Listener of its gateways for links; `None`: they only dial out.
     pub(super) listen: Option<SocketAddr>,
@@ -56,11 +56,6 @@ impl Site {
         let any: IpAddr = if host.contains(':') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         site.listen = Some(SocketAddr::new(site.loopback().unwrap_or(any), port));
         Ok(site)
-    }
-
-    /// Path of a file in its folder, including the location.
-    fn placed(&self, of: &str) -> String {
-        format!("{}{}/{of}", self.dir, self.name)
     }
 
     /// File name of the trusted authorities.
@@ -160,14 +155,21 @@ impl Site {
     /// Environment variables for the command line. It uses the server's certificate, which the agent renews.
     pub(super) fn env(&self) -> String {
         let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS);
-        let here = if self.dir.is_empty() { "$PWD/" } else { "" };
-        let file = |of: &str| {
-            let mut path = self.placed(of);
-            for special in ["\\", "\"", "$", "`"] {
-                path = path.replace(special, &format!("\\{special}"));
-            }
-            format!("\"{here}{path}\"")
-        };
+        let mut place = format!("{}{}", self.dir, self.name);
+        for special in ["\\", "\"", "$", "`"] {
+            place = place.replace(special, &format!("\\{special}"));
+        }
+        let mut locate = String::new();
+        if self.dir.is_empty() {
+            // bash and zsh tell a file that is sourced where it lies; other shells look in the working directory.
+            let [own, _] = self.pair("server");
+            locate = format!(
+                "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && pwd)\n\
+                 [ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
+            );
+            place = "$causeway_dir".to_owned();
+        }
+        let file = |of: &str| format!("\"{place}/{of}\"");
         let (ca, [cert, key]) = (file(&self.ca()), self.pair("server").map(|of| file(&of)));
         let token = if self.access.is_some() {
             format!("export CONSUL_HTTP_TOKEN_FILE={}\n", file("token"))
@@ -175,7 +177,7 @@ impl Site {
             String::new()
         };
         format!(
-            "export CONSUL_HTTP_ADDR='https://{at}' CONSUL_TLS_SERVER_NAME='server.{}.{}' CONSUL_CACERT={ca}\n\
+            "{locate}export CONSUL_HTTP_ADDR='https://{at}' CONSUL_TLS_SERVER_NAME='server.{}.{}' CONSUL_CACERT={ca}\n\
              export CONSUL_CLIENT_CERT={cert} CONSUL_CLIENT_KEY={key}\n{token}",
             self.name, self.domain
         )
