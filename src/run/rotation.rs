@@ -56,7 +56,14 @@ impl Rotation {
     /// Edits the configuration files, on a blocking thread.
     async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), String> {
         let (sources, plan) = (self.reloader.sources.clone(), self.reloader.shared.plan.clone());
-        let done = tokio::task::spawn_blocking(move || rewrite(&holders(&sources, &plan), change)).await;
+        let all = move || {
+            // This node does not use them, and the unit lets it write only to its own folder.
+            if let Err(error) = rewrite(&other_roles(&sources, &plan.datacenter), &change) {
+                tracing::warn!(%error, "settings for other roles keep what was replaced: remove them, or edit them before they are used");
+            }
+            rewrite(&holders(&sources, &plan), &change)
+        };
+        let done = tokio::task::spawn_blocking(all).await;
         done.map_err(|e| e.to_string())?
     }
 
@@ -341,6 +348,15 @@ fn holders(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
     all
 }
 
+/// Settings and authorities for a gateway, a server or an agent alone, which `federation join` writes beside the datacenter's folder.
+fn other_roles(sources: &Sources, datacenter: &str) -> BTreeSet<PathBuf> {
+    let folders = sources.paths.iter().filter_map(|path| path.canonicalize().ok());
+    let outputs = folders.filter(|dir| dir.ends_with(datacenter)).filter_map(|dir| dir.parent().map(Path::to_owned));
+    let files = ["gateway.json", "ca.pem", "server/server.json", "server/ca.pem", "agent/agent.json", "agent/ca.pem"];
+    let is_of_join = |out: &PathBuf| out.join("gateway.json").is_file();
+    outputs.filter(is_of_join).flat_map(|out| files.map(|file| out.join(file))).collect()
+}
+
 /// Edits files as text, and continues after errors. Owner and mode are kept; symbolic links are reported and left to the tool that
 /// manages them.
 fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -> Result<(), String> {
@@ -357,6 +373,20 @@ fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settings_that_join_wrote_beside_the_folder_are_found() {
+        let out = tempfile::tempdir().unwrap();
+        let out = out.path().canonicalize().unwrap();
+        let write = |name: &str| files::replace(&out.join(name), "{}", 0o600).unwrap();
+        let found =
+            |datacenter| other_roles(&Sources { paths: vec![out.join("dc3")], ..Sources::default() }, datacenter);
+        write("dc3/server.json");
+        write("agent/agent.json");
+        assert!(found("dc3").is_empty(), "not written by join");
+        write("gateway.json");
+        assert!(found("dc3").contains(&out.join("agent/agent.json")) && found("dc4").is_empty());
+    }
 
     #[test]
     fn secrets_are_replaced_wherever_settings_have_them() {
