@@ -18,9 +18,9 @@
 //! - Every machine and the catalog list all machines of the datacenter, and every gateway the servers of all.
 //! - Tokens are known everywhere, new datacenters have joined, and views are current.
 //!
-//! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, `SECONDS=60` injects faults for that long in each, `FLAW=Lease` puts a bug into the
-//! model of Raft ([`raft::Flaw`]). For a failing seed, the test prints the fewest faults that still make it fail. `unseen` lists the product's faults
-//! that the simulation cannot detect.
+//! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60` injects faults for that long in each, `FLAW=Lease` puts a
+//! bug into the model of Raft ([`raft::Flaw`]). For the first failing seed, the test prints the fewest faults that still make it fail; with
+//! `KEEP_GOING=1` it lists all failing seeds instead. `unseen` lists the product's faults that the simulation cannot detect.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads variables and the clock, for progress and for the time that a search may take"
@@ -45,6 +45,7 @@ mod unseen;
 #[allow(dead_code, reason = "some of it is for the tests of gateways alone")]
 mod world;
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -73,6 +74,8 @@ struct Settings {
     /// Time during which faults are injected.
     time: Duration,
     flaw: Option<Flaw>,
+    /// Whether more seeds are run after one has failed.
+    keeps_going: bool,
 }
 
 impl Settings {
@@ -85,8 +88,8 @@ impl Settings {
         })
     }
 
-    /// Runs seeds on all cores until one fails. Returns the simulated time, and the failing seed with its error.
-    fn run_all(self, seeds: Range<u64>) -> (Duration, Option<(u64, String)>) {
+    /// Runs seeds on all cores until one fails. Returns the simulated time, and the failing seeds with their errors.
+    fn run_all(self, seeds: Range<u64>) -> (Duration, BTreeMap<u64, String>) {
         let (began, count) = (Instant::now(), seeds.end - seeds.start);
         let (next, failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
         let (tell, told) = mpsc::channel();
@@ -100,7 +103,7 @@ impl Settings {
                             return;
                         }
                         let ran = self.run(seed, &plan(seed, self.time), &Trace::default());
-                        failed.fetch_or(ran.is_err(), Ordering::Relaxed);
+                        failed.fetch_or(ran.is_err() && !self.keeps_going, Ordering::Relaxed);
                         if tell.send((seed, ran)).is_err() {
                             return;
                         }
@@ -108,20 +111,23 @@ impl Settings {
                 });
             }
             drop(tell);
-            let (mut ran, mut done, mut first) = (Duration::ZERO, 0, None);
+            let (mut ran, mut done, mut failures) = (Duration::ZERO, 0, BTreeMap::new());
             let mut progress_at = began + PROGRESS;
             loop {
                 match told.recv_timeout(progress_at.saturating_duration_since(Instant::now())) {
                     Ok((_, Ok(time))) => (ran, done) = (ran + time, done + 1),
-                    // Of concurrent failures, report the lowest seed, so that the result is reproducible.
                     Ok((seed, Err(why))) => {
-                        first = first.take().filter(|(before, _)| *before < seed).or(Some((seed, why)));
+                        if self.keeps_going {
+                            println!("seed {seed} fails: {why}");
+                        }
+                        failures.insert(seed, why);
+                        done += 1;
                     }
                     Err(RecvTimeoutError::Timeout) => {
                         println!("{done} of {count} seeds in {} min", began.elapsed().as_secs() / 60);
                         progress_at += PROGRESS;
                     }
-                    Err(RecvTimeoutError::Disconnected) => return (ran, first),
+                    Err(RecvTimeoutError::Disconnected) => return (ran, failures),
                 }
             }
         })
@@ -162,15 +168,15 @@ fn no_fault_breaks_a_promise_of_the_federation() {
         let named = Flaw::ALL.into_iter().find(|flaw| format!("{flaw:?}") == name);
         named.unwrap_or_else(|| panic!("FLAW={name} is none of {:?}", Flaw::ALL))
     });
-    let settings = Settings { time: Duration::from_secs(number("SECONDS").unwrap_or(3)), flaw };
-    let seeds = match number("SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("SEEDS").unwrap_or(50),
-    };
-    let count = seeds.end - seeds.start;
-    let (ran, failed) = settings.run_all(seeds);
-    if let Some((seed, why)) = failed {
-        panic!("{}", settings.explain(seed, &why));
+    let keeps_going = number("KEEP_GOING") == Some(1);
+    let settings = Settings { time: Duration::from_secs(number("SECONDS").unwrap_or(3)), flaw, keeps_going };
+    let (first, count) = number("SEED").map_or((0, 50), |seed| (seed, 1));
+    let count = number("SEEDS").unwrap_or(count);
+    let (ran, failures) = settings.run_all(first..first + count);
+    // Of concurrent failures, explain the lowest seed, so that the result is reproducible.
+    if let Some((seed, why)) = failures.first_key_value() {
+        assert!(!keeps_going, "{} of {count} seeds fail: {:?}", failures.len(), failures.keys());
+        panic!("{}", settings.explain(*seed, why));
     }
     println!("{count} seeds: {ran:?} of a federation in {:?}", began.elapsed());
 }
