@@ -127,15 +127,17 @@ pub(crate) enum Message<C> {
         round: u64,
         sent: Duration,
     },
-    /// `matches`: the log equals the leader's up to `index`; otherwise it differs and ends there.
+    /// `matches`: the log equals the leader's up to `index`; otherwise it differs and ends there. `round` and `sent`: of the request.
     Appended {
         matches: bool,
         index: u64,
         round: u64,
+        sent: Option<Duration>,
     },
     Install {
         snapshot: Snapshot,
         round: u64,
+        sent: Duration,
     },
 }
 
@@ -151,10 +153,12 @@ impl<C> Clone for Message<C> {
                 round: *round,
                 sent: *sent,
             },
-            Self::Appended { matches, index, round } => {
-                Self::Appended { matches: *matches, index: *index, round: *round }
+            Self::Appended { matches, index, round, sent } => {
+                Self::Appended { matches: *matches, index: *index, round: *round, sent: *sent }
             }
-            Self::Install { snapshot, round } => Self::Install { snapshot: snapshot.clone(), round: *round },
+            Self::Install { snapshot, round, sent } => {
+                Self::Install { snapshot: snapshot.clone(), round: *round, sent: *sent }
+            }
         }
     }
 }
@@ -183,8 +187,8 @@ struct Follower {
     next: u64,
     matched: u64,
     round: u64,
-    /// Time of the last response.
-    heard: Duration,
+    /// When the last request was sent that it has answered.
+    asked: Option<Duration>,
 }
 
 enum Role {
@@ -339,10 +343,12 @@ impl<C> Raft<C> {
         matches!(&self.role, Role::Leader { since, .. } if self.applied >= *since)
     }
 
-    /// Time since a leader last heard a quorum; `None` on followers.
+    /// Time since a leader sent what a quorum has acknowledged, as `last_quorum_acked` of openraft. `None` on followers, and while the store
+    /// of a new leader may lack what earlier ones committed.
     pub(crate) fn unheard(&self, now: Duration) -> Option<Duration> {
         let Role::Leader { followers, .. } = &self.role else { return None };
-        Some(now.saturating_sub(self.reached(followers, |follower| follower.heard, now)))
+        let asked = self.reached(followers, |follower| follower.asked, Some(now)).filter(|_| self.is_ready())?;
+        Some(now.saturating_sub(asked))
     }
 
     /// Entries in the log after the snapshot.
@@ -520,7 +526,7 @@ impl<C> Raft<C> {
         let Role::Leader { followers, since, .. } = &mut self.role else { return };
         followers.retain(|id, _| others.contains(id));
         for id in others {
-            followers.entry(id).or_insert(Follower { next, matched: 0, round: 0, heard: now });
+            followers.entry(id).or_insert(Follower { next, matched: 0, round: 0, asked: None });
         }
         let (disk, round) = (&self.disk, self.round);
         let committed = (self.committed >= *since).then_some(self.committed);
@@ -533,7 +539,7 @@ impl<C> Raft<C> {
                     let entries = entries.collect();
                     Message::Append { before: (before, term), entries, committed, round, sent: now }
                 }
-                None => Message::Install { snapshot: disk.base.clone(), round },
+                None => Message::Install { snapshot: disk.base.clone(), round, sent: now },
             };
             Effect::Send(*to, (disk.term, message))
         };
@@ -546,7 +552,7 @@ impl<C> Raft<C> {
         if term < self.disk.term {
             // A sender with an old term learns of the new one, and nothing else.
             if matches!(message, Message::Append { .. } | Message::Install { .. } | Message::Candidate { .. }) {
-                self.send(from, Message::Appended { matches: false, index: self.disk.last(), round: 0 });
+                self.send(from, Message::Appended { matches: false, index: self.disk.last(), round: 0, sent: None });
             }
             return;
         }
@@ -577,9 +583,9 @@ impl<C> Raft<C> {
                 if matches {
                     self.effects.push(Effect::Heard { leader: (term, from), sent, committed });
                 }
-                self.send(from, Message::Appended { matches, index, round });
+                self.send(from, Message::Appended { matches, index, round, sent: Some(sent) });
             }
-            Message::Install { snapshot, round } => {
+            Message::Install { snapshot, round, sent } => {
                 self.heard(now, chance);
                 let index = snapshot.index;
                 if index > self.committed {
@@ -593,15 +599,15 @@ impl<C> Raft<C> {
                     self.write();
                     self.effects.push(Effect::Restore(snapshot));
                 }
-                self.send(from, Message::Appended { matches: true, index, round });
+                self.send(from, Message::Appended { matches: true, index, round, sent: Some(sent) });
             }
-            Message::Appended { matches, index, round } => {
+            Message::Appended { matches, index, round, sent } => {
                 let is_late = self.flaw == Some(Flaw::LateAnswer) && matches && index == self.disk.last();
                 let round = if is_late { self.round } else { round };
                 let Role::Leader { followers, .. } = &mut self.role else { return };
                 let Some(follower) = followers.get_mut(&from) else { return };
                 follower.round = follower.round.max(round);
-                follower.heard = now;
+                follower.asked = follower.asked.max(sent);
                 if matches {
                     follower.matched = follower.matched.max(index);
                     follower.next = follower.next.max(follower.matched + 1);

@@ -460,7 +460,7 @@ impl Site {
         self.runs(from) && self.runs(to) && self.is_open(from, to)
     }
 
-    /// Staleness that a server reports.
+    /// Staleness that a server reports, as `Consensus::age` computes it.
     pub(crate) fn contact(&self, at: usize) -> Duration {
         let Some(server) = &self.hosts[at].server else { return Duration::MAX };
         let since = |ms| self.now.saturating_sub(Duration::from_millis(ms)) + SHORTEST_DELAY;
