@@ -5,7 +5,7 @@
 //! Invariants, at every moment:
 //! - A term has one leader, and servers agree on every applied entry and on the keys after it.
 //! - Reads are linearizable, and watches report every change.
-//! - A session lives for its TTL after the last confirmed renewal, a lock has one holder, and its lock delay is kept.
+//! - A session lives for twice its TTL after the last confirmed renewal was requested, a lock has one holder, and its lock delay is kept.
 //! - No server receives a command or snapshot that its release does not know.
 //! - A deleted token opens nothing and does not return by replication; an expired one stays expired, whatever clocks do.
 //! - An agent's view of a service in another datacenter is no staler than it claims, and correct for its index.

@@ -49,6 +49,9 @@ pub(crate) const GATEWAYS: [usize; 2] = [GATEWAY, AGENT];
 pub(crate) const SERVICE: &str = "web";
 /// TTL of sessions.
 const TTL: Duration = Duration::from_secs(3);
+/// Shortest life of a session after a request that creates or renews it: twice the TTL, as in Consul. It does not count from the response,
+/// which may be delayed for any time.
+const LIFE: Duration = TTL.saturating_mul(2);
 /// Concurrent sessions.
 const SESSIONS: usize = 2;
 /// Placeholder for the key of a write that creates a token.
@@ -123,8 +126,8 @@ struct Server {
     /// Watches the first key, which was last changed by entry `seen`.
     watch: Watch,
     seen: u64,
-    /// Pending writes by entry: term and key.
-    writes: BTreeMap<u64, (u64, String)>,
+    /// Pending writes by entry: term, key and time of the request.
+    writes: BTreeMap<u64, (u64, String, Duration)>,
     /// Pending responses to join requests by entry: term, request and response.
     joins: BTreeMap<u64, (u64, Request, Vec<u8>)>,
     reads: BTreeMap<u64, Read>,
@@ -132,6 +135,7 @@ struct Server {
 
 /// A read that waits for a quorum.
 struct Read {
+    began: Duration,
     /// Tokens deleted before it began.
     gone: usize,
     what: ReadKind,
@@ -221,7 +225,7 @@ pub(crate) struct Site {
     ports: BTreeMap<u64, i32>,
     /// Keys that were written once and acknowledged.
     written: BTreeSet<String>,
-    /// Sessions, with the time of their last confirmed renewal.
+    /// Sessions, with the time at which their last confirmed renewal was requested.
     sessions: BTreeMap<String, Duration>,
     lock: Lock,
     /// Existing tokens, and deleted ones, as acknowledged.
@@ -778,9 +782,9 @@ impl Site {
                     match &event {
                         Event::SessionDestroyed { id } if is_first => {
                             self.lock.ended(id, index, self.now);
-                            let since = self.sessions.remove(id).map_or(TTL, |lives| self.now - lives);
+                            let since = self.sessions.remove(id).map_or(LIFE, |asked| self.now - asked);
                             let name = &self.name;
-                            assert!(since >= TTL, "{name}: session {id} ends {since:?} after it was said to live");
+                            assert!(since >= LIFE, "{name}: session {id} ends {since:?} after it was renewed");
                         }
                         Event::LockDelay { .. } => server.delayed_by = Some(index),
                         _ => {}
@@ -801,7 +805,7 @@ impl Site {
                 None
             }
         };
-        let write = server.writes.remove(&index).filter(|(term, _)| *term == entry.term);
+        let write = server.writes.remove(&index).filter(|(term, ..)| *term == entry.term);
         let join = server.joins.remove(&index).filter(|(term, ..)| *term == entry.term);
         if let Some(Kind::Register(request)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
             && let Some(service) = request.service.as_ref().filter(|service| service.name == SERVICE)
@@ -809,8 +813,8 @@ impl Site {
             self.ports.insert(index, service.port);
         }
         if let Some(outcome) = outcome {
-            if let Some((_, key)) = write {
-                self.wrote(at, key, &outcome);
+            if let Some((_, key, began)) = write {
+                self.wrote(at, key, began, &outcome);
             }
             if let Some((_, request, answer)) = join.filter(|_| outcome.done) {
                 self.answer_to_join(request, answer);

@@ -1,6 +1,7 @@
 //! Clients of a simulated datacenter: their requests, and the guarantees once they were answered.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_gateway::federation::join::Refusal;
 use causeway_proto::acl::Token;
@@ -37,7 +38,7 @@ impl Site {
         let (now, number, gone) = (self.now, self.asked, self.gone.len());
         let Some(server) = &mut self.hosts[at].server else { return };
         if server.raft.read(now, number) {
-            server.reads.insert(number, Read { gone, what });
+            server.reads.insert(number, Read { began: now, gone, what });
         }
     }
 
@@ -64,8 +65,8 @@ impl Site {
         self.serve(at);
     }
 
-    /// A client's write is acknowledged.
-    pub(super) fn wrote(&mut self, at: usize, key: String, outcome: &Outcome) {
+    /// A client's write, requested at `began`, is acknowledged.
+    pub(super) fn wrote(&mut self, at: usize, key: String, began: Duration, outcome: &Outcome) {
         let index = outcome.index;
         if key == LOCK {
             // The lock is taken, or the session has ended: a valid response as well.
@@ -83,7 +84,7 @@ impl Site {
         } else if let Some(token) = number("offer/") {
             self.offers.push(token);
         } else if let Some(id) = key.strip_prefix("session/") {
-            self.sessions.insert(id.to_owned(), self.now);
+            self.sessions.insert(id.to_owned(), began);
         } else if key == SERVICE {
             let newest = self.registered.last().map_or(0, |(_, newest)| *newest);
             self.registered.push((self.now, index.max(newest)));
@@ -152,7 +153,7 @@ impl Site {
         if let Some((term, index)) = self.write(at, command)
             && let Some(server) = &mut self.hosts[at].server
         {
-            server.writes.insert(index, (term, name));
+            server.writes.insert(index, (term, name, self.now));
         }
     }
 
@@ -178,7 +179,7 @@ impl Site {
     /// Completes a read and asserts that it is no older than what was acknowledged before it began.
     pub(super) fn read(&mut self, at: usize, number: u64) {
         let Some(server) = &mut self.hosts[at].server else { return };
-        let Some(Read { gone, what }) = server.reads.remove(&number) else { return };
+        let Some(Read { began, gone, what }) = server.reads.remove(&number) else { return };
         let state = server.store.state();
         let opens = self.gone[..gone].iter().rev().take(TOKENS).find(|token| tokens::opens(&state, **token));
         assert_eq!(opens, None, "{}: server {at} lets in who shows a token that was deleted before", self.name);
@@ -186,8 +187,8 @@ impl Site {
             ReadKind::Key(key, known) => (key, known),
             ReadKind::Renewal(id) => {
                 let lives = server.expiry.renew(self.start + self.now, &id) != Renewal::Ending;
-                if let Some(told) = self.sessions.get_mut(&id).filter(|_| lives && state.session(&id).0.is_some()) {
-                    *told = self.now;
+                if let Some(asked) = self.sessions.get_mut(&id).filter(|_| lives && state.session(&id).0.is_some()) {
+                    *asked = began.max(*asked);
                 }
                 return;
             }
