@@ -248,6 +248,14 @@ pub struct Machine<C> {
     age: Duration,
     /// When the stream was opened or last sent an event.
     last_event: Option<Instant>,
+    /// While the server of the stream says that it lags behind its leader: the time as of which its data is complete.
+    lags_since: Option<Instant>,
+}
+
+/// The time as of which the data of a server is complete, if it reported a staleness of `contact` at `now` and that is too much to count as
+/// current. `unknown`: in its place, if the server cannot tell.
+fn lags_since(now: Instant, contact: Duration, unknown: Instant) -> Option<Instant> {
+    (contact > BEHIND).then(|| now.checked_sub(contact).filter(|_| contact < AGELESS).unwrap_or(unknown))
 }
 
 /// Whether to publish a new state.
@@ -273,6 +281,7 @@ impl<C: Content> Machine<C> {
             seen_absent: false,
             age: Duration::ZERO,
             last_event: None,
+            lags_since: None,
         }
     }
 
@@ -285,7 +294,7 @@ impl<C: Content> Machine<C> {
 
     /// A stream was opened. It starts with a snapshot of this age.
     pub fn opened(&mut self, now: Instant, age: Duration) {
-        (self.age, self.last_event) = (age, Some(now));
+        (self.age, self.last_event, self.lags_since) = (age, Some(now), None);
     }
 
     /// Handles one event of the stream.
@@ -303,12 +312,11 @@ impl<C: Content> Machine<C> {
             (None, Some(whole)) if self.up => whole,
             _ => return Err(Violation::NoSnapshot),
         };
-        let mut cut_off = None;
         let changed = match event.change {
             None => false,
             Some(Change::Heartbeat(beat)) => {
-                // The server has lost contact with its leader, so the content may be out of date.
-                cut_off = Some(Duration::from_millis(beat.last_contact_ms)).filter(|contact| *contact > BEHIND);
+                let contact = Duration::from_millis(beat.last_contact_ms);
+                self.lags_since = lags_since(now, contact, self.heard.unwrap_or(now));
                 false
             }
             Some(change) => {
@@ -332,15 +340,17 @@ impl<C: Content> Machine<C> {
             self.whole = whole;
             self.index = event.index;
             self.up = true;
-            self.behind = !age.is_zero();
-            self.heard = now.checked_sub(age);
+            self.behind = !age.is_zero() || self.lags_since.is_some();
+            self.heard = self.lags_since.or(now.checked_sub(age));
             self.down = None;
             self.seen_absent = is_absent;
             return Ok(Effect::Publish);
         }
         self.index = self.index.max(event.index);
-        if let Some(contact) = cut_off {
-            return Ok(self.cut_off(now, contact));
+        // A server that catches up sends changes of long ago. Only a heartbeat says that it is current again.
+        if let Some(then) = self.lags_since {
+            let is_news = self.lag(then);
+            return Ok(if changed || is_news { Effect::Publish } else { Effect::Quiet });
         }
         // Only complete content gets here: a partial snapshot does not confirm what is served meanwhile.
         self.heard = Some(now);
@@ -355,18 +365,14 @@ impl<C: Content> Machine<C> {
         if news { Effect::Publish } else { Effect::Quiet }
     }
 
-    /// The server of the stream has had no contact with a leader for this long, so its data is that old.
-    fn cut_off(&mut self, now: Instant, contact: Duration) -> Effect {
-        let then = if contact < AGELESS { now.checked_sub(contact) } else { None }.or(self.heard);
-        let is_known = match (self.heard, then) {
-            (Some(heard), Some(then)) => heard.max(then).duration_since(heard.min(then)) < UNDER_WAY,
-            (heard, then) => heard == then,
-        };
+    /// The content is complete only as of this time, like the data of its server. Returns whether that is news for readers.
+    fn lag(&mut self, then: Instant) -> bool {
+        let is_known = self.heard.is_some_and(|heard| heard.max(then).duration_since(heard.min(then)) < UNDER_WAY);
         if self.behind && is_known {
-            return Effect::Quiet;
+            return false;
         }
-        (self.behind, self.heard) = (true, then);
-        Effect::Publish
+        (self.behind, self.heard) = (true, Some(then));
+        true
     }
 
     /// The stream ended, was silent for [`SILENCE`], or could not be opened.
@@ -530,6 +536,23 @@ mod tests {
         m.opened(t, old);
         assert_eq!(m.handle(t, event(5, true, true, Change::Node(NodeChange { node: None }))), Ok(Effect::Quiet));
         assert!(!m.is_whole() && !m.is_absent(), "there may be one now");
+    }
+
+    /// A server that was away applies what it missed step by step, and publishes each step.
+    #[test]
+    fn changes_from_a_server_that_catches_up_confirm_nothing() {
+        let (t, old) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs(60));
+        let beat = |last_contact_ms| event(5, false, false, Change::Heartbeat(Heartbeat { last_contact_ms }));
+        let mut m = Machine::<ServiceContent>::new();
+        m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
+        m.handle(t, beat(60_000)).unwrap();
+        assert_eq!(m.handle(t, event(6, false, true, upsert("a", 2))), Ok(Effect::Publish));
+        assert_eq!((ports(&m), m.state().age(t)), (vec![2], Some(old)));
+        // A subscriber that is too slow for the changes gets a snapshot.
+        assert_eq!(m.handle(t, event(7, true, true, upsert("a", 3))), Ok(Effect::Publish));
+        assert_eq!((ports(&m), m.state().age(t)), (vec![3], Some(old)));
+        assert_eq!(m.handle(t, beat(10)), Ok(Effect::Publish));
+        assert_eq!(m.state().age(t), None);
     }
 
     /// A process that was paused first reads the events that arrived before and during the pause.
