@@ -138,7 +138,8 @@ impl Follower {
         }
         if self.stream.is_none() && self.again_at <= now {
             self.stream = self.open(now, sites, wan, chance);
-            self.view.opened(start + now, Duration::ZERO);
+            let contact = self.stream.as_ref().map(|stream| of.contact(stream.server.0));
+            self.view.opened(start + now, Duration::ZERO, contact.unwrap_or_default());
             self.heard = now;
         }
         let is_whole = self.stream.as_ref().is_some_and(|stream| {
@@ -168,6 +169,8 @@ impl Follower {
                     if effect.expect("a view takes what its server sends") == Effect::Publish {
                         self.seen = self.view.state();
                         self.attempt = 0;
+                        // A reader may run between two events.
+                        self.judge(start + now, now, of);
                     }
                 }
             }

@@ -292,9 +292,10 @@ impl<C: Content> Machine<C> {
         Self { index: event.index, heard: whole.is_some().then_some(heard), whole, ..Self::new() }
     }
 
-    /// A stream was opened. It starts with a snapshot of this age.
-    pub fn opened(&mut self, now: Instant, age: Duration) {
-        (self.age, self.last_event, self.lags_since) = (age, Some(now), None);
+    /// A stream was opened. It starts with a snapshot of this age, from a server that reported a staleness of `contact` then.
+    pub fn opened(&mut self, now: Instant, age: Duration, contact: Duration) {
+        let then = now.checked_sub(age).unwrap_or(now);
+        (self.age, self.last_event, self.lags_since) = (age, Some(now), lags_since(then, contact, then));
     }
 
     /// Handles one event of the stream.
@@ -523,19 +524,31 @@ mod tests {
     fn content_that_is_old_from_the_start_says_so() {
         let (t, old) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs(60));
         let mut m = Machine::<ServiceContent>::new();
-        m.opened(t, old);
+        m.opened(t, old, Duration::ZERO);
         assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
         assert_eq!((ports(&m), m.state().age(t)), (vec![1], Some(old)));
         m.broken(Reason::Unreachable);
         assert_eq!((m.state().age(t), m.state().down), (Some(old), Some(Reason::Unreachable)));
         // The next stream is current.
-        m.opened(t, Duration::ZERO);
+        m.opened(t, Duration::ZERO, Duration::ZERO);
         m.handle(t, event(6, true, true, upsert("a", 2))).unwrap();
         assert_eq!((ports(&m), m.state().age(t)), (vec![2], None));
         let mut m = Machine::<NodeContent>::new();
-        m.opened(t, old);
+        m.opened(t, old, Duration::ZERO);
         assert_eq!(m.handle(t, event(5, true, true, Change::Node(NodeChange { node: None }))), Ok(Effect::Quiet));
         assert!(!m.is_whole() && !m.is_absent(), "there may be one now");
+    }
+
+    /// The first lookup is answered from the snapshot, before a heartbeat is read.
+    #[test]
+    fn a_snapshot_is_as_old_as_the_data_of_its_server() {
+        let (t, seconds) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs);
+        for (age, contact, told) in [(0, 1, None), (0, 60, Some(60)), (30, 60, Some(90)), (30, u64::MAX, Some(30))] {
+            let mut m = Machine::<ServiceContent>::new();
+            m.opened(t, seconds(age), seconds(contact));
+            assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
+            assert_eq!(m.state().age(t), told.map(seconds), "{age} s, {contact} s");
+        }
     }
 
     /// A server that was away applies what it missed step by step, and publishes each step.
@@ -561,18 +574,18 @@ mod tests {
         let t = Instant::now();
         let woken = t + Duration::from_secs(60);
         let mut m = Machine::<ServiceContent>::new();
-        m.opened(t, Duration::ZERO);
+        m.opened(t, Duration::ZERO, Duration::ZERO);
         assert_eq!(m.handle(woken, event(5, true, true, upsert("a", 1))), Err(Violation::Late));
         m.broken(Violation::Late.reason());
         assert!(!m.is_whole());
-        m.opened(t, Duration::ZERO);
+        m.opened(t, Duration::ZERO, Duration::ZERO);
         m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
         let beat = event(5, false, false, Change::Heartbeat(Heartbeat::default()));
         assert_eq!(m.handle(woken, beat), Err(Violation::Late));
         assert_eq!(m.broken(Violation::Late.reason()), Effect::Publish);
         assert_eq!((ports(&m), m.state().age(woken)), (vec![1], Some(Duration::from_secs(60))));
         // The next stream is current.
-        m.opened(woken, Duration::ZERO);
+        m.opened(woken, Duration::ZERO, Duration::ZERO);
         m.handle(woken, event(6, true, true, upsert("a", 2))).unwrap();
         assert_eq!((ports(&m), m.state().age(woken)), (vec![2], None));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use causeway_proto::meta::{self, Consistency, Meta};
+use causeway_proto::meta::{self, AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
 use causeway_proto::view::SubscribeRequest;
@@ -157,7 +157,8 @@ async fn follow<C: Topic>(
         Ok(Ok(_)) if asked.elapsed() >= SILENCE => return End::Broken(ViewError::Deadline),
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
-            machine.opened(Instant::now(), meta::last_known(response.metadata().as_ref()).unwrap_or_default());
+            let age = meta::last_known(response.metadata().as_ref()).unwrap_or_default();
+            machine.opened(Instant::now(), age, AnswerMeta::of(&response).last_contact);
             response.into_inner()
         }
         Ok(Err(status)) => {
