@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_certs::tasks::Tasks;
@@ -17,11 +17,11 @@ use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::freshness::{Freshness, SILENCE, is_late};
 use super::last_known::LastKnown;
 use super::topic::{Next, Position, Topic};
 use super::wire::Splitter;
@@ -35,10 +35,8 @@ use crate::link::peer_limits::{self, Bound};
 const MAX_REQUEST: usize = 64 << 10;
 /// Timeout for receiving it.
 const ASK_TIME: Duration = Duration::from_secs(5);
-/// Silence after which a remote stream counts as broken; the remote server sends a heartbeat every second.
-const SILENCE: Duration = Duration::from_secs(4);
-/// Silence after which the content no longer counts as current.
-const STALE_AFTER: Duration = Duration::from_secs(2);
+/// Requests for a remote stream whose responses may be late before that is an error.
+const ATTEMPTS: usize = 2;
 /// Timeout for reopening a broken stream before subscribers are told.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A stream that breaks within this time of its start is not reopened at once.
@@ -98,23 +96,28 @@ struct Shared {
     /// Headers of the remote response, or its error.
     head: watch::Sender<Option<Head>>,
     subscribers: watch::Sender<usize>,
-    /// When the remote stream last sent something.
-    heard: Mutex<Instant>,
+    freshness: Mutex<Freshness>,
 }
 
 impl Shared {
-    fn new() -> Self {
+    fn new(now: Instant) -> Self {
         Self {
             topic: Mutex::default(),
             changed: watch::Sender::new(0),
             head: watch::Sender::new(None),
             subscribers: watch::Sender::new(0),
-            heard: Mutex::new(Instant::now()),
+            freshness: Mutex::new(Freshness::new(now)),
         }
     }
 
     fn topic(&self) -> MutexGuard<'_, Topic> {
         lock(&self.topic)
+    }
+
+    /// Another remote stream continues the topic.
+    fn reopened(&self, now: Instant) {
+        self.topic().reopened();
+        lock(&self.freshness).reopened(now);
     }
 
     fn finish(&self, status: Status) {
@@ -138,6 +141,7 @@ struct Inner {
     bounds: Bounds,
     tasks: Tasks,
     stop: CancellationToken,
+    clock: fn() -> Instant,
 }
 
 /// Shares views of other datacenters among subscribers; cheap to clone.
@@ -169,6 +173,10 @@ fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
 
 impl ViewMultiplexer {
     pub(crate) fn new(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken) -> Self {
+        Self::with_clock(away, bounds, tasks, stop, Instant::now)
+    }
+
+    fn with_clock(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken, clock: fn() -> Instant) -> Self {
         Self(Arc::new(Inner {
             away,
             topics: Mutex::default(),
@@ -178,6 +186,7 @@ impl ViewMultiplexer {
             bounds,
             tasks,
             stop,
+            clock,
         }))
     }
 
@@ -222,9 +231,8 @@ impl ViewMultiplexer {
         };
         let (seat, headers, end) = match answer {
             Ok(mut headers) => {
-                let silent = lock(&seat.shared.heard).elapsed();
-                if silent >= STALE_AFTER {
-                    headers.insert(LAST_KNOWN, in_ms(silent));
+                if let Some(age) = lock(&seat.shared.freshness).age(inner.now()) {
+                    headers.insert(LAST_KNOWN, in_ms(age));
                 }
                 (seat, headers, None)
             }
@@ -264,6 +272,10 @@ fn stopping() -> Status {
 }
 
 impl Inner {
+    fn now(&self) -> Instant {
+        (self.clock)()
+    }
+
     /// Subscribes to a topic; the flag tells whether a stream has to be started. `None`: the limit of topics is reached.
     fn subscribe(self: &Arc<Self>, key: &ViewKey) -> Result<Option<(Subscription, bool)>, Status> {
         if self.stop.is_cancelled() {
@@ -273,7 +285,7 @@ impl Inner {
         let (shared, begun) = match topics.get(key) {
             Some(shared) => (Arc::clone(shared), false),
             None if topics.len() >= self.bounds.topics => return Ok(None),
-            None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new()))), true),
+            None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new(self.now())))), true),
         };
         if self.subscribers.fetch_add(1, Ordering::Relaxed) >= self.bounds.subscribers {
             self.subscribers.fetch_sub(1, Ordering::Relaxed);
@@ -297,7 +309,7 @@ impl Inner {
         why: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
         let (key, most) = content_with.filter(|_| Reason::of(why) == Reason::Unreachable)?;
-        let (shared, age) = lock(&self.last_known).recall(&key, Instant::now().into_std(), most)?;
+        let (shared, age) = lock(&self.last_known).recall(&key, self.now(), most)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         headers.insert(LAST_KNOWN, in_ms(age));
         self.subscribers.fetch_add(1, Ordering::Relaxed);
@@ -390,8 +402,8 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
     match Reason::of(&status) {
         Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
-            let heard = *lock(&shared.heard);
-            lock(&inner.last_known).learn(key.clone(), Arc::clone(&shared), kept.bytes, heard.into_std());
+            let heard = lock(&shared.freshness).confirmed;
+            lock(&inner.last_known).learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
         }
         Reason::Denied | Reason::NoPath => lock(&inner.last_known).forget(&key),
         _ => {}
@@ -435,10 +447,10 @@ async fn follow_stream(
     head: http::request::Parts,
     ask: Bytes,
 ) -> Status {
-    let mut stream = match open(&inner.away, subscription_request(&head, &ask)).await {
+    let mut stream = match open(inner, &head, &ask).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
-            *lock(&shared.heard) = Instant::now();
+            *lock(&shared.freshness) = Freshness::new(inner.now());
             shared.head.send_replace(Some(Ok(headers)));
             stream
         }
@@ -448,7 +460,7 @@ async fn follow_stream(
     let mut later = head;
     later.headers.remove(TRACEPARENT);
     let mut link = stream.link.take();
-    let mut opened = Instant::now();
+    let mut opened = inner.now();
     let mut refresh: Option<BoxFuture<'_, Result<(HeaderMap, Remote), Status>>> = None;
     let mut not_before = opened;
     loop {
@@ -471,28 +483,30 @@ async fn follow_stream(
             renewed = renewed => {
                 refresh = None;
                 if let Ok((_, renewed)) = renewed {
-                    (stream, opened) = (renewed, Instant::now());
+                    (stream, opened) = (renewed, inner.now());
                     link = stream.link.take();
                     not_before = opened;
-                    shared.topic().reopened();
+                    shared.reopened(opened);
                 }
                 continue;
             }
             () = leaves => {
                 // The link is draining: the view moves to another one before it is closed, unnoticed by subscribers.
                 link = None;
-                refresh = Some(Box::pin(open(&inner.away, subscription_request(&later, &ask))));
+                refresh = Some(Box::pin(open(inner, &later, &ask)));
                 continue;
             }
             event = tokio::time::timeout(SILENCE, stream.next()) => event,
         };
+        let now = inner.now();
+        let is_late = is_late(lock(&shared.freshness).last_event, now);
         let broken = match event {
-            Ok(Ok(event)) => {
-                *lock(&shared.heard) = Instant::now();
+            Ok(Ok(event)) if !is_late => {
                 let mut topic = shared.topic();
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
+                lock(&shared.freshness).hear(now, !topic.is_renewing());
                 let (bytes, long, too_long) = (topic.bytes(), topic.is_long(), topic.is_too_long());
                 drop(topic);
                 shared.changed.send_modify(|n| *n += 1);
@@ -502,27 +516,27 @@ async fn follow_stream(
                 if too_long {
                     return Reason::Draining.status("the view changes faster than it can be sent; subscribe again");
                 }
-                if long && refresh.is_none() && Instant::now() >= not_before {
-                    not_before = Instant::now() + REFRESH;
-                    refresh = Some(Box::pin(open(&inner.away, subscription_request(&later, &ask))));
+                if long && refresh.is_none() && now >= not_before {
+                    not_before = now + REFRESH;
+                    refresh = Some(Box::pin(open(inner, &later, &ask)));
                 }
                 continue;
             }
             Ok(Err(status)) => status,
-            Err(_) => Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out")),
+            Ok(Ok(_)) | Err(_) => Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out")),
         };
         // Another link or server may continue the view, unnoticed by subscribers.
-        if opened.elapsed() < STEADY {
+        if now.saturating_duration_since(opened) < STEADY {
             return broken;
         }
         refresh = None;
-        match tokio::time::timeout(REOPEN_TIMEOUT, open(&inner.away, subscription_request(&later, &ask))).await {
+        match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &ask)).await {
             Ok(Ok((_, again))) => {
                 tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
                 metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
-                (stream, opened) = (again, Instant::now());
+                (stream, opened) = (again, inner.now());
                 link = stream.link.take();
-                shared.topic().reopened();
+                shared.reopened(opened);
             }
             Ok(Err(status)) => return status,
             Err(_) => return broken,
@@ -564,7 +578,19 @@ impl Remote {
     }
 }
 
-async fn open(away: &Door, request: Request) -> Result<(HeaderMap, Remote), Status> {
+/// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old as the request.
+async fn open(inner: &Inner, head: &http::request::Parts, ask: &Bytes) -> Result<(HeaderMap, Remote), Status> {
+    for _ in 0..ATTEMPTS {
+        let asked = inner.now();
+        let opened = open_once(&inner.away, subscription_request(head, ask)).await?;
+        if !is_late(asked, inner.now()) {
+            return Ok(opened);
+        }
+    }
+    Err(Reason::Deadline.status("the other datacenter responds too slowly for a view; subscribe again"))
+}
+
+async fn open_once(away: &Door, request: Request) -> Result<(HeaderMap, Remote), Status> {
     let response = away.call(request).await.map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
@@ -576,36 +602,124 @@ async fn open(away: &Door, request: Request) -> Result<(HeaderMap, Remote), Stat
 
 #[cfg(test)]
 mod tests {
-    use std::sync::OnceLock;
+    use std::cell::Cell;
 
     use causeway_proto::meta::last_known;
+    use causeway_proto::view::view_event::Change;
+    use causeway_proto::view::{Heartbeat, NamesChange, ViewEvent};
+    use prost::Message;
+    use tokio::sync::{mpsc, oneshot};
 
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
 
-    #[tokio::test]
-    async fn a_view_that_took_long_to_begin_is_current() {
-        let views = Arc::new(OnceLock::<ViewMultiplexer>::new());
-        let asked = Arc::clone(&views);
+    thread_local! {
+        /// A test and its tasks have one thread.
+        static NOW: Cell<Instant> = Cell::new(Instant::now());
+    }
+
+    /// Advances the clock and runs no timer, as a pause of the process does.
+    fn pause(time: Duration) {
+        NOW.set(NOW.get() + time);
+    }
+
+    async fn soon<T>(work: impl Future<Output = T>) -> T {
+        tokio::time::timeout(LONG, work).await.expect("it happens")
+    }
+
+    /// Subscriptions that arrive at the other datacenter.
+    struct Server(mpsc::Receiver<oneshot::Sender<Response>>);
+
+    /// The other datacenter's end of a stream.
+    struct Events(mpsc::Sender<Bytes>);
+
+    impl Server {
+        /// Responds to the next subscription, which takes this long to arrive.
+        async fn accept(&mut self, delay: Duration) -> Events {
+            let respond = soon(self.0.recv()).await.unwrap();
+            let (events, sent) = mpsc::channel(4);
+            let frames = futures::stream::unfold(sent, |mut sent| async move {
+                Some((Ok::<_, Status>(Frame::data(sent.recv().await?)), sent))
+            });
+            let response = http::Response::new(Body::new(StreamBody::new(frames)));
+            assert!(respond.send(response).is_ok());
+            pause(delay);
+            Events(events)
+        }
+    }
+
+    impl Events {
+        /// Returns once the gateway has read the event.
+        async fn send(&self, reset: bool, complete: bool, change: Change) {
+            let event = ViewEvent { index: 1, reset, complete, change: Some(change) }.encode_to_vec();
+            let length = u32::try_from(event.len()).unwrap().to_be_bytes();
+            self.0.try_send([&[0][..], &length, &event].concat().into()).unwrap();
+            // Fails if the gateway has closed the stream.
+            drop(soon(self.0.reserve_many(self.0.max_capacity())).await);
+        }
+
+        async fn snapshot(&self, reset: bool, complete: bool) {
+            self.send(reset, complete, Change::Names(NamesChange::default())).await;
+        }
+
+        async fn heartbeat(&self, last_contact_ms: u64) {
+            self.send(false, false, Change::Heartbeat(Heartbeat { last_contact_ms })).await;
+        }
+    }
+
+    fn gateway() -> (ViewMultiplexer, Server) {
+        let (ask, asked) = mpsc::channel(4);
         let away = Door::from_fn(move |_: Request| {
-            let asked = Arc::clone(&asked);
-            async move {
-                for shared in lock(&asked.get().unwrap().0.topics).values() {
-                    *lock(&shared.heard) = Instant::now().checked_sub(LONG).unwrap();
-                }
-                let silent = futures::stream::pending::<Result<Frame<Bytes>, Status>>();
-                Ok(http::Response::new(Body::new(StreamBody::new(silent))))
-            }
+            let (respond, response) = oneshot::channel();
+            assert!(ask.try_send(respond).is_ok());
+            async move { Ok(response.await.unwrap()) }
         });
-        let bounds = Bounds { topics: 1, subscribers: 1, bytes: 1 << 20 };
-        let views = views.get_or_init(|| ViewMultiplexer::new(away, bounds, Tasks::new(), CancellationToken::new()));
+        let bounds = Bounds { topics: 1, subscribers: 4, bytes: 1 << 20 };
+        let views = ViewMultiplexer::with_clock(away, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
+        (views, Server(asked))
+    }
+
+    async fn subscribe(views: &ViewMultiplexer) -> Response {
         let mut request = http::Request::new(Body::new(Full::new(Bytes::from_static(b"\0\0\0\0\0"))));
         Meta { datacenter: Some("dc2".into()), ..Meta::default() }.write(request.headers_mut());
-        let answer = views.call(request).await;
+        let answer = soon(views.call(request)).await;
         assert!(Status::from_header_map(answer.headers()).is_none());
-        // With a margin for busy machines.
-        assert!(last_known(answer.headers()).unwrap_or_default() < LONG);
+        answer
+    }
+
+    #[tokio::test]
+    async fn a_view_that_took_long_to_begin_is_current() {
+        let (views, mut server) = gateway();
+        let (answer, _events) = tokio::join!(subscribe(&views), server.accept(Duration::from_secs(3)));
+        assert_eq!(last_known(answer.headers()), None);
+    }
+
+    /// The snapshot behind the response may be as old as the request.
+    #[tokio::test]
+    async fn a_response_that_waited_through_a_pause_is_requested_again() {
+        let (views, mut server) = gateway();
+        let both = async { (server.accept(LONG).await, server.accept(Duration::ZERO).await) };
+        let (answer, (late, timely)) = tokio::join!(subscribe(&views), both);
+        assert!(late.0.is_closed() && !timely.0.is_closed());
+        assert_eq!(last_known(answer.headers()), None);
+    }
+
+    #[tokio::test]
+    async fn events_that_waited_through_a_pause_confirm_nothing() {
+        let (views, mut server) = gateway();
+        let age = async || last_known(subscribe(&views).await.headers());
+        let (_first, events) = tokio::join!(subscribe(&views), server.accept(Duration::ZERO));
+        events.snapshot(true, true).await;
+        assert_eq!(age().await, None);
+        pause(LONG);
+        events.heartbeat(0).await;
+        assert_eq!(age().await, Some(LONG));
+        let events = server.accept(Duration::ZERO).await;
+        events.snapshot(true, false).await;
+        assert_eq!(age().await, Some(LONG), "subscribers still get the old snapshot");
+        events.snapshot(false, true).await;
+        assert_eq!(age().await, None);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! queue, so a slow one costs nothing.
 
 pub(crate) mod driver;
+mod freshness;
 mod last_known;
 pub mod topic;
 pub mod wire;

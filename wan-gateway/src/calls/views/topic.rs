@@ -121,6 +121,11 @@ impl Topic {
         self.snapshot.is_some()
     }
 
+    /// Whether a newer snapshot is arriving, which subscribers do not get yet.
+    pub fn is_renewing(&self) -> bool {
+        self.coming.is_some()
+    }
+
     /// Memory for events, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes + self.coming.as_ref().map_or(0, |(_, size)| *size)
