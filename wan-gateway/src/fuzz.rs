@@ -110,7 +110,7 @@ fn events<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Events {
                     let other = again.take().map(|e| e.map(|e| e.mark));
                     let wanted = crate::calls::views::wire::EventFlags { complete: !mark.complete, ..mark };
                     assert_eq!(other, Ok(Some(wanted)), "only what is changed is changed");
-                    all.push(((mark.reset, mark.complete, mark.heartbeat), event.bytes));
+                    all.push(((mark.reset, mark.complete, mark.heartbeat.is_some()), event.bytes));
                 }
                 Err(error) => return (all, Some(error)),
             }

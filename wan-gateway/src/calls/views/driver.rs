@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request, Response};
-use causeway_proto::meta::{GRPC_TIMEOUT, LAST_KNOWN, Meta};
+use causeway_proto::meta::{AnswerMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_proto::trace::TRACEPARENT;
 use futures::future::BoxFuture;
@@ -106,7 +106,7 @@ impl Shared {
             changed: watch::Sender::new(0),
             head: watch::Sender::new(None),
             subscribers: watch::Sender::new(0),
-            freshness: Mutex::new(Freshness::new(now)),
+            freshness: Mutex::new(Freshness::new(now, Duration::ZERO)),
         }
     }
 
@@ -114,10 +114,10 @@ impl Shared {
         lock(&self.topic)
     }
 
-    /// Another remote stream continues the topic.
-    fn reopened(&self, now: Instant) {
+    /// Another remote stream continues the topic, after a response with these headers.
+    fn reopened(&self, now: Instant, headers: &HeaderMap) {
         self.topic().reopened();
-        lock(&self.freshness).reopened(now);
+        lock(&self.freshness).reopened(now, AnswerMeta::read(headers).last_contact);
     }
 
     fn finish(&self, status: Status) {
@@ -229,7 +229,7 @@ impl ViewMultiplexer {
             Ok(head) => head.clone().unwrap_or_else(|| Err(stopping())),
             Err(_) => Err(stopping()),
         };
-        let (seat, headers, end) = match answer {
+        let (seat, mut headers, end) = match answer {
             Ok(mut headers) => {
                 if let Some(age) = lock(&seat.shared.freshness).age(inner.now()) {
                     headers.insert(LAST_KNOWN, in_ms(age));
@@ -243,6 +243,8 @@ impl ViewMultiplexer {
         };
         let changed = seat.shared.changed.subscribe();
         let position = seat.shared.topic().subscribe();
+        // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
+        headers.insert(LAST_CONTACT, in_ms(lock(&seat.shared.freshness).last_contact));
         let subscriber = Subscriber { seat, position, changed, end };
         let stream = futures::stream::unfold(Some(subscriber), |subscriber| async move {
             let mut subscriber = subscriber?;
@@ -262,9 +264,9 @@ impl ViewMultiplexer {
     }
 }
 
-/// Age as a header value; at least 1, since 0 would mean current.
+/// Age as a header value.
 fn in_ms(age: Duration) -> HeaderValue {
-    HeaderValue::from(u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1))
+    HeaderValue::from(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn stopping() -> Status {
@@ -311,7 +313,8 @@ impl Inner {
         let (key, most) = content_with.filter(|_| Reason::of(why) == Reason::Unreachable)?;
         let (shared, age) = lock(&self.last_known).recall(&key, self.now(), most)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
-        headers.insert(LAST_KNOWN, in_ms(age));
+        // At least a millisecond, since 0 would mean current.
+        headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
         self.subscribers.fetch_add(1, Ordering::Relaxed);
         shared.subscribers.send_modify(|n| *n += 1);
         Some((Subscription { inner: Arc::clone(self), shared }, headers))
@@ -450,7 +453,7 @@ async fn follow_stream(
     let mut stream = match open(inner, &head, &ask).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
-            *lock(&shared.freshness) = Freshness::new(inner.now());
+            *lock(&shared.freshness) = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
             shared.head.send_replace(Some(Ok(headers)));
             stream
         }
@@ -482,11 +485,11 @@ async fn follow_stream(
         let event = tokio::select! {
             renewed = renewed => {
                 refresh = None;
-                if let Ok((_, renewed)) = renewed {
+                if let Ok((headers, renewed)) = renewed {
                     (stream, opened) = (renewed, inner.now());
                     link = stream.link.take();
                     not_before = opened;
-                    shared.reopened(opened);
+                    shared.reopened(opened, &headers);
                 }
                 continue;
             }
@@ -502,11 +505,11 @@ async fn follow_stream(
         let is_late = is_late(lock(&shared.freshness).last_event, now);
         let broken = match event {
             Ok(Ok(event)) if !is_late => {
-                let mut topic = shared.topic();
+                let (heartbeat, mut topic) = (event.mark.heartbeat, shared.topic());
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
-                lock(&shared.freshness).hear(now, !topic.is_renewing());
+                lock(&shared.freshness).hear(now, heartbeat, !topic.is_renewing());
                 let (bytes, long, too_long) = (topic.bytes(), topic.is_long(), topic.is_too_long());
                 drop(topic);
                 shared.changed.send_modify(|n| *n += 1);
@@ -531,12 +534,12 @@ async fn follow_stream(
         }
         refresh = None;
         match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &ask)).await {
-            Ok(Ok((_, again))) => {
+            Ok(Ok((headers, again))) => {
                 tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
                 metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
                 (stream, opened) = (again, inner.now());
                 link = stream.link.take();
-                shared.reopened(opened);
+                shared.reopened(opened, &headers);
             }
             Ok(Err(status)) => return status,
             Err(_) => return broken,
@@ -693,6 +696,19 @@ mod tests {
         let (views, mut server) = gateway();
         let (answer, _events) = tokio::join!(subscribe(&views), server.accept(Duration::from_secs(3)));
         assert_eq!(last_known(answer.headers()), None);
+    }
+
+    /// A new subscriber gets no heartbeat before the next one.
+    #[tokio::test]
+    async fn a_new_subscriber_learns_how_stale_the_server_is() {
+        let (views, mut server) = gateway();
+        let (_first, events) = tokio::join!(subscribe(&views), server.accept(Duration::ZERO));
+        events.snapshot(true, true).await;
+        for last_contact_ms in [60_000, 10] {
+            events.heartbeat(last_contact_ms).await;
+            let told = AnswerMeta::read(subscribe(&views).await.headers()).last_contact;
+            assert_eq!(told, Duration::from_millis(last_contact_ms));
+        }
     }
 
     /// The snapshot behind the response may be as old as the request.

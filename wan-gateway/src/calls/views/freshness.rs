@@ -20,24 +20,28 @@ pub(super) struct Freshness {
     pub(super) last_event: Instant,
     /// When a stream last confirmed the content.
     pub(super) confirmed: Instant,
+    /// Staleness that the server of that stream had reported by then.
+    pub(super) last_contact: Duration,
+    /// Staleness that the server of the newest stream last reported.
+    reported: Duration,
 }
 
 impl Freshness {
-    /// The first stream was opened.
-    pub(super) fn new(now: Instant) -> Self {
-        Self { last_event: now, confirmed: now }
+    /// The first stream was opened, at a server that reports this staleness.
+    pub(super) fn new(now: Instant, last_contact: Duration) -> Self {
+        Self { last_event: now, confirmed: now, last_contact, reported: last_contact }
     }
 
     /// Another stream was opened. The content stays as old as it is until that has sent its snapshot.
-    pub(super) fn reopened(&mut self, now: Instant) {
-        self.last_event = now;
+    pub(super) fn reopened(&mut self, now: Instant, last_contact: Duration) {
+        (self.last_event, self.reported) = (now, last_contact);
     }
 
     /// Records an event that is not late. `is_served`: subscribers get it, unlike a piece of a snapshot that is to replace the content.
-    pub(super) fn hear(&mut self, now: Instant, is_served: bool) {
-        self.last_event = now;
+    pub(super) fn hear(&mut self, now: Instant, heartbeat: Option<Duration>, is_served: bool) {
+        (self.last_event, self.reported) = (now, heartbeat.unwrap_or(self.reported));
         if is_served {
-            self.confirmed = now;
+            (self.confirmed, self.last_contact) = (now, self.reported);
         }
     }
 

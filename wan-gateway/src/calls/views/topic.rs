@@ -58,7 +58,7 @@ impl Topic {
     /// Adds the next event of the remote stream.
     pub fn take(&mut self, event: Event) -> Result<(), WireError> {
         let Event { mark, bytes } = event;
-        if mark.heartbeat {
+        if mark.heartbeat.is_some() {
             self.heartbeat = bytes;
             self.beats += 1;
             return Ok(());
@@ -176,6 +176,7 @@ impl Topic {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     use causeway_proto::rejection::Reason;
     use rand::rngs::StdRng;
@@ -185,11 +186,11 @@ mod tests {
     use super::*;
 
     fn event(reset: bool, complete: bool, text: &str) -> Event {
-        Event { mark: EventFlags { reset, complete, heartbeat: false }, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+        Event { mark: EventFlags { reset, complete, heartbeat: None }, bytes: Bytes::copy_from_slice(text.as_bytes()) }
     }
     fn beat() -> Event {
         Event {
-            mark: EventFlags { reset: false, complete: false, heartbeat: true },
+            mark: EventFlags { reset: false, complete: false, heartbeat: Some(Duration::ZERO) },
             bytes: Bytes::from_static(b"beat"),
         }
     }

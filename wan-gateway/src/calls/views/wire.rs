@@ -1,6 +1,9 @@
-//! Splits a view's stream into events, and reads whether each begins or completes a snapshot; the rest is not decoded.
+//! Splits a view's stream into events, and reads heartbeats and whether an event begins or completes a snapshot; the rest is not decoded.
+
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use causeway_proto::view::Heartbeat;
 use prost::Message;
 
 /// Length of gRPC's message prefix: a flag and a length.
@@ -33,11 +36,8 @@ struct EventHeader {
     #[prost(bool, tag = "3")]
     complete: bool,
     #[prost(message, optional, tag = "7")]
-    heartbeat: Option<Nothing>,
+    heartbeat: Option<Heartbeat>,
 }
-
-#[derive(Clone, PartialEq, Message)]
-struct Nothing {}
 
 /// Role of an event in its stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub struct EventFlags {
     pub reset: bool,
     /// Completes the snapshot.
     pub complete: bool,
-    /// Is a heartbeat.
-    pub heartbeat: bool,
+    /// Is a heartbeat, with the staleness that its server reports.
+    pub heartbeat: Option<Duration>,
 }
 
 /// An event as received, with its prefix, in a buffer of its own.
@@ -105,8 +105,8 @@ impl Splitter {
             self.0 = BytesMut::new();
         }
         let outline = EventHeader::decode(bytes.slice(PREFIX..)).map_err(|_| WireError::Garbage)?;
-        let mark =
-            EventFlags { reset: outline.reset, complete: outline.complete, heartbeat: outline.heartbeat.is_some() };
+        let heartbeat = outline.heartbeat.map(|beat| Duration::from_millis(beat.last_contact_ms));
+        let mark = EventFlags { reset: outline.reset, complete: outline.complete, heartbeat };
         Ok(Some(Event { mark, bytes }))
     }
 }
@@ -115,7 +115,7 @@ impl Splitter {
 mod tests {
     use super::*;
     use causeway_proto::view::view_event::Change;
-    use causeway_proto::view::{Heartbeat, NamesChange, ViewEvent};
+    use causeway_proto::view::{NamesChange, ViewEvent};
 
     fn framed(event: &ViewEvent) -> Vec<u8> {
         let body = event.encode_to_vec();
@@ -142,7 +142,7 @@ mod tests {
             for piece in bytes.chunks(cut) {
                 splitter.push(piece);
                 while let Some(event) = splitter.take().unwrap() {
-                    seen.push((event.mark.reset, event.mark.complete, event.mark.heartbeat));
+                    seen.push((event.mark.reset, event.mark.complete, event.mark.heartbeat.is_some()));
                 }
             }
             let want = [(true, false, false), (false, true, false), (false, false, true), (false, true, false)];
