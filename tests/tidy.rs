@@ -143,7 +143,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ),
     (
         "certs/src",
-        &["tasks", "error", "files", "verify", "issue_time", "issue", "trust", "tls", "link", "dial", "serve"],
+        &["clock", "tasks", "error", "files", "verify", "issue_time", "issue", "trust", "tls", "link", "dial", "serve"],
     ),
     ("certs/src/issue", &["signature", "authority", "certificates", "requests", "renewal"]),
     (

@@ -6,6 +6,7 @@
 //! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
 //! issue certificates. [`dial`] makes doors to other processes, [`serve`] accepts their calls.
 
+pub mod clock;
 pub mod dial;
 mod error;
 pub mod files;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
+use causeway_certs::clock::suspended_ms;
 use causeway_proto::command;
 use causeway_proto::rejection::{Interruption, NO_LEADER, Reason};
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -661,22 +662,6 @@ impl SuspendedClock {
         let hidden = self.suspension.hidden_since(at, total, now);
         (ago.saturating_add(Duration::from_millis(hidden.unwrap_or_default())), hidden.is_some())
     }
-}
-
-/// Total time for which the machine was suspended since boot: Linux has one clock that counts it and one that does not.
-#[cfg(target_os = "linux")]
-fn suspended_ms() -> u64 {
-    use rustix::time::{ClockId, Timespec, clock_gettime};
-    let ms = |at: Timespec| at.tv_sec.saturating_mul(1000).saturating_add(at.tv_nsec / 1_000_000);
-    // Read in this order, so that a pause in between is not taken for a suspension.
-    let all = ms(clock_gettime(ClockId::Boottime));
-    u64::try_from(all.saturating_sub(ms(clock_gettime(ClockId::Monotonic)))).unwrap_or_default()
-}
-
-/// Other systems have no such clock.
-#[cfg(not(target_os = "linux"))]
-fn suspended_ms() -> u64 {
-    0
 }
 
 /// Time since a quorum last heard this leader; zero within the lease, when nobody else can lead. A leader that was paused or cut
