@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use arc_swap::ArcSwapOption;
+use causeway_certs::clock;
 use causeway_certs::tasks::Tasks;
 use causeway_proto::door::Door;
 use causeway_proto::jobs;
@@ -424,7 +425,7 @@ impl Views {
         }
         let now = Instant::now();
         let key = key(dc, name);
-        let new = || Slot::new(inner.started, inner.stop.child_token(), inner.saved.token_version());
+        let new = || Slot::new(inner.started, clock::now, inner.stop.child_token(), inner.saved.token_version());
         let (slot, new) = C::table(inner).get_or_new(&key, new)?;
         slot.view_version.touch(now);
         if new {

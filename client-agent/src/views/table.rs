@@ -27,11 +27,19 @@ pub struct ViewVersion {
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]: it has none.
     heard: AtomicU64,
     started: Instant,
+    /// The clock by which the stream dates the content; it counts suspensions of the machine. `None`: there is no stream.
+    clock: Option<fn() -> Instant>,
 }
 
 impl ViewVersion {
     pub(crate) fn new(started: Instant) -> Self {
-        Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard: AtomicU64::new(NO_STREAM), started }
+        let heard = AtomicU64::new(NO_STREAM);
+        Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, clock: None }
+    }
+
+    /// A reader's time by the clock of the stream, which is ahead of the reader's own after a suspension.
+    fn stream_time(&self, now: Instant) -> Instant {
+        self.clock.map_or(now, |clock| clock().max(now))
     }
 
     fn millis(&self, now: Instant) -> u64 {
@@ -46,6 +54,7 @@ impl ViewVersion {
     /// How long the stream has been silent, if that is too long for its content to count as current. After a pause of the process, readers
     /// may run before the stream's own timer.
     pub fn silence(&self, now: Instant) -> Option<Duration> {
+        let now = self.stream_time(now);
         let silence = Duration::from_millis(self.millis(now).saturating_sub(self.heard.load(Ordering::Acquire)));
         (silence >= BEHIND).then_some(silence)
     }
@@ -86,8 +95,8 @@ pub struct LiveValue<T> {
     pub up: bool,
     /// Whether the stream is up but silent.
     pub behind: bool,
-    /// When the stream last confirmed the content; updated only while it is down or silent.
-    pub heard: Option<Instant>,
+    /// When the stream last confirmed the content, by its own clock; updated only while it is down or silent.
+    pub(super) heard: Option<Instant>,
     /// Why the stream is down.
     pub down: Option<Reason>,
     /// Version counter of the view. The content is current while it equals `version`.
@@ -99,8 +108,10 @@ pub struct LiveValue<T> {
 impl<T> LiveValue<T> {
     /// Time since the stream last confirmed the content; `None` while it is current.
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        let is_current = self.up && !self.behind;
-        view::age(now, is_current, self.heard).or_else(|| self.view_version.silence(now))
+        if self.up && !self.behind {
+            return self.view_version.silence(now);
+        }
+        Some(view::age(self.view_version.stream_time(now), self.heard))
     }
 
     /// The value with its age.
@@ -128,9 +139,9 @@ pub(super) struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    pub(super) fn new(started: Instant, cancel: CancellationToken, token_version: u64) -> Self {
+    pub(super) fn new(started: Instant, clock: fn() -> Instant, cancel: CancellationToken, token_version: u64) -> Self {
         Self {
-            view_version: Arc::new(ViewVersion::new(started)),
+            view_version: Arc::new(ViewVersion { clock: Some(clock), ..ViewVersion::new(started) }),
             state: ArcSwap::from_pointee(State {
                 value: None,
                 index: 0,
@@ -278,14 +289,34 @@ impl<T> Table<T> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test's clock")]
+    use std::sync::LazyLock;
+
     use super::*;
+
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+    /// The clock of readers and timers stops meanwhile.
+    #[test]
+    fn content_ages_while_the_machine_is_suspended() {
+        const HOUR: Duration = Duration::from_secs(3600);
+        let slot = Slot::new(*START, || *START + HOUR, CancellationToken::new(), 0);
+        slot.view_version.hear(*START);
+        for up in [true, false] {
+            let heard = Some(*START);
+            slot.publish(State { value: Some(Arc::new(1)), index: 1, up, behind: false, heard, down: None });
+            assert_eq!(slot.live().unwrap().age(*START), Some(HOUR), "up: {up}");
+        }
+        assert_eq!(slot.view_version.silence(*START), Some(HOUR));
+        slot.view_version.hear(*START + HOUR);
+        assert_eq!(slot.view_version.silence(*START), None);
+    }
 
     /// Readers may run before the timer that reports the silence.
     #[test]
     fn content_tells_its_age_at_once_after_a_pause() {
-        let start = Instant::now();
+        let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
-        let slot = Slot::new(start, CancellationToken::new(), 0);
+        let slot = Slot::new(start, || *START, CancellationToken::new(), 0);
         let view = |up| State { value: Some(Arc::new(1)), index: 1, up, behind: false, heard: Some(at(1)), down: None };
         slot.view_version.hear(at(1));
         slot.publish(view(true));

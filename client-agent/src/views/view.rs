@@ -223,12 +223,12 @@ impl<T> Clone for State<T> {
 impl<T> State<T> {
     /// Time since the stream last confirmed the content; `None` while it is current.
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        age(now, self.up && !self.behind, self.heard)
+        (!self.up || self.behind).then(|| age(now, self.heard))
     }
 }
 
-pub(super) fn age(now: Instant, current: bool, heard: Option<Instant>) -> Option<Duration> {
-    (!current).then(|| heard.map_or(Duration::MAX, |at| now.saturating_duration_since(at)))
+pub(super) fn age(now: Instant, heard: Option<Instant>) -> Duration {
+    heard.map_or(Duration::MAX, |at| now.saturating_duration_since(at))
 }
 
 /// State machine of one view.

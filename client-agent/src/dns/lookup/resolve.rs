@@ -1,6 +1,6 @@
 //! Resolves a question: from views in memory, or after waiting for them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
@@ -82,8 +82,7 @@ fn dc<'a>(setup: &'a Setup, dc: Option<&'a str>) -> &'a str {
 /// Whether a view may be used: it is connected, or not too old.
 fn usable<T>(setup: &Setup, live: &LiveValue<T>, now: Instant) -> bool {
     let config = &setup.config;
-    let age = || live.heard.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
-    live.up || (config.allow_stale && age() <= config.max_stale)
+    live.up || (config.allow_stale && live.age(now).is_none_or(|age| age <= config.max_stale))
 }
 
 fn too_old() -> Reply {

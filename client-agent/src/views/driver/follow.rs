@@ -1,9 +1,12 @@
 //! Follows the stream of one view: subscribes, applies changes, and subscribes again when it fails.
+//!
+//! Content is dated by [`clock::now`], so that it ages while the machine is suspended.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use causeway_certs::clock;
 use causeway_proto::meta::{self, AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
@@ -138,7 +141,7 @@ async fn follow<C: Topic>(
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
         // Content cached by the gateways is better than none, and than older content.
-        last_known: machine.replaceable(Instant::now()).filter(|_| is_remote).map(|age| age.min(inner.stale_limit())),
+        last_known: machine.replaceable(clock::now()).filter(|_| is_remote).map(|age| age.min(inner.stale_limit())),
         token: inner.token.load().as_deref().cloned(),
         consistency: Consistency::Stale,
         trace: Some(trace),
@@ -151,14 +154,16 @@ async fn follow<C: Topic>(
     };
     let mut client = ViewsClient::new(inner.door.clone()).max_decoding_message_size(MAX_MESSAGE);
     let ask = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
-    let asked = Instant::now();
+    let asked = clock::now();
     let mut stream = match timeout(OPEN_TIME, ask).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the request.
-        Ok(Ok(_)) if asked.elapsed() >= SILENCE => return End::Broken(ViewError::Deadline),
+        Ok(Ok(_)) if clock::now().saturating_duration_since(asked) >= SILENCE => {
+            return End::Broken(ViewError::Deadline);
+        }
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
             let age = meta::last_known(response.metadata().as_ref()).unwrap_or_default();
-            machine.opened(Instant::now(), age, AnswerMeta::of(&response).last_contact);
+            machine.opened(clock::now(), age, AnswerMeta::of(&response).last_contact);
             response.into_inner()
         }
         Ok(Err(status)) => {
@@ -182,8 +187,8 @@ async fn follow<C: Topic>(
             Ok(Err(status)) => return End::Broken(ViewError::of(dc, &status)),
             Err(_) => return End::Broken(unusable(Violation::Late)),
         };
-        let now = Instant::now();
-        *heard = now;
+        let now = clock::now();
+        *heard = Instant::now();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
             Err(violation) => return End::Broken(unusable(violation)),

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use causeway_certs::clock;
 use causeway_certs::files::{self, SaveRetries};
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
@@ -89,10 +90,10 @@ impl SavedFile {
         self.token_version.load(Ordering::Acquire)
     }
 
-    /// The saved content of a view, and when it was last known to be current.
+    /// The saved content of a view, and when it was last known to be current, by [`clock::now`].
     pub(in crate::views) fn recall(&self, kind: TopicKind, key: &str, most: Duration) -> Option<(ViewEvent, Instant)> {
         let (event, age) = self.lock().saved.recall(kind, key, unix_ms(), most)?;
-        Some((event, Instant::now().checked_sub(age)?))
+        Some((event, clock::now().checked_sub(age)?))
     }
 
     /// Forgets a view whose subject no longer exists.

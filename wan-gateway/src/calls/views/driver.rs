@@ -141,6 +141,7 @@ struct Inner {
     bounds: Bounds,
     tasks: Tasks,
     stop: CancellationToken,
+    /// Counts suspensions of the machine, unlike timers.
     clock: fn() -> Instant,
 }
 
@@ -173,7 +174,7 @@ fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
 
 impl ViewMultiplexer {
     pub(crate) fn new(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken) -> Self {
-        Self::with_clock(away, bounds, tasks, stop, Instant::now)
+        Self::with_clock(away, bounds, tasks, stop, causeway_certs::clock::now)
     }
 
     fn with_clock(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken, clock: fn() -> Instant) -> Self {
