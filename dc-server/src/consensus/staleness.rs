@@ -7,7 +7,8 @@ const MEMORY: u64 = 30_000;
 /// Number of a leader's first calls that only serve to measure its latency.
 const FIRST: u32 = 3;
 /// Calls within this many milliseconds count as one in that measurement: calls that queued up for a paused or disconnected server
-/// arrive together, and are all late.
+/// arrive together, and are all late. So do calls that are dated within this time: a leader without a quorum dates all at the time
+/// when it last had one.
 const APART: u64 = 25;
 
 /// An AppendEntries call of the leader.
@@ -33,9 +34,9 @@ pub struct Staleness {
     /// The store has everything that was committed at this time.
     at: Option<u64>,
     leader: (u64, u64),
-    /// Number of calls from this leader, counted at most once each [`APART`], and the arrival of the last one counted.
+    /// Number of calls from this leader, counted at most once each [`APART`], and the arrival and date of the last one counted.
     calls: u32,
-    counted: u64,
+    counted: (u64, u64),
     /// The smallest difference of the two clocks in the calls of this period of [`MEMORY`] and the one before: that of the fastest calls.
     fastest: [Option<i128>; 2],
     since: u64,
@@ -68,15 +69,16 @@ impl Staleness {
         if self.leader != call.leader {
             *self = Self { ahead: self.ahead, at: self.at, leader: call.leader, since: call.came, ..Self::default() };
         }
-        if call.came.saturating_sub(self.since) >= MEMORY {
-            (self.fastest, self.since) = ([None, self.fastest[0]], call.came);
+        let apart = call.came.saturating_sub(self.counted.0).min(call.sent.saturating_sub(self.counted.1));
+        if self.calls == 0 || apart >= APART {
+            (self.calls, self.counted) = (self.calls.saturating_add(1), (call.came, call.sent));
+            if call.came.saturating_sub(self.since) >= MEMORY {
+                (self.fastest, self.since) = ([None, self.fastest[0]], call.came);
+            }
         }
         let difference = i128::from(call.came) - i128::from(call.sent);
         let own = self.fastest[0].map_or(difference, |fastest| fastest.min(difference));
         self.fastest[0] = Some(own);
-        if self.calls == 0 || call.came.saturating_sub(self.counted) >= APART {
-            (self.calls, self.counted) = (self.calls.saturating_add(1), call.came);
-        }
         let fastest = self.fastest[1].map_or(own, |before| before.min(own));
         let delay = u64::try_from(difference - fastest).unwrap_or(u64::MAX);
         (self.calls > FIRST).then(|| call.came.saturating_sub(delay))
@@ -159,6 +161,24 @@ mod tests {
             assert_eq!(fresh.heard(call(came, 1, 5), 5), None);
         }
         assert_eq!(fresh.heard(call(2300, 1, 5), 5), Some(2300));
+    }
+
+    /// It lost its quorum at 100, and the others may have another leader since. The follower started before or after that.
+    #[test]
+    fn a_leader_without_a_quorum_makes_nobody_fresh() {
+        let (mut early, mut late) = (known(), Staleness::default());
+        assert_eq!(early.heard(call(100, 1, 5), 5), Some(100));
+        let end = 10 * MEMORY;
+        for came in (1000..end).step_by(100) {
+            let call = call(came, came - 99, 5);
+            assert_eq!((early.heard(call, 5), late.heard(call, 5)), (Some(100), None), "{came}");
+        }
+        // It has a quorum again.
+        for came in [end, end + 100] {
+            let call = call(came, 1, 5);
+            assert_eq!((early.heard(call, 5), late.heard(call, 5)), (Some(came), None));
+        }
+        assert_eq!(late.heard(call(end + 200, 1, 5), 5), Some(end + 200));
     }
 
     #[test]
