@@ -11,6 +11,8 @@ use std::time::Duration;
 const HEARTBEAT: Duration = Duration::from_millis(100);
 /// Election timeout; up to twice as long at random.
 const ELECTION: Duration = Duration::from_millis(500);
+/// Duration of a leader's lease.
+pub(crate) const LEASE: Duration = Duration::from_millis(400);
 /// Entries in one message.
 const BATCH: usize = 32;
 
@@ -120,12 +122,14 @@ pub(crate) enum Message<C> {
     },
     Vote,
     /// `before`: index and term of the entry before these. `sent`: by the leader's clock. `committed`: `None` while the leader does not know.
+    /// `dated`: the time of sending that it states, which is that of its last quorum once its lease has expired.
     Append {
         before: (u64, u64),
         entries: Vec<Entry<C>>,
         committed: Option<u64>,
         round: u64,
         sent: Duration,
+        dated: Duration,
     },
     /// `matches`: the log equals the leader's up to `index`; otherwise it differs and ends there. `round` and `sent`: of the request.
     Appended {
@@ -146,12 +150,13 @@ impl<C> Clone for Message<C> {
         match self {
             Self::Candidate { last } => Self::Candidate { last: *last },
             Self::Vote => Self::Vote,
-            Self::Append { before, entries, committed, round, sent } => Self::Append {
+            Self::Append { before, entries, committed, round, sent, dated } => Self::Append {
                 before: *before,
                 entries: entries.clone(),
                 committed: *committed,
                 round: *round,
                 sent: *sent,
+                dated: *dated,
             },
             Self::Appended { matches, index, round, sent } => {
                 Self::Appended { matches: *matches, index: *index, round: *round, sent: *sent }
@@ -523,6 +528,7 @@ impl<C> Raft<C> {
     fn tell(&mut self, now: Duration) {
         let others = self.others();
         let next = self.disk.last();
+        let dated = now - self.unheard(now).filter(|silence| *silence >= LEASE).unwrap_or_default();
         let Role::Leader { followers, since, .. } = &mut self.role else { return };
         followers.retain(|id, _| others.contains(id));
         for id in others {
@@ -537,7 +543,7 @@ impl<C> Raft<C> {
                     let entries =
                         (follower.next..=disk.last()).take(BATCH).filter_map(|index| disk.entry(index).cloned());
                     let entries = entries.collect();
-                    Message::Append { before: (before, term), entries, committed, round, sent: now }
+                    Message::Append { before: (before, term), entries, committed, round, sent: now, dated }
                 }
                 None => Message::Install { snapshot: disk.base.clone(), round, sent: now },
             };
@@ -577,11 +583,11 @@ impl<C> Raft<C> {
                     self.elected(now);
                 }
             }
-            Message::Append { before, entries, committed, round, sent } => {
+            Message::Append { before, entries, committed, round, sent, dated } => {
                 self.heard(now, chance);
                 let (matches, index) = self.take(before, entries, committed);
                 if matches {
-                    self.effects.push(Effect::Heard { leader: (term, from), sent, committed });
+                    self.effects.push(Effect::Heard { leader: (term, from), sent: dated, committed });
                 }
                 self.send(from, Message::Appended { matches, index, round, sent: Some(sent) });
             }

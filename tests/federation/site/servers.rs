@@ -19,10 +19,7 @@ use causeway_server::store::autopilot::defaults;
 use rand::RngExt;
 
 use super::{HOSTS, SERVERS, Server, Site, SiteEvent};
-use crate::raft::Members;
-
-/// Duration of a leader's lease.
-const LEASE: Duration = Duration::from_millis(400);
+use crate::raft::{LEASE, Members};
 
 /// What a leader remembers of the servers during its term.
 pub(super) struct Turn {
