@@ -144,6 +144,14 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     browser.press("Copy or rename");
     browser.write("dialog input", "moved");
     browser.run("document.querySelector('dialog [type=checkbox]').click()");
+    // The connection breaks after the first transaction.
+    browser.run(
+        "const ask = fetch; let sent = 0; \
+         window.fetch = (path, how) => path.startsWith('/v1/txn') && ++sent === 2 ? Promise.reject(new TypeError()) : ask(path, how)",
+    );
+    browser.press("Rename");
+    browser.read("64 of 70 keys were copied");
+    assert_eq!(["many/", "moved/"].map(|folder| keys(folder).as_array().map(Vec::len)), [Some(70), Some(64)]);
     browser.press("Rename");
     browser.see("location.pathname === '/ui/dc1/kv/moved/'");
     assert_eq!((keys("many/"), keys("moved/").as_array().map(Vec::len)), (Value::Null, Some(70)));

@@ -100,6 +100,30 @@ export function batches(all) {
   return found;
 }
 
+/**
+ * What is left to do to copy a folder. A key that has its copy already is skipped, so that a try goes on where the last one broke off.
+ * @param {Entry[]} from entries of the folder `name`
+ * @param {Entry[]} there entries of the folder `next`
+ * @param {string} name @param {string} next
+ * @returns {{sources: Entry[], writes: Operation[]}}
+ * @throws where another key has the name of a copy
+ */
+export function copying(from, there, name, next) {
+  // A folder that is copied into itself holds the copies, too.
+  const sources = next.startsWith(name) ? from.filter(({ Key }) => !Key.startsWith(next)) : from;
+  const own = new Set(sources.map(({ Key }) => Key));
+  const found = new Map(there.map((entry) => [entry.Key, entry]));
+  const writes = sources.flatMap(({ Key: source, Value, Flags }) => {
+    const Key = next + source.slice(name.length);
+    const other = found.get(Key);
+    if (!other) return [{ KV: { Verb: 'cas', Key, Value, Flags, Index: 0 } }];
+    // A source is nobody's copy: renaming deletes it.
+    if (!own.has(Key) && (other.Value ?? '') === (Value ?? '') && other.Flags === Flags) return [];
+    throw new Error(`There is a key ${Key} already, which is no copy of ${source}. Nothing was changed.`);
+  });
+  return { sources, writes };
+}
+
 /** The file that `causeway kv export` makes. @param {Entry[]} entries */
 export const exported = (entries) => `${JSON.stringify(entries.map(({ Key: key, Flags: flags, Value: value }) => ({ key, flags, value: value ?? '' })), null, '\t')}\n`;
 

@@ -4,7 +4,7 @@ import { go } from '../address.js';
 import { toldBy, useJournal } from '../data/journal.js';
 import { Refusal, request } from '../data/request.js';
 import { count } from '../model/federation.js';
-import { batches, exported, imported, isUnreachable } from '../model/keys.js';
+import { batches, copying, exported, imported, isUnreachable } from '../model/keys.js';
 import { escape, to } from '../route.js';
 import { html, useState } from '../ui.js';
 import { Act, Confirm, Dialog, quoted } from './dialog.js';
@@ -57,6 +57,12 @@ function Changes({ dc, folder }) {
 /** Its entries, as the API has them. @param {string} dc @param {string} name @returns {Promise<import('../model/keys.js').Entry[]>} */
 const read = (dc, name) => request('GET', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
 
+/** No entries, for a folder that is missing or that the token may not list. @param {unknown} refusal @returns {import('../model/keys.js').Entry[]} */
+function none(refusal) {
+  if (refusal instanceof Refusal && [403, 404].includes(refusal.status)) return [];
+  throw refusal;
+}
+
 /** Whether there is such a key. @param {string} dc @param {string} key @returns {Promise<boolean>} */
 export const isThere = async (dc, key) => (await request('GET', `/v1/kv/${escape(key)}?keys&dc=${encodeURIComponent(dc)}`).catch(() => [])).includes(key);
 
@@ -98,17 +104,18 @@ function Move({ dc, name, whole, close }) {
   const [keep, setKeep] = useState(true);
   const next = given.endsWith('/') || !given ? given : `${given}/`;
   const act = async () => {
-    const all = await read(dc, name);
+    const [from, there] = await Promise.all([read(dc, name), read(dc, next).catch(none)]);
+    const { sources, writes } = copying(from, there, name, next);
     // Nothing is deleted before all is there.
-    await apply(dc, all.map(({ Key, Value, Flags }) => ({ KV: { Verb: 'cas', Key: next + Key.slice(name.length), Value, Flags, Index: 0 } })), 'copied');
-    if (!keep) await apply(dc, all.map(({ Key, ModifyIndex }) => ({ KV: { Verb: 'delete-cas', Key, Index: ModifyIndex } })), 'deleted under their former names');
+    await apply(dc, writes, 'copied');
+    if (!keep) await apply(dc, sources.map(({ Key, ModifyIndex }) => ({ KV: { Verb: 'delete-cas', Key, Index: ModifyIndex } })), 'deleted under their former names');
     go(to.keys(dc, next));
     close();
   };
   return html`<${Dialog} title="Copy or rename a folder" close=${close}>
     <label>New name<input value=${given} onInput=${(/** @type {any} */ event) => setName(event.target.value)} /></label>
     <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${name}</code>, too</label>
-    <p class="dim">${whole}. A key that is there already is not replaced.</p>
+    <p class="dim">${whole}. No key is replaced. If it breaks off, another try goes on from there.</p>
     <footer><${Act} class="first" act=${act} disabled=${!next || next === name || isUnreachable(next)}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }

@@ -9,7 +9,7 @@ import { diff } from '../model/diff.js';
 import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll, sentence, tone } from '../model/federation.js';
 import { byName, matcher } from '../model/filter.js';
 import { causes, remover } from '../model/health.js';
-import { batches, bytes, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
+import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
 import { before, criticalAt, links } from '../model/history.js';
 import { heightFor, layout, LINE } from '../model/layout.js';
 import { span, trip } from '../model/time.js';
@@ -243,6 +243,22 @@ test('a folder of any size goes in transactions that servers take', () => {
   assert.deepEqual(sizes([]), []);
   assert.deepEqual(sizes(Array.from({ length: 150 }, (_, i) => set(`k${i}`))), [64, 64, 22]);
   assert.deepEqual(sizes([set('a'), set('large', 'x'.repeat(600_000)), set('b', 'x'.repeat(300_000)), set('c', 'x'.repeat(300_000))]), [1, 1, 1, 1]);
+});
+
+test('copying a folder goes on where it broke off, and replaces nothing', () => {
+  const entry = (Key, Value = 'eA==', Flags = 0) => ({ Key, Value, Flags, ModifyIndex: 1 });
+  const left = (...args) => copying(...args).writes.map(({ KV }) => KV.Key);
+  const from = [entry('a/1'), entry('a/2', null)];
+  assert.deepEqual(left(from, [], 'a/', 'b/'), ['b/1', 'b/2']);
+  assert.deepEqual(left(from, [entry('b/1'), entry('b/other')], 'a/', 'b/'), ['b/2']);
+  assert.deepEqual(copying(from, [entry('b/1'), entry('b/2', '')], 'a/', 'b/'), { sources: from, writes: [] });
+  for (const other of [entry('b/1', 'eQ=='), entry('b/1', 'eA==', 7)]) assert.throws(() => left(from, [other], 'a/', 'b/'), /b\/1 already/);
+  // Into itself: the copies of the last try are neither copied nor deleted.
+  const inner = copying([...from, entry('a/b/1')], [entry('a/b/1')], 'a/', 'a/b/');
+  assert.deepEqual([inner.sources, inner.writes.map(({ KV }) => KV.Key)], [from, ['a/b/2']]);
+  // Out of itself: a/b/1 would count as the copy of a/b/b/1, and then be deleted.
+  const nested = [entry('a/b/1'), entry('a/b/b/1')];
+  assert.throws(() => left(nested, nested, 'a/b/', 'a/'), /a\/b\/1 already/);
 });
 
 test('a file of keys is read as it was written, and says what is wrong with it', () => {
