@@ -1,37 +1,53 @@
 // Browsers that each follow what a page follows, and draw nothing. Arguments: the address of an agent, how many browsers, and what the page wants.
-// For each line of input it says what has come so far.
+// The first line of input opens them all. For each line it says what has come so far.
+import { get } from 'node:http';
 import { createInterface } from 'node:readline';
+import { buffer } from 'node:stream/consumers';
+import { gunzipSync } from 'node:zlib';
 
 import { Hub } from '../../client-agent/ui/data/hub.js';
 
 const [agent, count, page] = process.argv.slice(2);
 const wants = JSON.parse(page);
-/** Browsers that know all, answers, those that were errors of the agent, and bytes before compression. */
-const come = { known: 0, answers: 0, errors: 0, bytes: 0 };
-const ask = fetch;
-globalThis.fetch = async (path, how) => {
-  const answer = await ask(agent + path, how);
-  const text = await answer.text();
+/** Browsers that know all, milliseconds until the last of them did, answers, those that were errors of the agent, and bytes before compression. */
+const come = { known: 0, ms: 0, answers: 0, errors: 0, bytes: 0 };
+
+// What the hub needs of `fetch`. Node's own takes more of the processor for a request than the agent and its server do.
+globalThis.fetch = async (path, { headers, signal }) => {
+  const how = { headers: { ...headers, 'Accept-Encoding': 'gzip' }, signal };
+  const answer = await new Promise((done, fail) => get(agent + path, how, done).on('error', fail));
+  const sent = await buffer(answer);
+  const body = answer.headers['content-encoding'] === 'gzip' ? gunzipSync(sent) : sent;
+  const status = answer.statusCode;
   come.answers += 1;
-  come.bytes += text.length;
-  if (answer.status >= 500) come.errors += 1;
-  return new Response(text, { status: answer.status, headers: answer.headers });
+  come.bytes += body.length;
+  if (status >= 500) come.errors += 1;
+  return { status, ok: status < 300, headers: { get: (name) => answer.headers[name.toLowerCase()] ?? null }, text: async () => body.toString() };
 };
-for (let i = 0; i < Number(count); i += 1) {
-  const known = new Set();
-  const tab = {
-    onmessage: () => {},
-    postMessage: ({ key }) => {
-      if (known.size === wants.length) return;
-      known.add(key);
-      if (known.size === wants.length) come.known += 1;
-    },
-  };
-  new Hub().connect(tab);
-  tab.onmessage({ data: wants });
-  // A tab that says nothing counts as closed.
-  setInterval(() => tab.onmessage({ data: wants }), 15_000);
+
+function open() {
+  const began = performance.now();
+  for (let i = 0; i < Number(count); i += 1) {
+    const known = new Set();
+    const tab = {
+      onmessage: () => {},
+      postMessage: ({ key, answer }) => {
+        if (answer.status === 0) come.errors += 1;
+        if (known.size === wants.length) return;
+        known.add(key);
+        if (known.size < wants.length) return;
+        come.known += 1;
+        come.ms = Math.round(performance.now() - began);
+      },
+    };
+    new Hub().connect(tab);
+    tab.onmessage({ data: wants });
+    // A tab that says nothing counts as closed.
+    setInterval(() => tab.onmessage({ data: wants }), 15_000);
+  }
 }
+
 createInterface({ input: process.stdin })
+  .once('line', open)
   .on('line', () => console.log(JSON.stringify(come)))
   .on('close', () => process.exit());

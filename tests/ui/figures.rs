@@ -57,8 +57,8 @@ fn unix_ms() -> f64 {
 struct Browsers(Child);
 
 impl Browsers {
-    /// As many, of the page that the browser shows; `None`: there is no Node.
-    fn open(browser: &Browser, agent: &Node, count: usize) -> Option<Self> {
+    /// Opens [`PAGES`] of the page that the browser shows at once, and returns when all are answered; `None`: there is no Node.
+    fn open(browser: &Browser, agent: &Node) -> Option<Self> {
         // A page says what it wants whenever it is seen again.
         let wants = browser.run(
             "return new Promise((done) => { const post = MessagePort.prototype.postMessage; \
@@ -67,12 +67,21 @@ impl Browsers {
              document.dispatchEvent(new Event('visibilitychange')); })",
         );
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/browsers.mjs");
-        let args = [script, &format!("http://127.0.0.1:{}", agent.http), &count.to_string(), &wants.to_string()];
+        let args = [script, &format!("http://127.0.0.1:{}", agent.http), &PAGES.to_string(), &wants.to_string()];
         let child = Command::new("node").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        child
-            .inspect_err(|_| eprintln!("SKIPPED: many browsers at once: no node; apt-get install nodejs"))
-            .ok()
-            .map(Self)
+        let child = child.inspect_err(|_| eprintln!("SKIPPED: many browsers at once: no node; apt-get install nodejs"));
+        let mut browsers = Self(child.ok()?);
+        wait("all pages to be answered", SOON, || {
+            let come = browsers.come();
+            if come["known"] == PAGES { Ok(()) } else { Err(come.to_string()) }
+        });
+        Some(browsers)
+    }
+
+    /// Milliseconds from the first request until the last page had decoded its last answer, and how many answers were errors.
+    fn opened(&mut self) -> String {
+        let come = self.come();
+        format!("{}; {} errors", come["ms"], come["errors"])
     }
 
     /// What has come to all of them.
@@ -142,14 +151,8 @@ fn cost(
     table: &mut Vec<(&str, String)>,
     words: [&'static str; 3],
 ) -> Option<u64> {
-    let began = Instant::now();
-    let mut browsers = Browsers::open(browser, agent, PAGES)?;
-    wait("all pages to be answered", SOON, || {
-        let come = browsers.come();
-        if come["known"] == PAGES { Ok(()) } else { Err(come.to_string()) }
-    });
-    let took = began.elapsed().as_millis();
-    table.push((words[0], format!("{took}; {} errors", browsers.come()["errors"])));
+    let mut browsers = Browsers::open(browser, agent)?;
+    table.push((words[0], browsers.opened()));
     let bytes = |browsers: &mut Browsers| browsers.come()["bytes"].as_u64().unwrap();
     let before = bytes(&mut browsers);
     // Ten milliseconds for one change a second are a percent.
@@ -246,6 +249,9 @@ fn figures_of_five_thousand_services() {
     assert!(drawn < 200, "{drawn} rows are drawn, far more than are seen");
     // The worst come first.
     browser.see("document.querySelector('.rows tbody tr:not([aria-hidden]) .sign').classList.contains('bad')");
+    if let Some(mut browsers) = Browsers::open(&browser, agent) {
+        table.push(("50 pages of all services opened at once, ms until all are answered", browsers.opened()));
+    }
 
     let times = changes(&browser, agent);
     table.push(("a change on the screen, ms: median", format!("{:.0}", times[times.len() / 2])));
