@@ -19,6 +19,8 @@ const OPS: usize = 64;
 const PAGES: usize = 50;
 /// Changes that are timed.
 const CHANGES: usize = 30;
+/// Loads of a page that are timed after the first.
+const LOADS: usize = 5;
 
 /// Registers [`SERVICES`] services on [`NODES`] nodes; every hundredth fails.
 fn fill(server: &Node) {
@@ -191,11 +193,28 @@ fn changes(browser: &Browser, agent: &Node) -> Vec<f64> {
     times
 }
 
-/// When something was painted first, in ms.
-const PAINT: &str = "return performance.getEntriesByName('first-contentful-paint')[0]?.startTime ?? 0";
+/// Loads a page with an empty cache until it shows a text. Returns the milliseconds until its first paint.
+fn paint(browser: &Browser, address: &str, shown: &str) -> f64 {
+    browser.go("about:blank");
+    browser.devtools("Network.clearBrowserCache", &json!({}));
+    browser.go(address);
+    browser.read(shown);
+    let first = "performance.getEntriesByName('first-contentful-paint')[0]";
+    browser.see(first);
+    browser.run(&format!("return {first}.startTime")).as_f64().unwrap()
+}
 
-/// The same services in the web interface of Consul 1.8.7: first paint, and the main thread's work until they are listed, in ms.
-fn consuls(browser: &Browser, binary: &str) -> [f64; 2] {
+/// First paints of a page in ms: as the first page of a browser, which also starts its own parts then; and the median of the next ones.
+fn paints(browser: &Browser, address: &str, shown: &str) -> String {
+    let first = paint(browser, address, shown);
+    let mut next = [(); LOADS].map(|()| paint(browser, address, shown));
+    next.sort_by(f64::total_cmp);
+    format!("{first:.0}; {:.0}", next[LOADS / 2])
+}
+
+/// The same services in the web interface of Consul 1.8.7: its [`paints`], and the main thread's work until they are listed, in ms.
+fn consuls(binary: &str) -> (String, f64) {
+    let browser = &Browser::start().unwrap();
     let dir = Dir::new("ui-consul");
     let mut node = Node::new("dc1-server-1", "dc1", Part::Server, &dir.0);
     let ports =
@@ -207,19 +226,18 @@ fn consuls(browser: &Browser, binary: &str) -> [f64; 2] {
     node.start_consul(binary, "err");
     wait("a leader of Consul", SOON, || node.put("/v1/kv/a", "b").ok());
     fill(&node);
-    browser.go(&format!("http://127.0.0.1:{}/ui/dc1/kv", node.http));
-    browser.read("Key/Value");
-    let paint = browser.run(PAINT).as_f64().unwrap();
+    let painted = paints(browser, &address(&node, "dc1/kv"), "Key/Value");
     browser.devtools("Performance.enable", &json!({}));
     let before = worked(browser);
     browser.run("document.querySelector('nav a[href$=\"/services\"]').click()");
     browser.read("service-");
-    [paint, 1000.0 * (worked(browser) - before)]
+    (painted, 1000.0 * (worked(browser) - before))
 }
 
 #[test]
 fn figures_of_five_thousand_services() {
     let Some(browser) = Browser::start() else { return };
+    let control = Browser::start().unwrap();
     let federation = Federation::start_quietly("ui-figures", 1, 1);
     let agent = federation.agent("dc1");
     fill(federation.node("dc1-server-1"));
@@ -229,15 +247,16 @@ fn figures_of_five_thousand_services() {
     });
     let mut table: Vec<(&str, String)> = Vec::new();
 
-    browser.devtools("Performance.enable", &json!({}));
-    browser.go(&address(agent, ""));
-    browser.read("fail in dc1");
-    table.push(("first paint, ms", format!("{:.0}", browser.run(PAINT).as_f64().unwrap())));
+    let line = format!("http://127.0.0.1:{}/nothing", agent.http);
+    table.push(("first paint of one line of text, ms: in a new browser; later", paints(&control, &line, "not found")));
+    drop(control);
+    table.push(("first paint, ms: in a new browser; later", paints(&browser, &address(agent, ""), "fail in dc1")));
 
-    let files = "return performance.getEntriesByType('resource').filter(e => !e.name.includes('/v1/')).reduce((sum, e) => sum + e.encodedBodySize, 0)";
+    let files = "return performance.getEntries().filter(e => e.encodedBodySize && !e.name.includes('/v1/')).reduce((sum, e) => sum + e.encodedBodySize, 0)";
     table.push(("files of the first page, bytes", browser.run(files).to_string()));
 
     // From another page of this site, so that its scripts are there and the list alone is counted.
+    browser.devtools("Performance.enable", &json!({}));
     let before = worked(&browser);
     browser.run("document.querySelector('nav a[href$=services]').click()");
     browser.see(&format!(
@@ -282,8 +301,9 @@ fn figures_of_five_thousand_services() {
     assert!(bytes.is_none_or(|bytes| bytes <= 2048), "{bytes:?} bytes to each page for a change that it does not show");
 
     if let Ok(binary) = std::env::var("CONSUL_BIN") {
-        let [paint, listed] = consuls(&browser, &binary);
-        table.push(("Consul: first paint, ms", format!("{paint:.0}")));
+        drop(browser);
+        let (painted, listed) = consuls(&binary);
+        table.push(("Consul: first paint, ms: in a new browser; later", painted));
         table.push(("Consul: 5,000 services listed, ms of the main thread", format!("{listed:.0}")));
     }
     print(&format!("web interface, {SERVICES} services"), &table);
