@@ -60,4 +60,6 @@ function Missing({ why }) {
   return html`<h1 tabindex="-1">Not here</h1><p class="note">${why} <${Link} to=${to.now()}>Now<//> shows how everything is.</p>`;
 }
 
+// The frame of index.html gives way to the one that works.
+document.body.replaceChildren();
 render(html`<${App} />`, document.body);

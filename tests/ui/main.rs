@@ -76,6 +76,7 @@ fn pages_show_a_federation_and_change_it() {
         });
         looking_only_reads(&browser, agent);
         the_first_page_is_small_and_asks_nobody_else(&browser, agent);
+        the_frame_is_in_place_before_the_modules_are(&browser, agent);
         everything_can_be_read(&browser, agent);
         no_labels_touch(&browser);
         a_change_is_seen_in_every_tab(&browser, agent);
@@ -147,6 +148,24 @@ fn the_first_page_is_small_and_asks_nobody_else(browser: &Browser, agent: &Node)
         browser.run(&format!("return {files}.reduce((sum, e) => sum + e.encodedBodySize, 0)")).as_u64().unwrap();
     let each = browser.run(&format!("return {files}.map(e => `${{e.encodedBodySize}} ${{new URL(e.name).pathname}}`)"));
     assert!((10_000..60_000).contains(&bytes), "{bytes} bytes for the first page: {each}");
+}
+
+/// The page has a frame of its own, and nothing of it moves when the modules draw theirs.
+fn the_frame_is_in_place_before_the_modules_are(browser: &Browser, agent: &Node) {
+    let frame = |blocked: &[&str], shown: &str| {
+        browser.devtools("Network.setBlockedURLs", &json!({"urls": blocked}));
+        browser.go(&address(agent, ""));
+        browser.read(shown);
+        browser
+            .run("return [...document.querySelectorAll('.bar a')].map(e => [e.innerText, e.offsetLeft, e.offsetTop])")
+    };
+    browser.devtools("Network.enable", &json!({}));
+    for width in [Some(PHONE), None] {
+        browser.width(width);
+        let early = frame(&["*/main.js"], "Services");
+        assert_eq!(browser.run("return document.querySelectorAll('h1').length"), 0, "no module has run");
+        assert_eq!(early, frame(&[], "All is well"), "width {width:?}");
+    }
 }
 
 fn everything_can_be_read(browser: &Browser, agent: &Node) {
