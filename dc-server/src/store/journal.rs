@@ -131,10 +131,13 @@ impl Journal {
     /// which changes may be missing, and the index for the next blocking query.
     pub(super) fn changes(&self, kinds: &[i32], after: u64, limit: usize) -> (Vec<Change>, u64, u64) {
         let asked = || self.kinds.iter().enumerate().filter(move |(place, _)| includes(kinds, *place)).map(|(_, k)| k);
-        let newer = asked().flat_map(|kind| kind.by_position.range((after.saturating_add(1), 0_u32)..));
+        let most = if limit == 0 { usize::MAX } else { limit };
+        let newer = asked().flat_map(|kind| {
+            kind.by_position.iter().rev().take_while(move |((index, _), _)| *index > after).take(most)
+        });
         let mut changes: Vec<(&Position, &Arc<Change>)> = newer.collect();
         changes.sort_by_key(|(position, _)| **position);
-        let older = if limit == 0 { 0 } else { changes.len().saturating_sub(limit) };
+        let older = changes.len().saturating_sub(most);
         let last = asked().filter_map(|kind| kind.by_position.get_max()).map(|((index, _), _)| *index).max();
         let lost = asked().map(|kind| kind.lost_through).max().unwrap_or(0);
         (
