@@ -160,8 +160,8 @@ export function linkLine(dc) {
   return words.join(' ');
 }
 
-/** @param {string[]} names */
-function list(names) {
+/** Names as a sentence has them; of many, the first ones. @param {string[]} names */
+export function list(names) {
   if (names.length > 4) return `${names.slice(0, 3).join(', ')} and ${names.length - 3} more`;
   return names.length > 1 ? `${names.slice(0, -1).join(', ')} and ${names.at(-1)}` : names[0];
 }
@@ -185,14 +185,15 @@ export function sentence(all, causes, leaderless, whole = true, silent = []) {
   if (cut.length) parts.push(`${list(cut)} ${cut.length > 1 ? 'are' : 'is'} unreachable`);
   if (leaderless.length) parts.push(`${list(leaderless)} ${leaderless.length > 1 ? 'have' : 'has'} no leader`);
   const bad = causes.filter((cause) => cause.tone === 'bad');
-  for (const { name } of all) {
-    const here = bad.filter((cause) => cause.dc === name);
+  const hit = all.map(({ name }) => name).filter((name) => bad.some((cause) => cause.dc === name));
+  for (const names of hit.length > 2 ? [hit] : hit.map((name) => [name])) {
+    const here = bad.filter((cause) => names.includes(cause.dc));
     const services = new Set(here.map((cause) => cause.service).filter(Boolean)).size;
     const dead = here.length - here.filter((cause) => cause.service).length;
     const said = [services && count(services, 'service'), dead && count(dead, 'node')].filter(Boolean).join(' and ');
-    if (said) parts.push(`${said} ${services + dead === 1 ? 'fails' : 'fail'} in ${name}`);
+    parts.push(`${said} ${services + dead === 1 ? 'fails' : 'fail'} in ${names.length > 3 ? `${names.length} datacenters` : list(names)}`);
   }
-  if (parts.length) return { tone: 'bad', text: `${parts.slice(0, 4).join(', ')}${parts.length > 4 ? ' and more' : ''}.` };
+  if (parts.length) return { tone: 'bad', text: `${parts.join(', ')}.` };
   const slow = all.filter((dc) => linkTone(dc) === 'warn').map((dc) => dc.name);
   const warnings = causes.filter((cause) => cause.tone === 'warn').length;
   if (slow.length) parts.push(`the link to ${list(slow)} is worse than usual`);

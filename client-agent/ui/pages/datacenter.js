@@ -8,7 +8,7 @@ import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChanges } from '../parts/changes.js';
 import { Act, Confirm, Elsewhere, quoted } from '../parts/dialog.js';
-import { Copy, Counts, Link, Sign } from '../parts/words.js';
+import { Copy, Counts, Link, Sign, useFirst } from '../parts/words.js';
 import { go } from '../address.js';
 import { admitsHere, linkLine, linkTone, tone } from '../model/federation.js';
 import { links } from '../model/history.js';
@@ -57,7 +57,7 @@ export function Datacenter({ dc: name }) {
         ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> <code>${gateway.Addresses.join(', ')}</code></li>`)}</ul>` : html`<p class="note">None is known.</p>`}
       </section>
       <section><h2>Linked with</h2>
-        <ul class="plain">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>
+        <ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>
         ${!dc.neighbours.length && html`<p class="note">No other datacenter.</p>`}
       </section>
       ${told && html`<section><h2>${dc.local ? 'What others may ask' : `What ${config.datacenter} may ask`}</h2>
@@ -84,6 +84,7 @@ export function Datacenter({ dc: name }) {
 /** The links to it, and other ways that were considered. @param {{dc: import('../data/federation.js').Datacenter, gateway?: string}} props */
 function Ways({ dc, gateway }) {
   const { Links: links = [], Candidates: ways = [] } = dc.raw;
+  const [relays, more] = useFirst(ways.filter((/** @type {any} */ way) => way.Via), 4);
   return html`<section><h2>Ways to it${gateway && html` <small>from gateway ${gateway}</small>`}</h2>
     ${dc.error && html`<p class="note bad">${dc.error}</p>`}
     ${!links.length && !ways.length && html`<p class="note">There is none now.</p>`}
@@ -97,10 +98,9 @@ function Ways({ dc, gateway }) {
         <td class="wide">${link.SentPackets ? `${((100 * link.LostPackets) / link.SentPackets).toFixed(1)} %` : '–'}</td>
         <td>${link.Standing}<br /><small>${link.Reason}${link.FallbackReason && `; fell back ${span(link.FallbackMs)} ago: ${link.FallbackReason}`}${link.LastError && `; ${link.LastError}`}</small></td>
       </tr>`)}</tbody></table></div>`}
-    ${ways.some((/** @type {any} */ way) => way.Via) &&
-    html`<h3>By other datacenters</h3><ul class="plain">${ways
-      .filter((/** @type {any} */ way) => way.Via)
-      .map((/** @type {any} */ way) => html`<li key=${way.Via}>${way.Chosen ? html`<b>via ${way.Via}</b>` : `via ${way.Via}`}${way.RttUs > 0 && `, ${trip(way.RttUs)}`}: ${way.Reason}</li>`)}</ul>`}
+    ${relays.length > 0 &&
+    html`<h3>By other datacenters</h3><ul class="plain">${relays
+      .map((/** @type {any} */ way) => html`<li key=${way.Via}>${way.Chosen ? html`<b>via ${way.Via}</b>` : `via ${way.Via}`}${way.RttUs > 0 && `, ${trip(way.RttUs)}`}: ${way.Reason}</li>`)}</ul>${more}`}
   </section>`;
 }
 

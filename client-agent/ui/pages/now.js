@@ -9,19 +9,21 @@ import { useGuest } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChange } from '../parts/changes.js';
 import { FederationMap } from '../parts/map.js';
-import { Link, Sign, Since } from '../parts/words.js';
+import { Link, Sign, Since, useFirst } from '../parts/words.js';
 import { latest } from '../model/changes.js';
 import { count, linkLine, linkTone, seesAll, sentence } from '../model/federation.js';
 import { links as linkChanges } from '../model/history.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
-import { html, useMemo, useState } from '../ui.js';
+import { html, useMemo } from '../ui.js';
 
 /** @typedef {import('../model/health.js').Cause} Cause */
 
 /** Causes that are listed at first, so that what is below them is seen, and when all are wanted. */
 const LISTED = 12;
 const MOST = 500;
+/** The same of links, and of datacenters that say nothing. */
+const LINKS = 4;
 /** Up to so many datacenters, the servers of each are asked how they are; of more, only our own. */
 const FEW = 8;
 
@@ -36,8 +38,9 @@ export function Now() {
   const guest = useGuest();
   const partly = guest || !failing.whole || !seesAll([answer]);
   const { tone, text } = sentence(all, failing.causes, leaderless, !partly, failing.silent.map((dc) => dc.name));
-  const [whole, show] = useState(false);
-  const links = all.filter((dc) => linkTone(dc) === 'bad' || linkTone(dc) === 'warn');
+  const [causes, moreCauses] = useFirst(failing.causes, LISTED);
+  const [links, moreLinks] = useFirst(['bad', 'warn'].flatMap((tone) => all.filter((dc) => linkTone(dc) === tone)), LINKS);
+  const [silent, moreSilent] = useFirst(failing.silent, LINKS);
   return html`
     <h1 class="sentence" tabindex="-1" role="status">${answer && failing.known ? html`<${Sign} tone=${tone} /><span>${text}</span>` : 'Looking …'}</h1>
     <div class="halves">
@@ -48,13 +51,13 @@ export function Now() {
             (dc) => html`<li key=${dc.name}><${Sign} tone=${linkTone(dc)} />
               <div><p><${Link} to=${to.datacenter(dc.name)} class="name">${dc.name}<//> ${linkLine(dc)}</p>
               ${(dc.fallback || dc.error) && html`<p class="output">${dc.fallback || dc.error}</p>`}</div></li>`,
-          )}</ul>`}
+          )}</ul>${moreLinks}`}
         <h2 id="failing">Failing</h2>
         <${Answers} of=${failing.own} what="checks" selected empty=${!failing.causes.length && !failing.silent.length} none=${partly ? 'No failing check that you may see.' : 'No check fails.'}>
-          <ul class="causes">${failing.silent.map((dc) => html`<${Silent} key=${dc.name} dc=${dc} />`)}
-            ${failing.causes.slice(0, whole ? MOST : LISTED).map((cause) => html`<${One} key=${cause.id} cause=${cause} skew=${answer?.skew} />`)}</ul>
-          ${failing.causes.length > LISTED && !whole && html`<p><button type="button" onClick=${() => show(true)}>Show ${failing.causes.length - LISTED} more</button></p>`}
-          ${failing.causes.length > MOST && whole && html`<p class="note">${failing.causes.length - MOST} more: <${Link} to=${to.services('any', 'critical')}>all services that fail<//></p>`}
+          <ul class="causes">${silent.map((dc) => html`<${Silent} key=${dc.name} dc=${dc} />`)}${moreSilent && html`<li>${moreSilent}</li>`}
+            ${causes.slice(0, MOST).map((cause) => html`<${One} key=${cause.id} cause=${cause} skew=${answer?.skew} />`)}</ul>
+          ${moreCauses}
+          ${causes.length > MOST && html`<p class="note">${causes.length - MOST} more: <${Link} to=${to.services('any', 'critical')}>all services that fail<//></p>`}
         <//>
         <${Away} version=${failing.version} />
         <${Lately} dc=${all[0].name} />

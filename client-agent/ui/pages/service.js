@@ -8,8 +8,8 @@ import { useGuest, useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm, Dialog, Elsewhere, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
-import { Copy, endpoint, Link, Sign, Since, Tags } from '../parts/words.js';
-import { linkLine, linkTone } from '../model/federation.js';
+import { Copy, endpoint, Link, Sign, Since, Tags, useFirst } from '../parts/words.js';
+import { linkLine, linkTone, list } from '../model/federation.js';
 import { byName } from '../model/filter.js';
 import { byTone, changedAt, remover, toneOf, worst } from '../model/health.js';
 import { span } from '../model/time.js';
@@ -33,8 +33,13 @@ export function Service({ dc, name }) {
   const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
   const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?dc=${encodeURIComponent(first)}`, { every: 5000 });
   const resolver = resolvers?.data?.find((/** @type {any} */ entry) => entry.Name === name);
-  const has = (/** @type {number} */ i) => places[i].name === first || answers[i]?.data?.length || (answers[i] && !answers[i]?.data);
-  const without = places.filter((_, i) => answers[i] && !has(i)).map((one) => one.name);
+  const [own, ...others] = places.map((place, i) => ({ place, answer: answers[i], tone: toneIn(answers[i]) }));
+  const silent = others.filter(({ answer }) => answer && !answer.data);
+  const without = others.filter(({ answer }) => answer?.data && !answer.data.length).map(({ place }) => place.name);
+  // A few that do not answer each say why.
+  const having = others.filter((one) => one.answer?.data?.length || (silent.length <= FEW && silent.includes(one)));
+  const shown = [own, ...having.sort((a, b) => byTone(a.tone, b.tone))];
+  const [reading, moreReading] = useFirst(readers?.data ?? [], 8);
   const dashboard = config.dashboard
     .replaceAll('{{Service.Name}}', encodeURIComponent(name))
     .replaceAll('{{Datacenter}}', encodeURIComponent(first));
@@ -48,15 +53,22 @@ export function Service({ dc, name }) {
       <dt>Answered by</dt>
       <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'not shown to you' : 'nobody: no instance passes'}</dd>
       ${resolver && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
-      ${readers?.data && html`<dt>Read by</dt><dd>${readers.data.length ? readers.data.map(reader) : 'no other datacenter'}</dd>`}
+      ${readers?.data && html`<dt>Read by</dt><dd>${reading.length ? html`${reading.map(reader)} ${moreReading}` : 'no other datacenter'}</dd>`}
       <dt>Names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
       <dt>HTTP</dt>
       <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&dc=${encodeURIComponent(first)}`)}`} /></dd>
     </dl>
-    <div class="places">${places.map((place, i) => has(i) && html`<${Place} key=${place.name} place=${place} name=${name} answer=${answers[i]} />`)}</div>
+    ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
+    <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
     ${without.length > 0 && html`<p class="dim">Not in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
 }
+
+/** Up to so many datacenters that do not answer have a panel each. */
+const FEW = 3;
+
+/** The worst of a datacenter's instances. @param {import('../data/hub.js').Answer | undefined} answer */
+const toneIn = (answer) => (answer?.data ? worst(answer.data.flatMap((/** @type {any} */ instance) => instance.Checks)) : 'none');
 
 /** A datacenter that reads the service. @param {{Datacenter: string, Follows: boolean, AgoMs: number}} reader @param {number} i */
 const reader = ({ Datacenter: dc, Follows: follows, AgoMs: ago }, i) =>

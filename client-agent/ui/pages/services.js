@@ -7,6 +7,7 @@ import { useServices } from '../data/services.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Counts, Link, Sign, Tags } from '../parts/words.js';
+import { list } from '../model/federation.js';
 import { byName } from '../model/filter.js';
 import { byTone } from '../model/health.js';
 import { to } from '../route.js';
@@ -57,7 +58,7 @@ export function Services({ dc }) {
           ([key, name]) => html`<button key=${key} type="button" aria-pressed=${status === key} onClick=${() => setStatus(key)}>${name}${key && ` ${count(STATUS[key])}`}</button>`,
         )}
       </div></header>
-    ${silent.length > 0 && html`<p class="note warn">Not known: services of ${silent.join(', ')}.</p>`}
+    ${silent.length > 0 && html`<p class="note warn">Not known: services of ${list(silent)}.</p>`}
     <${Answers} of=${shown} whose=${any ? shown.map((answer) => names[answers.indexOf(answer)]) : []} what="services" empty=${!services.length}>
       <${Table} label="Services" columns=${any ? [...COLUMNS, PLACES] : COLUMNS} rows=${found} id=${(/** @type {Service} */ service) => service.name} />
       ${!found.length && html`<p class="note">No service is like that.</p>`}
@@ -78,7 +79,11 @@ const COLUMNS = [
 const PLACES = {
   name: 'Datacenters',
   class: 'many',
-  cell: (service) => service.places.map(({ dc, tone }) => html`<${Link} key=${dc} to=${to.service(dc, service.name)} class=${`tag ${tone}`}>${dc}<//>`),
+  cell: ({ name, places }) => {
+    const worst = [...places].sort((a, b) => byTone(a.tone, b.tone)).slice(0, places.length > 3 ? 2 : 3);
+    return html`<span class="some">${worst.map(({ dc, tone }) => html`<${Link} key=${dc} to=${to.service(dc, name)} class=${`tag ${tone}`}>${dc}<//>`)}
+      ${worst.length < places.length && html`<span class="dim">+${places.length - worst.length}</span>`}</span>`;
+  },
 };
 
 /**

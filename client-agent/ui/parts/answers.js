@@ -1,6 +1,7 @@
 /** What stands where answers are missing, old or cut: never an empty list without a word. */
 
 import { useGuest, useOwnToken } from '../data/rights.js';
+import { list } from '../model/federation.js';
 import { html } from '../ui.js';
 import { openSettings } from './settings.js';
 import { Since } from './words.js';
@@ -36,7 +37,9 @@ export function Answers({ of, whose = [], what, empty, none, selected, children 
   const filtered = of.some((answer) => answer?.filtered || (guest && empty));
   const hidden = filtered && empty && !selected;
   return html`
-    ${old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `${name}: as` : 'As'} it was <${Since} at=${asOf} /> ago${error ? `: ${error}` : ', when it could be reached last'}.</p>`)}
+    ${old.length > 2 && whose.length
+      ? html`<p class="note warn">${list(old.map(({ name }) => name))}: as they were up to <${Since} at=${Math.min(...old.map(({ asOf = 0 }) => asOf))} /> ago.</p>`
+      : old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `${name}: as` : 'As'} it was <${Since} at=${asOf} /> ago${error ? `: ${error}` : ', when it could be reached last'}.</p>`)}
     ${filtered && html`<${Denied} what=${what} part=${!hidden} />`}
     ${hidden ? '' : empty ? html`<p class="note">${none ?? `There are no ${what}.`}</p>` : children}
   `;

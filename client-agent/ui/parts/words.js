@@ -76,6 +76,17 @@ export function Copy({ text, label }) {
   </span>`;
 }
 
+/**
+ * The first items of a list, so that what is below it is seen, and a button for the others.
+ * @template T @param {T[]} all @param {number} most
+ * @returns {[T[], any]}
+ */
+export function useFirst(all, most) {
+  const [whole, show] = useState(false);
+  if (whole || all.length <= most + 1) return [all, null];
+  return [all.slice(0, most), html`<button type="button" class="more" onClick=${() => show(true)}>Show ${all.length - most} more</button>`];
+}
+
 /** Where an instance listens. @param {string} address @param {number} port 0: none */
 export const endpoint = (address, port) => (port ? `${address.includes(':') ? `[${address}]` : address}:${port}` : address);
 
