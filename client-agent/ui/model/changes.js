@@ -18,6 +18,7 @@ import { toneOf } from './health.js';
  * @property {string} [Was] empty: the check is new
  * @property {string} [Status] empty: the check was removed
  * @property {string} [Output]
+ * @property {string} [Key]
  * @property {'added' | 'changed' | 'removed'} [Action]
  */
 
