@@ -66,27 +66,6 @@ pub(super) const FILES: &[(&str, &[u8])] = files![
     "vendor/preact.js",
 ];
 
-/// Modules that the page preloads, so that the browser requests them at once instead of following imports. The others are loaded on demand:
-/// by the page itself, the worker, or the first visit of another page.
-pub(super) fn modules() -> impl Iterator<Item = &'static str> {
-    const LATER: &[&str] = &[
-        "data/services.js",
-        "data/worker.js",
-        "main.js",
-        "model/coordinates.js",
-        "model/diff.js",
-        "model/keys.js",
-        "model/services.js",
-        "parts/checks.js",
-        "parts/folder.js",
-        "parts/matrix.js",
-        "parts/table.js",
-        "theme.js",
-    ];
-    let later = |name: &str| LATER.contains(&name) || (name.starts_with("pages/") && name != "pages/now.js");
-    FILES.iter().map(|(name, _)| *name).filter(move |name| name.ends_with(".js") && !later(name))
-}
-
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "it reads the folder of the pages")]
 mod tests {

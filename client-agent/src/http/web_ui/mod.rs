@@ -225,7 +225,7 @@ impl WebUi {
             let asked = format!("{{{{ if .{name} }}}}{{{{.{name}}}}}{{{{ else }}}}false{{{{ end }}}}");
             page = page.replace(&asked, if on { "true" } else { "false" });
         }
-        page.replace("{{modules}}", "").replace("{{files}}", &self.root).replace("{{config}}", &self.config)
+        page.replace("{{files}}", &self.root).replace("{{config}}", &self.config)
     }
 
     /// At `/`, browsers, which accept HTML, are redirected to the page. Other clients get the API's response.
@@ -267,12 +267,7 @@ fn with_security_headers(mut reply: Reply) -> Reply {
 fn built_in(root: &str, config: &str) -> Source {
     let bodies: Vec<&[u8]> = files::FILES.iter().flat_map(|(name, body)| [name.as_bytes(), body]).collect();
     let folder = format!("~{}/", digest(&bodies));
-    let modules: Vec<String> =
-        files::modules().map(|name| format!("<link rel=\"modulepreload\" href=\"{{{{files}}}}{name}\">")).collect();
-    let page = files::PAGE
-        .replace("{{modules}}", &modules.join("\n"))
-        .replace("{{files}}", &format!("{root}{folder}"))
-        .replace("{{config}}", config);
+    let page = files::PAGE.replace("{{files}}", &format!("{root}{folder}")).replace("{{config}}", config);
     Source::BuiltIn {
         page: File::new("index.html", page),
         folder,
@@ -327,7 +322,7 @@ mod tests {
             assert_eq!(file.headers[header::CACHE_CONTROL], IMMUTABLE);
             seen += 1;
         }
-        assert!(seen > 20, "{seen} files");
+        assert_eq!(seen, 4, "icon, style sheet, theme and the first module");
         let gone = get(&ui, "/ui/~0123456789abcdef/main.js", &[]).await.unwrap().unwrap_err();
         assert_eq!(gone.code, StatusCode::NOT_FOUND);
         let pages = get(&ui, "/ui/~datacenters/dc1", &[]).await.unwrap().unwrap();
