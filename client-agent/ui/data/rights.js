@@ -58,8 +58,8 @@ export function may(question) {
  * @returns {{answer?: import('./hub.js').Answer, state: 'known' | 'unknown' | 'missing'}} `unknown`: expired or deleted
  */
 export function useOwnToken() {
-  const answer = useRead(OWN, { every: 30_000 });
-  if (answer && answer.status !== 403) return { answer, state: 'known' };
+  const answer = useRead(config.acls ? OWN : '', { every: 30_000 });
+  if (!config.acls || (answer && answer.status !== 403)) return { answer, state: 'known' };
   return { answer, state: !token() ? 'missing' : answer ? 'unknown' : 'known' };
 }
 

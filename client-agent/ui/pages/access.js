@@ -50,6 +50,7 @@ export function Access({ dc, kind, name }) {
 /** @param {ReturnType<typeof useOwnToken>} props */
 function Own({ answer, state }) {
   const token = answer?.data;
+  if (!config.acls) return html`<p>None: access control is off at this agent.</p>`;
   if (state === 'missing') return html`<p>None: you have the rights that everybody has.</p>`;
   if (state === 'unknown') return html`<${Denied} what="anything" />`;
   return html`<p>${token ? html`<b>${token.Description || token.AccessorID}</b> <${Tags} all=${sources(token)} />` : (answer?.error ?? '…')}
