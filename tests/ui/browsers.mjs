@@ -5,28 +5,47 @@ import { createInterface } from 'node:readline';
 import { buffer } from 'node:stream/consumers';
 import { gunzipSync } from 'node:zlib';
 
-import { Hub } from '../../client-agent/ui/data/hub.js';
+import { Hub, LINKS } from '../../client-agent/ui/data/hub.js';
 
 const [agent, count, page] = process.argv.slice(2);
 const wants = JSON.parse(page);
-/** Browsers that know all, milliseconds until the last of them did, answers, those that were errors of the agent, and bytes before compression. */
-const come = { known: 0, ms: 0, answers: 0, errors: 0, bytes: 0 };
+/**
+ * Browsers that know all; milliseconds until the last first answer had arrived, and until this one thread had decoded them all; errors of the
+ * agent; bytes before compression.
+ */
+const come = { known: 0, answered: 0, decoded: 0, errors: 0, bytes: 0 };
+/** Real browsers decode side by side, each on its machine. Here, answers of more bytes than this would hold up the others: they come last. */
+const LARGE = 16_384;
+
+let began = 0;
+const since = () => Math.round(performance.now() - began);
+/** Answers so far, by request. */
+const answers = new Map();
+let missing = wants.length * Number(count);
+let arrived;
+const all = new Promise((done) => (arrived = done));
 
 // What the hub needs of `fetch`. Node's own takes more of the processor for a request than the agent and its server do.
 globalThis.fetch = async (path, { headers, signal }) => {
   const how = { headers: { ...headers, 'Accept-Encoding': 'gzip' }, signal };
   const answer = await new Promise((done, fail) => get(agent + path, how, done).on('error', fail));
   const sent = await buffer(answer);
+  answers.set(path, (answers.get(path) ?? 0) + 1);
+  if (!path.includes('index=') && answers.get(path) <= Number(count) && (missing -= 1) === 0) {
+    come.answered = since();
+    arrived();
+  }
+  if (sent.length > LARGE) await all;
   const body = answer.headers['content-encoding'] === 'gzip' ? gunzipSync(sent) : sent;
   const status = answer.statusCode;
-  come.answers += 1;
   come.bytes += body.length;
-  if (status >= 500) come.errors += 1;
+  // A datacenter without a gateway has no links to tell of.
+  if (status >= 500 && !path.startsWith(LINKS)) come.errors += 1;
   return { status, ok: status < 300, headers: { get: (name) => answer.headers[name.toLowerCase()] ?? null }, text: async () => body.toString() };
 };
 
 function open() {
-  const began = performance.now();
+  began = performance.now();
   for (let i = 0; i < Number(count); i += 1) {
     const known = new Set();
     const tab = {
@@ -37,7 +56,7 @@ function open() {
         known.add(key);
         if (known.size < wants.length) return;
         come.known += 1;
-        come.ms = Math.round(performance.now() - began);
+        come.decoded = since();
       },
     };
     new Hub().connect(tab);

@@ -80,10 +80,10 @@ impl Browsers {
         Some(browsers)
     }
 
-    /// Milliseconds from the first request until the last page had decoded its last answer, and how many answers were errors.
+    /// Milliseconds from the first request until the last answer, and until one thread had decoded them all; and how many were errors.
     fn opened(&mut self) -> String {
         let come = self.come();
-        format!("{}; {} errors", come["ms"], come["errors"])
+        format!("{}; decoded {}; {} errors", come["answered"], come["decoded"], come["errors"])
     }
 
     /// What has come to all of them.
