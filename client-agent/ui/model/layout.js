@@ -57,13 +57,13 @@ export function layout(all, width, height) {
     return places;
   }
   const hubs = hubsOf(sorted);
-  const hubOf = (/** @type {Linked} */ leaf) => hubs.findIndex((hub) => hub.neighbours.includes(leaf.name) || leaf.neighbours.includes(hub.name));
-  const rim = sorted
-    .filter((dc) => !hubs.includes(dc))
-    .map((dc) => ({ name: dc.name, hub: hubOf(dc) }))
-    .sort((a, b) => a.hub - b.hub);
+  const linked = (/** @type {Linked} */ leaf) => hubs.filter((hub) => hub.neighbours.includes(leaf.name) || leaf.neighbours.includes(hub.name));
+  const leaves = sorted.filter((dc) => !hubs.includes(dc));
+  // Where most have links to several hubs, none hangs on one, and none moves when it loses a link.
+  const shared = leaves.filter((dc) => linked(dc).length > 1).length > leaves.length / 2;
+  const rim = leaves.map((dc) => ({ name: dc.name, hub: shared ? -1 : hubs.indexOf(linked(dc)[0]) })).sort((a, b) => a.hub - b.hub);
   const right = Math.ceil(rim.length / 2);
-  const label = Math.min(LABEL, width / 2 - BETWEEN);
+  const label = Math.min(LABEL, width * 0.3, width / 2 - BETWEEN);
   const rx = width / 2 - label;
   const ry = height / 2 - LINE;
   rim.forEach(({ name }, i) => {
@@ -79,12 +79,17 @@ export function layout(all, width, height) {
       room: width / 2 - x,
     });
   });
-  hubs.forEach((hub, i) => {
+  const turned = hubs.map(({ name }, i) => {
     // Inside, in the middle of what hangs on it.
     const own = rim.map((leaf, place) => (leaf.hub === i ? place : -1)).filter((place) => place >= 0);
-    const turn = own.length ? (own.reduce((sum, place) => sum + place, 0) / own.length + 0.5) / rim.length : i / hubs.length;
-    const angle = -Math.PI / 2 + 2 * Math.PI * turn;
-    places.set(hub.name, { x: middle.x + rx * 0.45 * Math.cos(angle), y: middle.y + ry * 0.5 * Math.sin(angle), label: 'below', room: rx * 0.75 });
+    const turn = own.length ? (own.reduce((sum, place) => sum + place, 0) / own.length + 0.5) / rim.length : (i + 0.25) / hubs.length;
+    return { name, angle: -Math.PI / 2 + 2 * Math.PI * turn };
+  });
+  // Each at a height of its own, so that their labels have the width between the rims.
+  turned.sort((a, b) => Math.sin(a.angle) - Math.sin(b.angle)).forEach(({ name, angle }, i) => {
+    const y = (((i + 0.5) / hubs.length) * 2 - 1) * 0.65;
+    const x = (rx - BETWEEN) * 0.45 * Math.cos(angle);
+    places.set(name, { x: middle.x + x, y: middle.y + y * ry, label: 'below', room: 2 * (rx * Math.sqrt(1 - y ** 2) - Math.abs(x)) });
   });
   return places;
 }

@@ -47,7 +47,7 @@ export function FederationMap({ all, height: wanted }) {
   const shape = JSON.stringify(all.map(({ name, neighbours }) => [name, neighbours]));
   const places = useMemo(() => layout(all, width, height), [shape, width, height]);
   const few = all.length <= 8;
-  return html`<div class="map" ref=${box} style=${{ height: `${height}px` }}>
+  return html`<div class=${few ? 'map' : 'map many'} ref=${box} style=${{ height: `${height}px` }}>
     ${width > 0 &&
     html`<svg width=${width} height=${height} viewBox=${`0 0 ${width} ${height}`} role="group" aria-label="Map of datacenters">
       <g class="links" aria-hidden="true">${links(all).map(({ a, b, kind }) => line(places.get(a), places.get(b), `${a} ${b}`, kind))}</g>

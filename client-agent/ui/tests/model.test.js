@@ -214,6 +214,18 @@ test('no two labels at the rim touch, and nothing moves when one is cut off', ()
   }
 });
 
+test('hubs that all others link to stand apart, and a lost link moves nothing', () => {
+  const hubs = ['a', 'b', 'c'];
+  const leaves = Array.from({ length: 47 }, (_, i) => `dc${i}`);
+  const places = (lost) => {
+    const links = (name, others) => ({ name, neighbours: others.filter((other) => ![name, other].every((end) => lost.includes(end))) });
+    return layout([...hubs.map((name) => links(name, leaves)), ...leaves.map((name) => links(name, hubs))], 332, 486);
+  };
+  const inside = hubs.map((name) => places([]).get(name)).sort((a, b) => a.y - b.y);
+  inside.forEach(({ y, room }, i) => assert.ok(room > 100 && (i === 0 || y - inside[i - 1].y > 3 * LINE), JSON.stringify(inside)));
+  assert.deepEqual(places(['a', 'dc7']), places([]));
+});
+
 test('a difference has every line of both texts', () => {
   const [before, after] = ['a\nb\nc\nd', 'a\nx\nc\nd\ne'];
   const lines = diff(before, after);
