@@ -71,7 +71,8 @@ function one(site, memory, now) {
     left: site.State === 'left',
     since: site.SinceMs,
     path: reachable && !site.Local ? pathOf(site.Path) : '',
-    via: way?.Via ?? '',
+    // A relay that is dialled when it is asked for is not chosen yet.
+    via: way?.Via ?? /^relay via ([^,]+)/.exec(site.Path)?.[1] ?? '',
     why: way?.Reason ?? '',
     rtt: reachable ? site.RttUs : 0,
     worseFor: worse ? chosen.FallbackMs : undefined,

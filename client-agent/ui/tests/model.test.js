@@ -103,6 +103,11 @@ const site = (name, more = {}) => ({
   Datacenter: name, Local: name === 'dc1', State: 'linked', SinceMs: 60_000, RttUs: 2300, Path: 'quic', LastError: '', Neighbours: ['dc1'], Candidates: [], Links: [], ...more,
 });
 
+test('a relay is named before it is dialled', () => {
+  const [dc] = datacenters([site('dc2', { Path: 'relay via dc3, when asked for' })], memory(), 0);
+  assert.equal(linkLine(dc), 'relay via dc3 2.3 ms');
+});
+
 test('nothing is said to be well that the token may not see', () => {
   const [dc] = datacenters([site('dc1')], memory(), 0);
   assert.equal(sentence([dc], [], []).tone, 'good');
