@@ -507,6 +507,8 @@ fn buttons_are_there_for_who_may_use_them() {
             }
         }
         if writes {
+            browser.go(&address(server, "~datacenters"));
+            browser.read("No gateway runs in dc1");
             browser.go(&address(server, "dc1/acls/policies"));
             browser.read(mark);
             assert_eq!(browser.run(MADE), json!([0, 0]));

@@ -203,6 +203,8 @@ export function sentence(all, causes, leaderless, whole = true, silent = []) {
   const [first = '', ...rest] = parts;
   if (first) return { tone: 'warn', text: `${first[0].toUpperCase()}${first.slice(1)}${rest.map((part) => `, ${part}`).join('')}.` };
   if (!whole) return { tone: 'none', text: 'Nothing that you may see fails.' };
+  // Without a gateway, nobody counts them.
+  if (!all.some((dc) => dc.catalog)) return { tone: 'good', text: `All is well${all.length > 1 ? `: ${all.length} datacenters are linked` : ''}.` };
   const services = all.reduce((sum, dc) => sum + (dc.catalog?.instances ?? 0), 0);
   const linked = all.length > 1 ? `${all.length} datacenters are linked, ` : '';
   return { tone: 'good', text: `All is well: ${linked}${count(services, 'instance')} of services ${services === 1 ? 'passes' : 'pass'}.` };

@@ -43,8 +43,8 @@ export function Datacenter({ dc: name }) {
       <p class=${linkTone(dc)}>${linkLine(dc)}</p>
       ${!dc.local && writes && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</header>
     <nav class="tiles" aria-label=${`Lists of ${name}`}>
-      <${Link} to=${to.services(name)}><b>${dc.catalog?.services ?? '–'}</b> services<//>
-      <${Link} to=${to.services(name)}>${dc.catalog ? html`<${Counts} bad=${dc.catalog.critical} warn=${dc.catalog.warning} good=${dc.catalog.passing} />` : '–'} instances<//>
+      <${Link} to=${to.services(name)}>${dc.catalog ? html`<b>${dc.catalog.services}</b> services` : 'Services'}<//>
+      ${dc.catalog && html`<${Link} to=${to.services(name)}><span class=${dc.reachable ? '' : 'past'}><${Counts} bad=${dc.catalog.critical} warn=${dc.catalog.warning} good=${dc.catalog.passing} /></span> instances<//>`}
       <${Link} to=${to.nodes(name)}>Nodes<//>
       <${Link} to=${to.keys(name)}>Keys<//>
     </nav>
@@ -57,8 +57,7 @@ export function Datacenter({ dc: name }) {
         ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> <code>${gateway.Addresses.join(', ')}</code></li>`)}</ul>` : html`<p class="note">None is known.</p>`}
       </section>
       <section><h2>Linked with</h2>
-        <ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>
-        ${!dc.neighbours.length && html`<p class="note">No other datacenter.</p>`}
+        ${dc.neighbours.length ? html`<ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>` : html`<p class="note">No other datacenter.</p>`}
       </section>
       ${told && html`<section><h2>${dc.local ? 'What others may ask' : `What ${config.datacenter} may ask`}</h2>
         <${Answers} of=${[exports]} what="exports"><${Exports} exports=${exports?.data} /><//></section>

@@ -37,6 +37,8 @@ const COLUMNS = [
 /** Web interfaces of datacenters that are not in this federation, for example. */
 const elsewhere = Object.entries(config.links ?? {});
 
+/** What an agent says of links where its datacenter has no gateway. */
+const NO_PATH = 'No path to datacenter';
 /** Changes that are asked for: those of the last hour, unless links come and go all the time. */
 const CHANGES = 1000;
 /** Those that are listed. */
@@ -97,12 +99,14 @@ export function Datacenters() {
     ${!Number.isNaN(at) && html`<p class="note warn">As it was at ${new Date(at).toLocaleString()}. <button type="button" onClick=${() => back(0)}>Show it as it is</button></p>`}
     ${from && answer && !answer.data
       ? html`<p class="note" role="alert">${from} does not tell how it sees the others: ${answer.error}</p>`
+      : html`${!answer?.data && answer?.error === NO_PATH
+      ? html`<p class="note">No gateway runs in ${config.datacenter}, so it has no links. An agent with a <code>gateway</code> block in its configuration is one.</p>`
       : html`<${Answers} of=${[answer]} what="links of this datacenter">
       <${FederationMap} all=${all} height=${all.length > 1 ? height : 200} />
       <p class="legend" aria-hidden="true">
         <span><i class="quic"></i>QUIC</span><span><i class="tcp"></i>TCP or a proxy</span><span><i class="theirs"></i>links of others</span><span><i class="cut"></i>unreachable</span>
       </p>
-    <//>
+    <//>`}
     ${elsewhere.length > 0 && html`<p class="acts">Elsewhere: ${elsewhere.map(([name, url]) => html`<a key=${name} href=${url} target="_blank" rel="noreferrer">${name}</a>`)}</p>`}
     <${Table} label="Datacenters" columns=${COLUMNS} rows=${rows} id=${(/** @type {Datacenter} */ dc) => dc.name} />
     ${!from && Number.isNaN(at) && all.length > 2 && all.length <= FEW && html`<${Matrix} all=${all} />`}

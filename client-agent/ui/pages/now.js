@@ -62,9 +62,8 @@ export function Now() {
         <${Away} version=${failing.version} />
         <${Lately} dc=${all[0].name} />
       </section>
-      <section aria-labelledby="map">
-        <h2 id="map">Datacenters</h2>
-        <${FederationMap} all=${all} height=${all.length > 2 ? 330 : 170} />
+      <section>
+        ${all.length > 1 && html`<h2>Datacenters</h2><${FederationMap} all=${all} height=${all.length > 2 ? 330 : 170} />`}
         <h2>Servers</h2>
         <ul class="causes">${asked.map((dc, i) => html`<${Servers} key=${dc.name} dc=${dc.name} answer=${states[i]} />`)}</ul>
       </section>

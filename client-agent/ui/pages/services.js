@@ -32,16 +32,17 @@ const STATUS = { critical: 'bad', warning: 'warn', passing: 'good' };
 
 /** @param {{dc: string}} props */
 export function Services({ dc }) {
-  const any = dc === 'any';
   const { all } = useFederation();
+  const any = dc === 'any' && all.length > 1;
+  const single = dc === 'any' ? all[0].name : dc;
   const places = any ? all : [];
   // One datacenter is followed; of many, each is read again when the digest of its catalog changes.
-  const of = useServices(any ? '' : dc);
+  const of = useServices(any ? '' : single);
   const reads = useReads(
     places.map((one) => ({ path: `/v1/internal/ui/services?stale&dc=${encodeURIComponent(one.name)}`, version: `${one.catalog?.version} ${one.reachable}` })),
   );
   const answers = any ? reads : [of.answer];
-  const names = any ? places.map((one) => one.name) : [dc];
+  const names = any ? places.map((one) => one.name) : [single];
   const services = useMemo(() => together(names, any ? reads.map((answer) => answer?.data ?? []) : [of.list]), [of.list, ...reads.map((answer) => answer?.id)]);
   const [status, setStatus] = useParameter('status');
   const chosen = useMemo(() => (STATUS[status] ? services.filter((service) => service.tone === STATUS[status]) : services), [services, status]);
@@ -51,7 +52,7 @@ export function Services({ dc }) {
   const shown = any && answers.some((answer) => answer?.data) ? answers.filter((answer) => answer?.data) : answers;
   const silent = any && shown !== answers ? names.filter((_, i) => answers[i] && !answers[i]?.data) : [];
   return html`
-    <header class="head"><h1 tabindex="-1">Services <small>${any ? 'of all datacenters' : `of ${dc}`}</small></h1>
+    <header class="head"><h1 tabindex="-1">Services <small>${dc === 'any' ? 'of all datacenters' : `of ${dc}`}</small></h1>
       <${Search} label="Name, tag or node" shown=${found.length} all=${services.length} units=${['service', 'services']} />
       <div class="choices" role="group" aria-label="Status">
         ${[['', 'All'], ...Object.keys(STATUS).map((key) => [key, key])].map(

@@ -110,7 +110,7 @@ test('a relay is named before it is dialled', () => {
 
 test('nothing is said to be well that the token may not see', () => {
   const [dc] = datacenters([site('dc1')], memory(), 0);
-  assert.equal(sentence([dc], [], []).tone, 'good');
+  assert.deepEqual(sentence([dc], [], []), { tone: 'good', text: 'All is well.' });
   assert.deepEqual(sentence([dc], [], [], false), { tone: 'none', text: 'Nothing that you may see fails.' });
   assert.equal(sentence([dc], causes('dc1', [check({})]), [], false).tone, 'bad');
   assert.equal(tone({ ...dc, hidden: true }), 'none');
