@@ -187,12 +187,11 @@ export function sentence(all, causes, leaderless, whole = true, silent = []) {
   if (leaderless.length) parts.push(`${list(leaderless)} ${leaderless.length > 1 ? 'have' : 'has'} no leader`);
   const bad = causes.filter((cause) => cause.tone === 'bad');
   const hit = all.map(({ name }) => name).filter((name) => bad.some((cause) => cause.dc === name));
-  for (const names of hit.length > 2 ? [hit] : hit.map((name) => [name])) {
-    const here = bad.filter((cause) => names.includes(cause.dc));
-    const services = new Set(here.map((cause) => cause.service).filter(Boolean)).size;
-    const dead = here.length - here.filter((cause) => cause.service).length;
+  if (hit.length) {
+    const services = new Set(bad.map((cause) => cause.service).filter(Boolean)).size;
+    const dead = bad.filter((cause) => !cause.service).length;
     const said = [services && count(services, 'service'), dead && count(dead, 'node')].filter(Boolean).join(' and ');
-    parts.push(`${said} ${services + dead === 1 ? 'fails' : 'fail'} in ${names.length > 3 ? `${names.length} datacenters` : list(names)}`);
+    parts.push(`${said} ${services + dead === 1 ? 'fails' : 'fail'} in ${hit.length > 3 ? `${hit.length} datacenters` : list(hit)}`);
   }
   if (parts.length) return { tone: 'bad', text: `${parts.join(', ')}.` };
   const slow = all.filter((dc) => linkTone(dc) === 'warn').map((dc) => dc.name);

@@ -49,7 +49,7 @@ export function Datacenter({ dc: name }) {
       <${Link} to=${to.keys(name)}>Keys<//>
     </nav>
     ${!dc.local && html`<${Ways} dc=${dc} gateway=${gateway} />`}
-    <${LinkChanges} all=${changes.slice(0, 20)} />
+    <${LinkChanges} all=${changes.slice(0, 50)} first=${6} />
     <${Doctor} name=${name} />
     ${told && html`<section><h2>Servers</h2><${Answers} of=${[servers]} what="the servers"><${Servers} state=${servers?.data} dc=${name} /><//></section>`}
     <div class="halves">

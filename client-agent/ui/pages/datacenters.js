@@ -110,7 +110,7 @@ export function Datacenters() {
     ${elsewhere.length > 0 && html`<p class="acts">Elsewhere: ${elsewhere.map(([name, url]) => html`<a key=${name} href=${url} target="_blank" rel="noreferrer">${name}</a>`)}</p>`}
     <${Table} label="Datacenters" columns=${COLUMNS} rows=${rows} id=${(/** @type {Datacenter} */ dc) => dc.name} />
     ${!from && Number.isNaN(at) && all.length > 2 && all.length <= FEW && html`<${Matrix} all=${all} />`}
-    <${LinkChanges} all=${links(history).slice(0, LISTED)} look=${(/** @type {number} */ at) => setTime(new Date(at).toISOString())} />`}
+    <${LinkChanges} all=${links(history).slice(0, LISTED)} first=${12} look=${(/** @type {number} */ at) => setTime(new Date(at).toISOString())} />`}
     ${adding && html`<${Join} gateway=${gateway || 'a gateway'} close=${() => add(false)} />`}`;
 }
 

@@ -9,7 +9,7 @@ import { Answers } from '../parts/answers.js';
 import { Act, Confirm, Dialog, Elsewhere, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
 import { Copy, endpoint, Link, Sign, Since, Tags, useFirst } from '../parts/words.js';
-import { linkLine, linkTone, list } from '../model/federation.js';
+import { count, linkLine, linkTone, list } from '../model/federation.js';
 import { byName } from '../model/filter.js';
 import { byTone, changedAt, remover, toneOf, worst } from '../model/health.js';
 import { span } from '../model/time.js';
@@ -22,19 +22,21 @@ export function Service({ dc, name }) {
   const path = `/v1/health/service/${encodeURIComponent(name)}`;
   const first = dc === 'any' ? config.datacenter : dc;
   const places = [...all].sort((a, b) => Number(b.name === first) - Number(a.name === first));
+  // These first: reads take turns, and there may be fifty of other datacenters.
+  const now = useRead(`${path}?passing&stale`);
+  const guest = useGuest();
+  const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
+  const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?dc=${encodeURIComponent(first)}`, { every: 5000 });
   const answers = useReads(
     places.map((one) => ({
       path: `${path}?stale&dc=${encodeURIComponent(one.name)}`,
       version: one.name === first ? undefined : `${one.catalog?.version} ${one.reachable}`,
     })),
   );
-  const now = useRead(`${path}?passing&stale`);
-  const guest = useGuest();
-  const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
-  const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?dc=${encodeURIComponent(first)}`, { every: 5000 });
   const resolver = resolvers?.data?.find((/** @type {any} */ entry) => entry.Name === name);
   const [own, ...others] = places.map((place, i) => ({ place, answer: answers[i], tone: toneIn(answers[i]) }));
   const silent = others.filter(({ answer }) => answer && !answer.data);
+  const awaited = others.filter(({ answer }) => !answer).length;
   const without = others.filter(({ answer }) => answer?.data && !answer.data.length).map(({ place }) => place.name);
   // A few that do not answer each say why.
   const having = others.filter((one) => one.answer?.data?.length || (silent.length <= FEW && silent.includes(one)));
@@ -61,6 +63,7 @@ export function Service({ dc, name }) {
     </dl>
     ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
     <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
+    ${awaited > 0 && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
     ${without.length > 0 && html`<p class="dim">Not in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
 }
 

@@ -7,7 +7,7 @@ import { useServices } from '../data/services.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Counts, Link, Sign, Tags } from '../parts/words.js';
-import { list } from '../model/federation.js';
+import { count, list } from '../model/federation.js';
 import { byName } from '../model/filter.js';
 import { byTone } from '../model/health.js';
 import { to } from '../route.js';
@@ -47,21 +47,23 @@ export function Services({ dc }) {
   const [status, setStatus] = useParameter('status');
   const chosen = useMemo(() => (STATUS[status] ? services.filter((service) => service.tone === STATUS[status]) : services), [services, status]);
   const found = useSearch(chosen, (service) => service.text);
-  const count = (/** @type {Tone} */ tone) => services.filter((service) => service.tone === tone).length;
+  const having = (/** @type {Tone} */ tone) => services.filter((service) => service.tone === tone).length;
   // Those that answer are shown whatever the others do.
   const shown = any && answers.some((answer) => answer?.data) ? answers.filter((answer) => answer?.data) : answers;
   const silent = any && shown !== answers ? names.filter((_, i) => answers[i] && !answers[i]?.data) : [];
+  const awaited = answers.filter((answer) => !answer).length;
   return html`
     <header class="head"><h1 tabindex="-1">Services <small>${dc === 'any' ? 'of all datacenters' : `of ${dc}`}</small></h1>
       <${Search} label="Name, tag or node" shown=${found.length} all=${services.length} units=${['service', 'services']} />
       <div class="choices" role="group" aria-label="Status">
         ${[['', 'All'], ...Object.keys(STATUS).map((key) => [key, key])].map(
-          ([key, name]) => html`<button key=${key} type="button" aria-pressed=${status === key} onClick=${() => setStatus(key)}>${name}${key && ` ${count(STATUS[key])}`}</button>`,
+          ([key, name]) => html`<button key=${key} type="button" aria-pressed=${status === key} onClick=${() => setStatus(key)}>${name}${key && ` ${having(STATUS[key])}`}</button>`,
         )}
       </div></header>
     ${silent.length > 0 && html`<p class="note warn">Not known: services of ${list(silent)}.</p>`}
+    ${awaited > 0 && shown !== answers && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
     <${Answers} of=${shown} whose=${any ? shown.map((answer) => names[answers.indexOf(answer)]) : []} what="services" empty=${!services.length}>
-      <${Table} label="Services" columns=${any ? [...COLUMNS, PLACES] : COLUMNS} rows=${found} id=${(/** @type {Service} */ service) => service.name} />
+      <${Table} label="Services" columns=${[...COLUMNS, any ? PLACES : NODES]} rows=${found} id=${(/** @type {Service} */ service) => service.name} />
       ${!found.length && html`<p class="note">No service is like that.</p>`}
     <//>`;
 }
@@ -73,15 +75,23 @@ const COLUMNS = [
   { name: 'Instances', class: 'number', sort: (service) => -service.instances, cell: (service) => service.instances },
   { name: 'Checks', class: 'counted', sort: (service) => -service.checks.bad, cell: (service) => html`<${Counts} ...${service.checks} />` },
   { name: 'Tags', class: 'wide', cell: (service) => html`<${Tags} all=${service.tags} />` },
-  { name: 'Nodes', class: 'wide', cell: (service) => html`<span class="dim" title=${service.nodes.slice(0, 30).join(', ')}>${service.nodes.slice(0, service.nodes.length > 3 ? 2 : 3).join(', ')}${service.nodes.length > 3 ? ` and ${service.nodes.length - 2} more` : ''}</span>` },
 ];
+
+/** @type {import('../parts/table.js').Column<Service>} */
+const NODES = {
+  name: 'Nodes',
+  class: 'wide',
+  cell: (service) => html`<span class="dim" title=${service.nodes.slice(0, 30).join(', ')}>${service.nodes.slice(0, service.nodes.length > 3 ? 2 : 3).join(', ')}${service.nodes.length > 3 ? ` and ${service.nodes.length - 2} more` : ''}</span>`,
+};
 
 /** @type {import('../parts/table.js').Column<Service>} */
 const PLACES = {
   name: 'Datacenters',
   class: 'many',
   cell: ({ name, places }) => {
-    const worst = [...places].sort((a, b) => byTone(a.tone, b.tone)).slice(0, places.length > 3 ? 2 : 3);
+    // As many as there is room for, in letters; the edges of each take three.
+    let room = innerWidth > 820 ? 34 : 18;
+    const worst = [...places].sort((a, b) => byTone(a.tone, b.tone)).filter(({ dc }, i) => (room -= dc.length + 3) >= 0 || i === 0);
     return html`<span class="some">${worst.map(({ dc, tone }) => html`<${Link} key=${dc} to=${to.service(dc, name)} class=${`tag ${tone}`}>${dc}<//>`)}
       ${worst.length < places.length && html`<span class="dim">+${places.length - worst.length}</span>`}</span>`;
   },

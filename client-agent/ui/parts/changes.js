@@ -2,13 +2,14 @@
 
 import { to } from '../route.js';
 import { html } from '../ui.js';
-import { Link, Sign, Since } from './words.js';
+import { Link, Sign, Since, useFirst } from './words.js';
 
-/** @param {{all: import('../model/history.js').Told[], look?: (at: number) => void}} props `look` shows the map as it was then */
-export function LinkChanges({ all, look }) {
+/** @param {{all: import('../model/history.js').Told[], first: number, look?: (at: number) => void}} props `first`: how many are shown at first; `look` shows the map as it was then */
+export function LinkChanges({ all, first, look }) {
+  const [shown, more] = useFirst(all, first);
   if (!all.length) return null;
   return html`<section><h2>What changed</h2>
-    <ul class="causes">${all.map((change, i) => html`<${LinkChange} key=${`${change.at} ${change.dc} ${i}`} change=${change} look=${look} />`)}</ul></section>`;
+    <ul class="causes">${shown.map((change, i) => html`<${LinkChange} key=${`${change.at} ${change.dc} ${i}`} change=${change} look=${look} />`)}</ul>${more}</section>`;
 }
 
 /** @param {{change: import('../model/history.js').Told, look?: (at: number) => void}} props */

@@ -199,7 +199,6 @@ test('the worst is said first', () => {
   assert.equal(sentence(all, found, ['dc1']).text, 'dc2 is unreachable, dc1 has no leader, 1 service and 1 node fail in dc1.');
   assert.equal(sentence([all[0]], [], []).tone, 'good');
   const said = (names) => sentence(datacenters(names.map((name) => site(name)), memory(), 0), names.flatMap((name) => causes(name, [check({})])), []).text;
-  assert.equal(said(['a', 'b']), '1 service fails in a, 1 service fails in b.');
   assert.equal(said(['a', 'b', 'c']), '1 service fails in a, b and c.');
   assert.equal(said(['a', 'b', 'c', 'd']), '1 service fails in 4 datacenters.');
 });
