@@ -8,7 +8,7 @@ import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
-import { Copy, endpoint, Link, Sign, Tags } from '../parts/words.js';
+import { Copy, endpoint, Link, Sign, Tags, useFirst } from '../parts/words.js';
 import { roundTrip } from '../model/coordinates.js';
 import { count } from '../model/federation.js';
 import { byName } from '../model/filter.js';
@@ -46,7 +46,7 @@ export function Node({ dc, name }) {
   const off = checks.some((check) => check.CheckID === NODE_MAINTENANCE);
   const meta = Object.entries({ ID: node.ID, ...node.TaggedAddresses, ...node.Meta }).filter(([, value]) => value);
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${worst(checks.filter((check) => !check.ServiceID))} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${worst(checks)} /> ${name}</h1>
       <p><${Copy} text=${node.Address} /></p>
       ${writes && here && html`<${Act} act=${() => request('PUT', `/v1/agent/maintenance?enable=${!off}&reason=${off ? '' : 'by%20the%20web%20interface'}`)}>${off ? 'End maintenance' : 'Maintenance'}<//>`}
       ${writes && remover({ Node: name, Address: '' }, checks, '') === 'catalog' && html`<button type="button" class="danger" onClick=${() => remove(true)}>Deregister</button>`}
@@ -54,13 +54,10 @@ export function Node({ dc, name }) {
     <${Answers} of=${[answer]} what="this node">
       <div class="halves">
         <section><h2>Services</h2>
-          <ul class="causes">${services.map(
-            (/** @type {any} */ service) => html`<li key=${service.ID}><${Sign} tone=${service.tone} /><div><p><${Link} to=${to.service(dc, service.Service)} class="name">${service.ID}<//>
-              ${service.Port > 0 && html` <code>${endpoint(service.Address || node.Address, service.Port)}</code>`} <${Tags} all=${service.Tags} /></p></div></li>`,
-          )}</ul>
+          <${Services} dc=${dc} address=${node.Address} all=${services} />
           ${!services.length && html`<p class="note">None is registered.</p>`}
         </section>
-        <section><h2>Checks</h2><${Checks} all=${checks} dc=${dc} may=${(/** @type {any} */ check) => writes && !check.ServiceID} skew=${answer?.skew} />${!checks.length && html`<p class="note">There is none.</p>`}</section>
+        <section><h2>Checks</h2><${Checks} all=${checks} mixed dc=${dc} may=${(/** @type {any} */ check) => writes && !check.ServiceID} skew=${answer?.skew} />${!checks.length && html`<p class="note">There is none.</p>`}</section>
         <section><h2>Sessions</h2><${Answers} of=${[sessions]} what="sessions" empty=${!sessions?.data?.length} none="None: nobody holds a lock from here.">
           <ul class="plain">${sessions?.data?.map((/** @type {any} */ session) => html`<li key=${session.ID}><b>${session.Name || 'without a name'}</b> <code>${session.ID}</code> ${session.TTL && `TTL ${session.TTL}, `}${session.Behavior} keys at its end</li>`)}</ul>
         <//></section>
@@ -75,6 +72,16 @@ export function Node({ dc, name }) {
         await request('PUT', `/v1/catalog/deregister?dc=${encodeURIComponent(dc)}`, { Node: name });
         go(to.nodes(dc));
       }} />`}`;
+}
+
+/** @param {{dc: string, address: string, all: any[]}} props `address`: of the node */
+function Services({ dc, address, all }) {
+  const [shown, more] = useFirst(all, 12);
+  return html`<ul class="causes">${shown.map(
+    (service) => html`<li key=${service.ID}><${Sign} tone=${service.tone} /><div><p><${Link} to=${to.service(dc, service.Service)} class="name">${service.ID}<//>
+      ${!service.ID.includes(service.Service) && ` of ${service.Service}`}
+      ${service.Port > 0 && html` <code>${endpoint(service.Address || address, service.Port)}</code>`} <${Tags} all=${service.Tags} /></p></div></li>`,
+  )}</ul>${more}`;
 }
 
 /** @param {{dc: string, name: string, all: any[]}} props */

@@ -59,7 +59,7 @@ function together(nodes, checks) {
     const own = failing.get(node.Node) ?? [];
     const meta = Object.entries(node.Meta ?? {}).filter(([, value]) => value).map(([key, value]) => `${key}=${value}`);
     const dead = own.find((check) => check.CheckID === 'serfHealth');
-    const said = dead ? 'does not answer' : own.length > 1 ? `${own.length} checks fail` : own.length ? `${own[0].Name}: ${own[0].Status}` : 'passing';
+    const said = dead ? 'does not answer' : own.length > 1 ? `${own.length} checks fail` : own.length ? `${own[0].ServiceName || own[0].Name}: ${own[0].Status}` : 'passing';
     const times = (dead ? [dead] : own).map(changedAt).filter((at) => at !== undefined);
     return {
       name: node.Node, address: node.Address, meta, tone: worst(own), failing: own, said,

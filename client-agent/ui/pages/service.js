@@ -88,12 +88,14 @@ function failover(resolver) {
 function Place({ place, name, answer }) {
   const instances = [...(answer?.data ?? [])]
     .map((instance) => ({ ...instance, tone: worst(instance.Checks) }))
-    .sort((a, b) => byTone(a.tone, b.tone) || byName(a.Node.Node + a.Service.ID, b.Node.Node + b.Service.ID));
+    .sort((a, b) => byTone(a.tone, b.tone) || byName(a.Service.ID, b.Service.ID) || byName(a.Node.Node, b.Node.Node));
+  const [shown, more] = useFirst(instances, 12);
   return html`<section class="panel">
     <h2><${Link} to=${to.datacenter(place.name)}>${place.name}<//> <small class=${linkTone(place)}>${linkLine(place)}</small></h2>
     <${Answers} of=${[answer]} what=${`instances in ${place.name}`} empty=${!instances.length} none=${`${name} has no instance here.`}>
-      <ul class="instances">${instances.slice(0, SHOWN).map((one) => html`<${Instance} key=${`${one.Node.Node} ${one.Service.ID}`} of=${one} dc=${place.name} skew=${answer?.skew} />`)}</ul>
-      ${instances.length > SHOWN && html`<p class="note">${instances.length - SHOWN} more instances pass or are alike.</p>`}
+      <ul class="instances">${shown.slice(0, SHOWN).map((one) => html`<${Instance} key=${`${one.Node.Node} ${one.Service.ID}`} of=${one} dc=${place.name} skew=${answer?.skew} />`)}</ul>
+      ${more}
+      ${shown.length > SHOWN && html`<p class="note">${instances.length - SHOWN} more instances pass or are alike.</p>`}
     <//>
   </section>`;
 }
@@ -112,6 +114,7 @@ function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, 
   return html`<li>
     <details open=${tone !== 'good' && checks.length < 8}>
       <summary><${Sign} tone=${tone} /> <span class="name">${service.ID}</span>
+        <span class=${service.ID === service.Service ? '' : 'roomy'}>${node.Node}</span>
         <code>${endpoint(service.Address || node.Address, service.Port)}</code>
         <span class="dim">${times.length > 0 && html`for <${Since} at=${Math.min(...times)} skew=${skew} />`}</span></summary>
       <p><${Link} to=${to.node(dc, node.Node)}>${node.Node}<//> <${Tags} all=${service.Tags} /></p>

@@ -2,27 +2,31 @@
 
 import { config } from '../config.js';
 import { request } from '../data/request.js';
+import { byName } from '../model/filter.js';
 import { byTone, changedAt, toneOf } from '../model/health.js';
 import { html, useState } from '../ui.js';
 import { Act } from './dialog.js';
-import { Sign, Since } from './words.js';
+import { Sign, Since, useFirst } from './words.js';
 
 /** Types of checks that no agent runs by itself. */
 const TOLD = ['', 'ttl', 'alias', 'maintenance'];
 
-/** @param {{all: import('../model/health.js').Check[], dc: string, may: (check: import('../model/health.js').Check) => boolean, skew?: number}} props `may`: whether the token may have it run */
-export function Checks({ all, dc, may, skew }) {
-  const sorted = [...all].sort((a, b) => byTone(toneOf(a), toneOf(b)));
+/**
+ * @param {{all: import('../model/health.js').Check[], dc: string, may: (check: import('../model/health.js').Check) => boolean, skew?: number, mixed?: boolean}} props
+ *   `may`: whether the token may have it run; `mixed`: they are of several instances
+ */
+export function Checks({ all, dc, may, skew, mixed }) {
+  const [sorted, more] = useFirst([...all].sort((a, b) => byTone(toneOf(a), toneOf(b)) || byName(a.ServiceID, b.ServiceID)), 15);
   // Only the agent that runs a check can run it now.
   const runs = (/** @type {import('../model/health.js').Check} */ check) =>
     dc === config.datacenter && check.Node === config.node && !TOLD.includes(check.Type ?? '') && may(check);
   return html`<ul class="checks">${sorted.map(
     (check) => html`<li key=${check.CheckID}><${Sign} tone=${toneOf(check)} />
-      <div><p>${check.Name} <span class="dim">${changedAt(check) !== undefined && html`for <${Since} at=${changedAt(check)} skew=${skew} />`}</span></p>
+      <div><p>${mixed && check.ServiceID && html`<span class="name">${check.ServiceID}</span> `}${check.Name} <span class="dim">${changedAt(check) !== undefined && html`for <${Since} at=${changedAt(check)} skew=${skew} />`}</span></p>
       ${check.Notes && html`<p class="dim">${check.Notes}</p>`}
       ${check.Output && html`<pre>${check.Output.trimEnd()}</pre>`}
       ${runs(check) && html`<${Run} id=${check.CheckID} />`}</div></li>`,
-  )}</ul>`;
+  )}</ul>${more}`;
 }
 
 /** Runs a check and shows what came of it: the catalog learns of another output only after minutes. @param {{id: string}} props */
