@@ -104,7 +104,7 @@ fn the_doctor_is_asked(browser: &Browser, agent: &Node) {
     assert!(findings.len() > 4, "{findings:?}");
     for finding in &findings {
         let words = format!("{} {}", finding["Check"].as_str().unwrap(), finding["Subject"].as_str().unwrap());
-        assert!(shown.contains(&words), "{words} is missing in {shown}");
+        assert!(shown.contains(words.trim_end_matches(" -")), "{words} is missing in {shown}");
     }
 }
 

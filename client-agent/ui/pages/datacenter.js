@@ -54,7 +54,7 @@ export function Datacenter({ dc: name }) {
     ${told && html`<section><h2>Servers</h2><${Answers} of=${[servers]} what="the servers"><${Servers} state=${servers?.data} dc=${name} /><//></section>`}
     <div class="halves">
       <section><h2>Gateways</h2>
-        ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> <code>${gateway.Addresses.join(', ')}</code></li>`)}</ul>` : html`<p class="note">None is known.</p>`}
+        ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> ${gateway.Addresses.length ? html`<code>${gateway.Addresses.join(', ')}</code>` : html`<span class="dim">only dials out</span>`}</li>`)}</ul>` : html`<p class="note">None is known.</p>`}
       </section>
       <section><h2>Linked with</h2>
         ${dc.neighbours.length ? html`<ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>` : html`<p class="note">No other datacenter.</p>`}
@@ -116,7 +116,7 @@ function Doctor({ name }) {
     ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy for those who can mend it" /></p>` : html`<p class="note good">All is as links need it.</p>`)}
     ${findings && html`<ul class="causes">${findings.map(
       (finding, i) => html`<li key=${i}><${Sign} tone=${/** @type {any} */ (words)[finding.Verdict]} word=${finding.Verdict} />
-        <div><p><b>${finding.Check}</b> ${finding.Subject} <span class="dim">seen from ${finding.At}</span> ${finding.Found}</p>${finding.Advice && html`<p class="advice">${finding.Advice}</p>`}</div></li>`,
+        <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${finding.Advice}</p>`}</div></li>`,
     )}</ul>`}
   </section>`;
 }
