@@ -34,11 +34,13 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             let wanted = if id == "web-1" { site.agent().http.saturating_add(WEB) } else { 0 };
             let port = listen(wanted, format!("{id} of {}\n", site.name)).await;
             let port = port.map_err(|e| format!("sample {id}: {e}"))?;
-            let check = if http {
+            let mut check = if http {
                 json!({"HTTP": format!("http://127.0.0.1:{port}/health"), "Interval": "1s", "Timeout": "1s"})
             } else {
                 json!({"TCP": format!("127.0.0.1:{port}"), "Interval": "1s", "Timeout": "1s"})
             };
+            // It listens already. A check that began as critical would show a failure until its first run.
+            check["Status"] = json!("passing");
             let body =
                 json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
             let path = "/v1/agent/service/register?replace-existing-checks=true";
