@@ -17,16 +17,13 @@ const MEASURED = 10;
  */
 const seen = new Map();
 
-/** Where nobody tells of others, there is our own. @type {Datacenter[]} */
+/** Where nobody tells of others, there is our own, and nothing says how it is. @type {Datacenter[]} */
 const ALONE = [
   {
     name: config.datacenter, local: true, reachable: true, left: false, since: 0, path: '', via: '', why: '', rtt: 0, fallback: '', loss: 0,
-    neighbours: [], error: '', raw: {},
+    neighbours: [], error: '', hidden: true, raw: {},
   },
 ];
-
-/** The same, where the token may not see how it is. */
-const HIDDEN = ALONE.map((dc) => ({ ...dc, hidden: true }));
 
 /**
  * @param {string} [from] datacenter that is asked; our own if it is not said
@@ -51,7 +48,7 @@ export function useFederation(from = '') {
     return () => clearInterval(timer);
   }, [ages]);
   const all = ages ? aged(last.all, Date.now() - last.at) : last.all;
-  return { all: all.length ? all : answer?.status === 403 ? HIDDEN : ALONE, answer };
+  return { all: all.length ? all : ALONE, answer };
 }
 
 /**

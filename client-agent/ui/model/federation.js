@@ -11,7 +11,7 @@ import { span, trip } from './time.js';
  * @property {boolean} local whether it is the one that was asked
  * @property {boolean} [other] whether that is another than our own
  * @property {boolean} reachable
- * @property {boolean} [hidden] whether the token may not see how it is
+ * @property {boolean} [hidden] whether the token may not see how it is, or no gateway tells
  * @property {boolean} left it left the federation
  * @property {number} since milliseconds in this state
  * @property {'quic' | 'tcp' | 'proxy' | 'relay' | ''} path transport of the way to it
