@@ -40,7 +40,7 @@ export function Service({ dc, name }) {
   const without = others.filter(({ answer }) => answer?.data && !answer.data.length).map(({ place }) => place.name);
   // A few that do not answer each say why.
   const having = others.filter((one) => one.answer?.data?.length || (silent.length <= FEW && silent.includes(one)));
-  const shown = [own, ...having.sort((a, b) => byTone(a.tone, b.tone))];
+  const [shown, more] = useFirst([own, ...having.sort((a, b) => byTone(a.tone, b.tone))], 12);
   const [reading, moreReading] = useFirst(readers?.data ?? [], 8);
   const dashboard = config.dashboard
     .replaceAll('{{Service.Name}}', encodeURIComponent(name))
@@ -63,6 +63,7 @@ export function Service({ dc, name }) {
     </dl>
     ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
     <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
+    ${more}
     ${awaited > 0 && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
     ${without.length > 0 && html`<p class="dim">Not in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
 }

@@ -89,8 +89,8 @@ const PLACES = {
   name: 'Datacenters',
   class: 'many',
   cell: ({ name, places }) => {
-    // As many as there is room for, in letters; the edges of each take three.
-    let room = innerWidth > 820 ? 34 : 18;
+    // As many as there is room for, in letters; the edges of each take three, the number of the others four.
+    let room = (innerWidth > 820 ? 38 : 18) - (places.length > 3 ? 4 : 0);
     const worst = [...places].sort((a, b) => byTone(a.tone, b.tone)).filter(({ dc }, i) => (room -= dc.length + 3) >= 0 || i === 0);
     return html`<span class="some">${worst.map(({ dc, tone }) => html`<${Link} key=${dc} to=${to.service(dc, name)} class=${`tag ${tone}`}>${dc}<//>`)}
       ${worst.length < places.length && html`<span class="dim">+${places.length - worst.length}</span>`}</span>`;

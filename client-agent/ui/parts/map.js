@@ -98,7 +98,7 @@ function Spot({ dc, place, few, brief }) {
   // At the rim it says what there is room for, the worst first.
   const room = few || middle ? Infinity : (place.room - r - 18 - widthOf(name)) / LETTER;
   const cut = dc.reachable ? '' : 'unreachable';
-  const said = [[words, failing], failing && !cut ? ['', failing] : [words, ''], [cut, '']].find(([a, b]) => a.length + b.length <= room) ?? ['', ''];
+  const said = [[words, failing], failing && !cut ? ['', failing] : [words, ''], [cut || dc.path, '']].find(([a, b]) => a.length + b.length <= room) ?? ['', ''];
   const link = html`<tspan class=${linkTone(dc)}>${said[0]}</tspan>`;
   const services = said[1] && html`<tspan class="bad" dx=${said[0] && 5}>${said[1]}</tspan>`;
   // Beside each other in the middle of a small map, labels have room for the name alone.
