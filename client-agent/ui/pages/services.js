@@ -8,7 +8,7 @@ import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
 import { Counts, Link, Sign, Tags } from '../parts/words.js';
 import { count, list } from '../model/federation.js';
-import { byName } from '../model/filter.js';
+import { sortKey } from '../model/filter.js';
 import { byTone } from '../model/health.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
@@ -25,6 +25,7 @@ import { html, useMemo } from '../ui.js';
  * @property {string[]} nodes
  * @property {{dc: string, tone: Tone}[]} places
  * @property {string} text that is searched
+ * @property {string} key by which names are sorted
  */
 
 /** What the address names, in Consul's words, too. @type {{[status: string]: Tone}} */
@@ -128,12 +129,12 @@ export function together(datacenters, lists) {
         known.text += ` ${datacenters[i]} ${tags.join(' ')} ${nodes.join(' ')}`;
       } else {
         all.set(one.Name, {
-          name: one.Name, tone, tags, nodes, instances: one.InstanceCount, places: [place],
+          name: one.Name, key: sortKey(one.Name), tone, tags, nodes, instances: one.InstanceCount, places: [place],
           checks: { bad: one.ChecksCritical, warn: one.ChecksWarning, good: one.ChecksPassing },
           text: `${one.Name} ${datacenters[i]} ${tags.join(' ')} ${nodes.join(' ')}`,
         });
       }
     }
   });
-  return [...all.values()].sort((a, b) => byTone(a.tone, b.tone) || byName(a.name, b.name));
+  return [...all.values()].sort((a, b) => byTone(a.tone, b.tone) || (a.key < b.key ? -1 : 1));
 }

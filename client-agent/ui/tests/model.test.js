@@ -7,7 +7,7 @@ import { roundTrip } from '../model/coordinates.js';
 import { describe } from '../model/changes.js';
 import { diff } from '../model/diff.js';
 import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll, sentence, tone } from '../model/federation.js';
-import { byName, matcher } from '../model/filter.js';
+import { byName, matcher, sortKey } from '../model/filter.js';
 import { causes, remover } from '../model/health.js';
 import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
 import { before, criticalAt, links } from '../model/history.js';
@@ -62,6 +62,7 @@ test('a search has all words in any order', () => {
   assert.deepEqual(['v2 web', 'web', 'web v2 old'].map(matches), [true, false, false]);
   assert.ok(matcher(' - ')('anything'));
   assert.deepEqual(['web-10', 'web-2'].sort(byName), ['web-2', 'web-10']);
+  assert.ok(sortKey('api') < sortKey('Web-2') && sortKey('Web-2') < sortKey('web-10'));
 });
 
 const check = (more) => ({ Node: 'n1', CheckID: 'c', Name: 'HTTP', Status: 'critical', Notes: '', Output: 'refused', ServiceID: 'web-1', ServiceName: 'web', ...more });
