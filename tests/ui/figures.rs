@@ -44,7 +44,7 @@ fn fill(server: &Node) {
     }
 }
 
-/// Seconds that the page's main thread has worked.
+/// Seconds of processor time that the page's main thread has used.
 fn worked(browser: &Browser) -> f64 {
     let found = browser.devtools("Performance.getMetrics", &json!({}));
     let metrics = found["metrics"].as_array().unwrap();
@@ -227,7 +227,7 @@ fn consuls(binary: &str) -> (String, f64) {
     wait("a leader of Consul", SOON, || node.put("/v1/kv/a", "b").ok());
     fill(&node);
     let painted = paints(browser, &address(&node, "dc1/kv"), "Key/Value");
-    browser.devtools("Performance.enable", &json!({}));
+    browser.devtools("Performance.enable", &json!({"timeDomain": "threadTicks"}));
     let before = worked(browser);
     browser.run("document.querySelector('nav a[href$=\"/services\"]').click()");
     browser.read("service-");
@@ -256,7 +256,7 @@ fn figures_of_five_thousand_services() {
     table.push(("files of the first page, bytes", browser.run(files).to_string()));
 
     // From another page of this site, so that its scripts are there and the list alone is counted.
-    browser.devtools("Performance.enable", &json!({}));
+    browser.devtools("Performance.enable", &json!({"timeDomain": "threadTicks"}));
     let before = worked(&browser);
     browser.run("document.querySelector('nav a[href$=services]').click()");
     browser.see(&format!(
