@@ -391,6 +391,7 @@ impl World {
         let wall = EPOCH_MS + clock + i64::try_from((self.now - self.start).as_millis()).unwrap();
         let seed = self.rng.random();
         self.gateways[i] = SimGateway::new(plan, self.now, wall, life, seed, disk);
+        self.gateways[i].directory.forget_hearsay_from(&membership.removed());
         (self.gateways[i].clock, self.gateways[i].membership) = (clock, membership);
         self.wakes[i] = Some(self.now);
     }

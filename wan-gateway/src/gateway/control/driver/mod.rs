@@ -349,8 +349,10 @@ impl ControlLoop {
             directory.disable_relay();
         }
         let restored = directory.restore(now, unix_ms(SystemTime::now()), std::mem::take(&mut parts.known.sites));
+        // A removal is saved at once, the directory later.
+        let outdated = directory.forget_hearsay_from(&parts.removed.load());
         // Rewrite the file without the records that were refused.
-        let heal = restored.refused + restored.full + parts.known.skipped > 0;
+        let heal = outdated || restored.refused + restored.full + parts.known.skipped > 0;
         let signer = RecordSigner::new(parts.tls.clone());
         let mut links = Links::new(&config.datacenter, rand::make_rng());
         links.remember(std::mem::take(&mut parts.known.linked));
