@@ -66,10 +66,12 @@ pub(super) fn idle(subject: &Subject, way: &Way, table: &mut Table) {
     let alone = subject.within("dc1", || load::questions(way.at));
     let before: Vec<f64> = way.pids.iter().map(|pid| memory(*pid)).collect();
     let held = subject.within("dc1", || open(way.at, count));
-    let more = way.pids.iter().zip(&before).map(|(pid, before)| memory(*pid) - before);
-    let worst = more.fold(0.0_f64, f64::max) / count as f64;
+    let each: Vec<f64> =
+        way.pids.iter().zip(&before).map(|(pid, before)| (memory(*pid) - before) / count as f64).collect();
+    let worst = each.iter().copied().fold(0.0, f64::max);
     if !way.pids.is_empty() {
         table.add(Goal(9, "20"), &format!("one of {count} idle connections, in any process, kB"), way, worst);
+        println!("{:16}by process: {each:.1?}", "");
     }
     let beside = subject.within("dc1", || load::questions(way.at));
     let more = percentile(&beside, 99) - percentile(&alone, 99);
@@ -123,7 +125,7 @@ pub(super) fn ends(subject: &Subject, way: &Way, table: &mut Table) {
 }
 
 /// The number of idle connections that are lost in a partition.
-pub(super) fn cut(subject: &Subject, ways: &[Way], table: &mut Table) {
+pub(super) fn cut(subject: &Subject, ways: &[&Way], table: &mut Table) {
     let mut held: Vec<Vec<TcpStream>> = ways.iter().map(|way| subject.within("dc1", || open(way.at, HELD))).collect();
     let seconds = number("LONG", 40);
     subject.pair.cut(true);

@@ -1,6 +1,5 @@
 //! The client and server applications, and their measurements. All of this runs in the network namespace of its datacenter.
 
-use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -96,17 +95,6 @@ pub(super) fn serve_udp() {
             let _ = socket.send_to(&buffer[..len], from);
         }
     });
-}
-
-/// The CPU time of these processes, in seconds.
-pub(super) fn cpu(pids: &[u32]) -> f64 {
-    let ticks = |pid: &u32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        [11, 12].iter().filter_map(|at| fields.get(*at)?.parse::<f64>().ok()).sum::<f64>()
-    };
-    // A clock tick is 10 ms on Linux.
-    pids.iter().map(ticks).sum::<f64>() / 100.0
 }
 
 pub(super) fn connect(at: SocketAddr) -> TcpStream {

@@ -4,14 +4,16 @@
 //! The alternatives are routed TCP; HAProxy at both ends with mutual TLS; and rathole without encryption (`cargo install rathole`,
 //! `RATHOLE_BIN`). Those that are not installed are skipped with a message. Parts, to run only some of them: `connections bulk others idle
 //! ends faults refusals`. `IDLE=10000` sets the number of idle connections (`ulimit -n` must be twice as high), and `LONG=40` the duration
-//! of partitions in seconds.
+//! of partitions in seconds. `WAYS=gateways,HAProxy` selects columns; `FLOWS=16` and `LOSSES=0,10` (per mille) select bulk transfers.
 
 mod faults;
 mod load;
 mod peers;
 mod refusals;
 mod table;
+mod usage;
 
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -25,6 +27,7 @@ use crate::reads::percentile;
 use crate::subject::Subject;
 use peers::Peers;
 use table::{Goal, Table};
+use usage::Usage;
 
 const MBIT: u32 = 100;
 pub(crate) const SOON: Duration = Duration::from_secs(60);
@@ -39,12 +42,18 @@ pub(crate) struct Way {
     pub(crate) name: &'static str,
     /// The address that clients in dc1 connect to.
     pub(crate) at: SocketAddr,
-    /// The processes that forward the data, at both ends.
+    /// The processes that forward the data, from the client to the service.
     pub(crate) pids: Vec<u32>,
 }
 
 pub(crate) fn number(variable: &str, default: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// Whether the list in this variable has the item, or is not set.
+fn is_selected(variable: &str, item: impl Display) -> bool {
+    let item = item.to_string();
+    std::env::var(variable).ok().is_none_or(|list| list.split(',').any(|wanted| wanted.eq_ignore_ascii_case(&item)))
 }
 
 /// The virtual IP address of a name, as soon as the agent has assigned one.
@@ -92,13 +101,14 @@ pub fn run(rounds: usize, parts: &[String]) {
     ways.extend(peers.ways());
     subject.pair.limit(MBIT);
     let mut table = Table::default();
+    let selected: Vec<&Way> = ways.iter().filter(|way| is_selected("WAYS", way.name)).collect();
     for round in 0..rounds {
-        for way in &ways {
+        for way in &selected {
             if on("connections") {
                 part(&mut subject, "connections", |subject| connections(subject, way, &mut table));
             }
             for (loss, flows) in LOSSES.into_iter().flat_map(|loss| [(loss, 1), (loss, FLOWS)]) {
-                if on("bulk") {
+                if on("bulk") && is_selected("FLOWS", flows) && is_selected("LOSSES", loss) {
                     part(&mut subject, "bulk", |subject| bulk(subject, way, flows, loss, &mut table));
                 }
             }
@@ -107,7 +117,7 @@ pub fn run(rounds: usize, parts: &[String]) {
             part(&mut subject, "others", |subject| others(subject, round, &mut table));
         }
     }
-    for way in &ways {
+    for way in &selected {
         if on("idle") {
             part(&mut subject, "idle", |subject| faults::idle(subject, way, &mut table));
         }
@@ -116,7 +126,7 @@ pub fn run(rounds: usize, parts: &[String]) {
         }
     }
     if on("faults") {
-        part(&mut subject, "faults", |subject| faults::cut(subject, &ways, &mut table));
+        part(&mut subject, "faults", |subject| faults::cut(subject, &selected, &mut table));
         part(&mut subject, "faults", |subject| faults::faults(subject, &ways[0], &mut table));
     }
     if on("refusals") {
@@ -135,20 +145,21 @@ pub fn run(rounds: usize, parts: &[String]) {
 fn connections(subject: &Subject, way: &Way, table: &mut Table) {
     let first = subject.within("dc1", || load::first_answers(way.at));
     table.add(Goal(1, "85"), "first answer on a new connection, p50, ms", way, percentile(&first, 50));
-    let before = load::cpu(&way.pids);
+    let before = Usage::of(&way.pids);
     let (count, rate) = subject.within("dc1", || load::many_at_once(way.at));
     table.add(Goal(8, "700"), "new connections a second, 64 at once", way, rate);
     if !way.pids.is_empty() {
-        let each = (load::cpu(&way.pids) - before) * 1000.0 / count as f64 / 2.0;
-        table.add(Goal(8, "0.5"), "CPU for each of them at an end, ms", way, each);
+        let used = before.since().per(count as f64 / 1000.0);
+        table.add(Goal(8, "0.5"), "CPU for each of them at an end, ms", way, used.cpu() / 2.0);
+        println!("{used}");
     }
 }
 
 fn bulk(subject: &Subject, way: &Way, flows: usize, loss: u32, table: &mut Table) {
     subject.pair.lose_of_thousand(loss);
-    let (before, cpu) = (subject.pair.overflowed(), load::cpu(&way.pids));
+    let (before, usage) = (subject.pair.overflowed(), Usage::of(&way.pids));
     let load::Rates { mbit, fairness, beside, bytes } = subject.within("dc1", || load::bulk(way.at, flows));
-    let (after, cpu) = (subject.pair.overflowed(), load::cpu(&way.pids) - cpu);
+    let (after, used) = (subject.pair.overflowed(), usage.since().per(bytes / 1e9));
     subject.pair.lose(0);
     let dropped = f64::from(after.0 - before.0) / f64::from((after.1 - before.1).max(1));
     let of = format!("{flows} flow{}, {}.{} % loss", if flows == 1 { "" } else { "s" }, loss / 10, loss % 10);
@@ -169,8 +180,8 @@ fn bulk(subject: &Subject, way: &Way, flows: usize, loss: u32, table: &mut Table
     if loss == 0 {
         table.add(Goal(6, "2"), &format!("{of}: dropped by the queue, %"), way, dropped * 100.0);
         if !way.pids.is_empty() {
-            let each = cpu / (bytes / 1e9);
-            table.add(Goal(7, "3 times HAProxy"), &format!("{of}: CPU-s for a GB, both ends"), way, each);
+            table.add(Goal(7, "3 times HAProxy"), &format!("{of}: CPU-s for a GB, both ends"), way, used.cpu());
+            println!("{used}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use super::{PORT, SOON, Way};
+use super::{PORT, SOON, Way, is_selected};
 use crate::harness::{Dir, causeway, pause};
 use crate::lab::Pair;
 use crate::subject::Subject;
@@ -90,6 +90,9 @@ impl Peers {
         for (name, variable, program, port) in
             [("HAProxy", "HAPROXY_BIN", "haproxy", HAPROXY), ("rathole", "RATHOLE_BIN", "rathole", RATHOLE)]
         {
+            if !is_selected("WAYS", name) {
+                continue;
+            }
             let Some(bin) = found(variable, program) else {
                 println!("SKIP {name}: not on this machine; {variable} may name it");
                 continue;
