@@ -121,6 +121,39 @@ struct Peer {
     udp_at: Option<Instant>,
 }
 
+impl Peer {
+    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless all [`EACH`] are wanted.
+    fn best(&self, enough: usize) -> Option<Arc<Connection>> {
+        let up = || self.connections.iter().filter(|c| c.transport.is_open());
+        let cost = |c: &&Arc<Connection>| match c.transport.kind() {
+            TransportKind::Quic => (0, 0, c.transport.rtt()),
+            _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
+        };
+        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < EACH;
+        up().min_by_key(cost).filter(|best| will_do(best) || up().count() >= enough).cloned()
+    }
+
+    /// How many connections are enough, if one is to be dialled now beside a link of this kind. `is_busy`: whether the best one, over
+    /// TCP, carries flows.
+    fn wanted(&mut self, now: Instant, link: TransportKind, is_busy: bool) -> Option<usize> {
+        let enough = match link {
+            TransportKind::Quic => EACH,
+            _ if is_busy => OVER_TCP,
+            _ => return None,
+        };
+        if self.dialling.try_lock().is_err() || self.best(enough).is_some() {
+            return None;
+        }
+        if enough == EACH {
+            if self.udp_at.is_some_and(|at| now < at) {
+                return None;
+            }
+            self.udp_at = Some(now + AGAIN);
+        }
+        Some(enough)
+    }
+}
+
 struct Inner {
     parts: Parts,
     sites: Mutex<BTreeMap<String, Peer>>,
@@ -320,17 +353,8 @@ impl Inner {
         }
     }
 
-    /// The best connection for flows to a datacenter, if there are at least `enough`. Over QUIC a single one will do, unless all [`EACH`]
-    /// are wanted.
     fn best_connection(&self, datacenter: &str, enough: usize) -> Option<Arc<Connection>> {
-        let sites = self.sites();
-        let up = || sites.get(datacenter).into_iter().flat_map(|s| &s.connections).filter(|c| c.transport.is_open());
-        let cost = |c: &&Arc<Connection>| match c.transport.kind() {
-            TransportKind::Quic => (0, 0, c.transport.rtt()),
-            _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
-        };
-        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < EACH;
-        up().min_by_key(cost).filter(|best| will_do(best) || up().count() >= enough).cloned()
+        self.sites().get(datacenter)?.best(enough)
     }
 
     /// Opens another connection if the best one uses TCP, and is busy or UDP works again.
@@ -340,23 +364,9 @@ impl Inner {
             return;
         }
         let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else { return };
-        let enough = match link.conn.kind() {
-            TransportKind::Quic => EACH,
-            _ if connection.busy.load(Ordering::Relaxed) == 0 => return,
-            _ => OVER_TCP,
-        };
-        let is_dialling = self.sites().get(datacenter).is_some_and(|site| site.dialling.try_lock().is_err());
-        if is_dialling || self.best_connection(datacenter, enough).is_some() {
-            return;
-        }
-        if enough == EACH {
-            let (now, mut sites) = (Instant::now(), self.sites());
-            let site = sites.entry(datacenter.clone()).or_default();
-            if site.udp_at.is_some_and(|at| now < at) {
-                return;
-            }
-            site.udp_at = Some(now + AGAIN);
-        }
+        let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
+        let wanted = |site: &mut Peer| site.wanted(Instant::now(), link.conn.kind(), is_busy);
+        let Some(enough) = self.sites().get_mut(datacenter).and_then(wanted) else { return };
         let (inner, stop) = (Arc::clone(self), self.parts.stop.clone());
         self.parts.tasks.spawn(async move {
             // An error leaves the flows on the existing one.
@@ -737,8 +747,8 @@ mod tests {
     use crate::calls::routes::{Sources, build};
     use crate::transport::Congestion;
 
-    /// A link over a pipe, and the other end of that. `kind`: what it passes for.
-    async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
+    /// A connection over a pipe, and the other end of that. `kind`: what it passes for.
+    async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
         let settings = Settings {
             domain: String::new(),
             proxy: None,
@@ -758,7 +768,21 @@ mod tests {
         };
         let near = Tcp::start(near, peer(true), &settings, &tasks, &stop).await.unwrap();
         let far = Tcp::start(far, peer(false), &settings, &tasks, &stop).await.unwrap();
-        (Arc::new(Link::new(id, "dc2".into(), Transport::Tcp(Box::new(near)), mpsc::channel(1).0)), far)
+        (Transport::Tcp(Box::new(near)), far)
+    }
+
+    async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
+        let (near, far) = pipe(kind).await;
+        (Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)), far)
+    }
+
+    /// Adds a connection for flows, and returns its other end.
+    async fn add(site: &mut Peer, kind: TransportKind) -> Tcp {
+        let (transport, far) = pipe(kind).await;
+        let (datacenter, places) = ("dc2".to_owned(), Arc::new(Semaphore::new(1)));
+        let (serving, busy, traffic) = Default::default();
+        site.connections.push(Arc::new(Connection { transport, datacenter, places, serving, busy, traffic }));
+        far
     }
 
     fn routes(up: &[Arc<Link>]) -> Arc<Routes> {
@@ -806,6 +830,22 @@ mod tests {
         assert!(!is_lost([State::Up, State::Up]), "one late answer proves nothing");
         assert!(is_lost([State::Suspected, State::Up]));
         assert!(!is_lost([State::Suspected, State::Suspected]), "nothing gets through");
+    }
+
+    #[tokio::test]
+    async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
+        let (mut site, mut ends, mut now) = (Peer::default(), Vec::new(), Instant::now());
+        for count in 1..=OVER_TCP + 2 {
+            ends.push(add(&mut site, TransportKind::Tcp).await);
+            assert_eq!(site.wanted(now, TransportKind::Tcp, true), (count < OVER_TCP).then_some(OVER_TCP));
+            assert_eq!(site.wanted(now, TransportKind::Tcp, false), None);
+            let enough = site.wanted(now, TransportKind::Quic, false).expect("flows stay on TCP");
+            assert!(site.best(enough).is_none(), "the dial is skipped beside {count} connections");
+            assert_eq!(site.wanted(now + AGAIN / 2, TransportKind::Quic, true), None, "TCP won just now");
+            now += AGAIN;
+        }
+        ends.push(add(&mut site, TransportKind::Quic).await);
+        assert!(site.best(1).is_some_and(|best| best.transport.kind().is_quic()));
     }
 
     #[test]
