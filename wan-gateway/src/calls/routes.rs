@@ -135,6 +135,12 @@ impl Routes {
         up.peek().is_some() && up.all(|link| !link.conn.kind().is_quic())
     }
 
+    /// A counter that grows while links to a datacenter receive something without UDP.
+    pub(crate) fn progress_without_udp(&self, datacenter: &str) -> u64 {
+        let links = self.sites.get(datacenter).into_iter().flat_map(|route| &route.links);
+        links.filter(|link| !link.conn.kind().is_quic()).map(|link| link.conn.progress()).sum()
+    }
+
     /// Selects a direct link to a neighbour.
     pub(crate) fn neighbour(&self, datacenter: &str) -> Option<Arc<Link>> {
         pick(self.sites.get(datacenter)?.links.iter().filter(|l| l.conn.kind() != TransportKind::Relay))
