@@ -74,6 +74,9 @@ const WIDE: usize = 4;
 /// another. Where only UDP is lost, [`is_dead`] tells sooner.
 const LOOK: Duration = Duration::from_millis(250);
 const SILENT: Duration = Duration::from_millis(2500);
+/// A link over TCP works if it was heard at this look or the last. Its state proves less: in a blackout it stays up longer than
+/// one over UDP.
+const JUST_HEARD: Duration = Duration::from_millis(375);
 /// Interval at which certificates are checked for expiry.
 const REVIEW: Duration = Duration::from_secs(3);
 /// Time for which flows use links after no connection could be established.
@@ -617,18 +620,19 @@ impl Inner {
 
     /// Completes when the connection must be closed.
     async fn watch(&self, connection: &Connection) -> CloseCode {
-        let (mut tick, mut progress, mut heard) = (interval(LOOK), 0, Instant::now());
+        let (mut tick, mut own, mut links) =
+            (interval(LOOK), Silence::new(Instant::now()), Silence::new(Instant::now()));
         let mut review_at = Instant::now() + REVIEW;
         loop {
             tick.tick().await;
             let now = Instant::now();
-            let seen = connection.transport.progress();
-            if seen != progress {
-                (progress, heard) = (seen, now);
-            } else if connection.transport.kind().is_quic() {
-                // For TCP the kernel detects this.
-                let is_udp_lost = || self.parts.routes.load().answer_without_udp(&connection.datacenter);
-                if is_dead(now.duration_since(heard), connection.transport.rtt(), is_udp_lost) {
+            // For TCP the kernel detects this.
+            if connection.transport.kind().is_quic() {
+                let (routes, datacenter) = (self.parts.routes.load(), &connection.datacenter);
+                let silence = own.measure(now, connection.transport.progress());
+                let without_udp = links.measure(now, routes.progress_without_udp(datacenter));
+                let only_tcp = routes.answer_without_udp(datacenter).then_some(without_udp);
+                if is_dead(silence, connection.transport.rtt(), only_tcp) {
                     return CloseCode::Silent;
                 }
             }
@@ -690,9 +694,30 @@ impl Inner {
     }
 }
 
+/// Measures for how long a counter has not grown.
+struct Silence {
+    progress: u64,
+    heard: Instant,
+}
+
+impl Silence {
+    fn new(now: Instant) -> Self {
+        Self { progress: 0, heard: now }
+    }
+
+    fn measure(&mut self, now: Instant, progress: u64) -> Duration {
+        if progress > std::mem::replace(&mut self.progress, progress) {
+            self.heard = now;
+        }
+        now.duration_since(self.heard)
+    }
+}
+
 /// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing answer to a keepalive is enough.
-fn is_dead(silence: Duration, rtt: Duration, is_udp_lost: impl FnOnce() -> bool) -> bool {
-    silence > SILENT || silence > KEEP_ALIVE + rtt * 3 && is_udp_lost()
+/// `only_tcp`: the silence of the links over TCP, if no others are up.
+fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool {
+    let is_udp_lost = only_tcp.is_some_and(|silence| silence < JUST_HEARD);
+    silence > SILENT || silence > KEEP_ALIVE + rtt * 3 && is_udp_lost
 }
 
 /// Returns the first connection that is established. The second dial starts after `head_start`, or once the first one has failed.
@@ -851,9 +876,25 @@ mod tests {
     #[test]
     fn a_connection_is_given_up_sooner_where_only_udp_is_lost() {
         let (ms, rtt) = (Duration::from_millis, Duration::from_millis(80));
-        assert!(!is_dead(ms(1200), rtt, || true), "a keepalive may be under way");
-        assert!(is_dead(ms(1250), rtt, || true) && !is_dead(ms(1250), rtt, || false));
-        assert!(!is_dead(ms(2500), rtt, || false) && is_dead(ms(2501), rtt, || false));
+        assert!(!is_dead(ms(1200), rtt, Some(ms(0))), "a keepalive may be under way");
+        assert!(is_dead(ms(1250), rtt, Some(LOOK)) && !is_dead(ms(1250), rtt, None));
+        assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
+    }
+
+    #[test]
+    fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
+        let (began, rtt) = (Instant::now(), Duration::from_millis(80));
+        // The look at which the connection is closed, with this progress of the links over TCP.
+        let closed = |progress: fn(u32) -> u32| {
+            let mut links = Silence::new(began);
+            (0..).find(|look| {
+                let without_udp = links.measure(began + LOOK * *look, progress(*look).into());
+                is_dead(LOOK * *look, rtt, Some(without_udp))
+            })
+        };
+        assert_eq!(closed(|look| look), Some(5), "only UDP is lost");
+        assert_eq!(closed(|look| look.min(1)), Some(11));
+        assert_eq!(closed(|look| if look < 5 { 9 } else { 4 }), Some(11), "a link was removed");
     }
 
     #[tokio::test]
