@@ -67,6 +67,17 @@ pub(crate) fn virtual_address(subject: &Subject, name: &str) -> IpAddr {
     })
 }
 
+/// Waits until connections end at the agent beside the service. At first its gateway ends them, which takes one process less.
+fn await_agent(subject: &Subject, at: SocketAddr) {
+    let far = subject.node("dc2-agent");
+    wait("a connection that ends at the agent", SOON, || {
+        subject.within("dc1", || load::ask(&mut load::connect(at))).map_err(|e| e.to_string())?;
+        let metrics = subject.within("dc2", || far.get("/v1/agent/metrics?format=prometheus")).text();
+        let is_counted = metrics.lines().any(|line| line.starts_with("causeway_flows_total"));
+        if is_counted { Ok(()) } else { Err("none yet".to_owned()) }
+    });
+}
+
 /// The exports of dc2 that allow connections to its services.
 fn exports() -> Value {
     json!([{"to": "*", "services": ["*"], "operations": ["connect"], "udp_ports": [PORT]}])
@@ -91,6 +102,7 @@ pub fn run(rounds: usize, parts: &[String]) {
     subject.within("dc2", load::serve_udp);
     subject.register("dc2-agent", "db", PORT);
     let at = SocketAddr::new(virtual_address(&subject, "db.service.dc2.consul."), PORT);
+    await_agent(&subject, at);
     let carriers = ["dc1-agent", "dc1-gateway", "dc2-gateway", "dc2-agent"].map(|name| subject.node(name).pid());
     let tcp = SocketAddr::new(Pair::ADDRESSES[1].parse().unwrap(), PORT);
     let peers = Peers::start(&subject);
