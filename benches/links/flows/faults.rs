@@ -21,6 +21,8 @@ const AT_ONCE: usize = 64;
 const END: Duration = Duration::from_secs(5);
 /// Idle connections per tunnel during a partition.
 const HELD: usize = 10;
+/// Time after a fault in which data may still arrive that was sent before it.
+const UNDER_WAY: Duration = Duration::from_millis(200);
 
 /// The memory of a process, in kB.
 fn memory(pid: u32) -> f64 {
@@ -181,10 +183,10 @@ impl Busy {
         Self { began, stop, flows, threads }
     }
 
-    /// Returns the seconds until all remaining connections have received data again.
+    /// Returns the seconds until all remaining connections have received data again; at least [`UNDER_WAY`].
     fn resumed(&self) -> f64 {
         let now = Instant::now();
-        let since = now.duration_since(self.began).as_millis() as u64;
+        let since = (now.duration_since(self.began) + UNDER_WAY).as_millis() as u64;
         let waits =
             |flow: &Arc<Checked>| !flow.lost.load(Ordering::SeqCst) && flow.last.load(Ordering::SeqCst) <= since;
         while self.flows.iter().any(waits) {
