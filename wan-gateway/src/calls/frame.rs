@@ -201,6 +201,11 @@ impl Decoder {
         }
     }
 
+    /// Bytes that are missing from the current frame.
+    pub(crate) fn missing(&self) -> usize {
+        self.frame.map_or(0, |(_, left)| left)
+    }
+
     /// Checks that the stream may end here.
     pub fn end(&self) -> Result<(), FrameError> {
         if self.stage == Stage::Head || self.frame.is_some() || !self.gathered.is_empty() {

@@ -47,6 +47,11 @@ impl Incoming {
         Self { stream, decoder: Decoder::default(), buffer: Bytes::new(), open: true, traffic }
     }
 
+    /// Bytes of the current frame that were not read yet. The peer has them all, and is sending them.
+    pub(crate) fn missing(&self) -> usize {
+        self.decoder.missing()
+    }
+
     /// Reads the next item; `None`: the end. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Item>, StreamError> {
         loop {
