@@ -22,7 +22,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use rustls_pki_types::{ServerName, UnixTime};
 use socket2::SockRef;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, interval, timeout};
+use tokio::time::{Instant, Sleep, interval, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -81,6 +81,8 @@ const JUST_HEARD: Duration = Duration::from_millis(375);
 const REVIEW: Duration = Duration::from_secs(3);
 /// Time for which flows use links after no connection could be established.
 const AGAIN: Duration = Duration::from_secs(30);
+/// Longest time for which the start of a frame waits for its rest.
+const HOLD: Duration = Duration::from_millis(50);
 
 /// Dependencies of flows.
 pub(crate) struct Parts {
@@ -346,7 +348,7 @@ impl Inner {
         };
         match head {
             Ok(Some(Item::Head { status, headers, .. })) => {
-                let mut response = Response::new(pass::body(incoming, given_up));
+                let mut response = Response::new(pass::body(incoming, given_up, hold));
                 *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
                 *response.headers_mut() = headers;
                 Ok(response)
@@ -593,7 +595,7 @@ impl Inner {
             if place.is_err() {
                 // Immediate retries after refusals would keep this gateway busy.
                 let connections = self.sites().get(&connection.datacenter).map_or(1, |site| site.connections.len());
-                tokio::time::sleep(refusal_delay(connections)).await;
+                sleep(refusal_delay(connections)).await;
             }
             // Limited by the peer's streams; ends with the connection.
             self.parts.tasks.spawn(async move {
@@ -665,7 +667,7 @@ impl Inner {
         let refused = match (Meta::read(headers).datacenter, &self.parts.services) {
             (Some(target), Some(services)) if target == *own => {
                 // The caller abandons a silent link.
-                let mut request = Request::new(pass::body(incoming, Box::pin(std::future::pending())));
+                let mut request = Request::new(pass::body(incoming, Box::pin(std::future::pending()), hold));
                 *request.uri_mut() = http::Uri::from_static(flow::OPEN);
                 // The caller is the datacenter in the certificate, regardless of the headers.
                 Meta { from: Some(from.to_owned()), ..Meta::default() }.write(request.headers_mut());
@@ -711,6 +713,11 @@ impl Silence {
         }
         now.duration_since(self.heard)
     }
+}
+
+/// Completes after [`HOLD`].
+fn hold() -> Sleep {
+    sleep(HOLD)
 }
 
 /// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing answer to a keepalive is enough.
@@ -765,7 +772,9 @@ fn wide(are_quic: &[bool]) -> Vec<bool> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use futures::FutureExt;
+    use http_body_util::{BodyExt, StreamBody};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -895,6 +904,47 @@ mod tests {
         assert_eq!(closed(|look| look), Some(5), "only UDP is lost");
         assert_eq!(closed(|look| look.min(1)), Some(11));
         assert_eq!(closed(|look| if look < 5 { 9 } else { 4 }), Some(11), "a link was removed");
+    }
+
+    /// A stream on which `after` arrived with the head, and its connection.
+    async fn stream(after: &[u8]) -> (Outgoing, Incoming, impl Sized + use<>) {
+        let (near, far) = pipe(TransportKind::Tcp).await;
+        let (send, recv) = near.open_bi().await.unwrap();
+        let mut out = Outgoing::new(send, 0, Arc::default());
+        let head = frame::request_head(flow::OPEN, &HeaderMap::new()).unwrap();
+        out.write(&mut [Bytes::from([&head[..], after].concat())]).await.unwrap();
+        let (back, arriving) = far.accept_bi().await.unwrap();
+        let mut incoming = Incoming::new(RecvHalf::Tcp(arriving), Arc::default());
+        assert!(matches!(incoming.next().await, Ok(Some(Item::Head { .. }))));
+        (out, incoming, (near, far, recv, back))
+    }
+
+    async fn data(body: &mut Body) -> Bytes {
+        timeout(Duration::from_secs(60), body.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_frame_is_forwarded_whole_unless_its_rest_is_late() {
+        let frames = ["select 1", "commit"].map(|text| frame::data(text.into()).concat()).concat();
+        let (begun, rest) = frames.split_at(11);
+        let (mut out, incoming, _connection) = stream(begun).await;
+        let mut body = pass::body(incoming, Box::pin(std::future::pending()), std::future::pending::<()>);
+        assert!(body.frame().now_or_never().is_none(), "a part was forwarded");
+        out.write(&mut [Bytes::copy_from_slice(&rest[..rest.len() - 3])]).await.unwrap();
+        assert_eq!(data(&mut body).await, "select 1com", "it does not wait for the next frame");
+
+        let (_out, incoming, _connection) = stream(begun).await;
+        let mut body = pass::body(incoming, Box::pin(std::future::pending()), || std::future::ready(()));
+        assert_eq!(data(&mut body).await, "select");
+    }
+
+    #[tokio::test]
+    async fn available_pieces_are_written_as_one_frame_before_the_end() {
+        let (out, mut incoming, _connection) = stream(&[]).await;
+        let pieces = ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
+        pass::write(Body::new(StreamBody::new(futures::stream::iter(pieces))), out).await;
+        assert!(matches!(incoming.next().await, Ok(Some(Item::Data(data))) if data == "select 1"));
+        assert!(matches!(incoming.next().await, Ok(None)));
     }
 
     #[tokio::test]

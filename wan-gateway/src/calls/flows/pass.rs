@@ -1,5 +1,7 @@
 //! Copies bytes between a stream and the body of a request or response.
 
+use std::pin::pin;
+
 use bytes::{Bytes, BytesMut};
 use causeway_proto::rejection::Reason;
 use futures::FutureExt;
@@ -17,13 +19,17 @@ const BATCH: usize = 64 << 10;
 /// Why a flow ends whose link is given up.
 pub(super) const SILENT: &str = "the link does not answer";
 
-/// Turns a stream into a body, which breaks off once `given_up` completes.
-pub(super) fn body(incoming: Incoming, given_up: BoxFuture<'static, ()>) -> Body {
-    let stream = futures::stream::unfold(Some((incoming, given_up)), |state| async move {
+/// Turns a stream into a body, which breaks off once `given_up` completes. `hold`: see [`gather`].
+pub(super) fn body<H: Future<Output = ()> + Send + 'static>(
+    incoming: Incoming,
+    given_up: BoxFuture<'static, ()>,
+    hold: fn() -> H,
+) -> Body {
+    let stream = futures::stream::unfold(Some((incoming, given_up)), move |state| async move {
         let (mut incoming, mut given_up) = state?;
         let gathered = tokio::select! {
             biased;
-            gathered = gather(&mut incoming) => gathered,
+            gathered = gather(&mut incoming, hold) => gathered,
             () = &mut given_up => Err(SILENT.to_owned()),
         };
         match gathered {
@@ -35,38 +41,90 @@ pub(super) fn body(incoming: Incoming, given_up: BoxFuture<'static, ()>) -> Body
     Body::new(StreamBody::new(stream))
 }
 
-/// Reads all available data, at least one piece; `None`: the end.
-async fn gather(incoming: &mut Incoming) -> Result<Option<Bytes>, String> {
-    let first = match incoming.next().await {
-        Ok(Some(Item::Data(data))) => data,
+/// Pieces that are forwarded as one. A single one is not copied.
+struct Batch {
+    first: Bytes,
+    all: BytesMut,
+    /// Bytes that are expected.
+    capacity: usize,
+}
+
+impl Batch {
+    fn new(first: Bytes, expected: usize) -> Self {
+        Self { capacity: first.len() + expected.min(BATCH), first, all: BytesMut::new() }
+    }
+
+    fn has_room(&self) -> bool {
+        self.first.len() + self.all.len() < BATCH
+    }
+
+    fn push(&mut self, more: &[u8]) {
+        if self.all.is_empty() {
+            self.all.reserve(self.capacity.max(self.first.len() + more.len()));
+            self.all.extend_from_slice(&std::mem::take(&mut self.first));
+        }
+        self.all.extend_from_slice(more);
+    }
+
+    fn into_bytes(self) -> Bytes {
+        if self.all.is_empty() { self.first } else { self.all.freeze() }
+    }
+}
+
+/// Reads a frame, or what arrives of it before `hold` completes, and what is available beyond it; `None`: the end.
+///
+/// Streams take turns packet by packet, and forwarding a packet costs almost as much as forwarding a frame. The last byte that a program
+/// wrote ends a frame, so it never waits.
+async fn gather<H: Future<Output = ()>>(incoming: &mut Incoming, hold: fn() -> H) -> Result<Option<Bytes>, String> {
+    let mut batch = match incoming.next().await {
+        Ok(Some(Item::Data(data))) => Batch::new(data, incoming.missing()),
         Ok(_) => return Ok(None),
         Err(cut) => return Err(cut.to_string()),
     };
-    let mut all: Option<BytesMut> = None;
-    let mut len = first.len();
     // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
-    while len < BATCH
+    if incoming.missing() > 0 {
+        let mut held = pin!(hold());
+        while batch.has_room() && incoming.missing() > 0 {
+            tokio::select! {
+                biased;
+                next = incoming.next() => match next {
+                    Ok(Some(Item::Data(more))) => batch.push(&more),
+                    _ => break,
+                },
+                () = &mut held => break,
+            }
+        }
+    }
+    while batch.has_room()
         && let Some(Ok(Some(Item::Data(more)))) = incoming.next().now_or_never()
     {
-        len += more.len();
-        all.get_or_insert_with(|| {
-            let mut all = BytesMut::with_capacity(BATCH + (BATCH >> 2));
-            all.extend_from_slice(&first);
-            all
-        })
-        .extend_from_slice(&more);
+        batch.push(&more);
     }
-    Ok(Some(all.map_or(first, BytesMut::freeze)))
+    Ok(Some(batch.into_bytes()))
 }
 
-/// Writes a body to a stream. On an error the stream is dropped, which resets it at the peer.
+/// Writes a body to a stream, all available data as one frame. On an error the stream is dropped, which resets it at the peer.
 pub(super) async fn write(mut body: Body, mut out: Outgoing) {
-    while let Some(frame) = body.frame().await {
+    let mut next = body.frame().await;
+    while let Some(frame) = next {
         let Ok(frame) = frame else { return };
-        let Ok(data) = frame.into_data() else { continue };
-        if out.write(&mut frame::data(data)).await.is_err() {
+        let mut batch = Batch::new(frame.into_data().unwrap_or_default(), 0);
+        // The end or an error, found while collecting.
+        let mut last = None;
+        while batch.has_room() && last.is_none() {
+            match body.frame().now_or_never() {
+                Some(Some(Ok(more))) => batch.push(&more.into_data().unwrap_or_default()),
+                Some(end) => last = Some(end),
+                None => break,
+            }
+        }
+        if out.write(&mut frame::data(batch.into_bytes())).await.is_err() {
             return;
         }
+        next = match last {
+            Some(last) => last,
+            None => body.frame().await,
+        };
     }
     out.finish();
 }
