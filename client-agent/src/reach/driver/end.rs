@@ -342,35 +342,20 @@ impl<C: Channels> End<C> {
             }
             let out = channel.as_ref().filter(|_| self.flow.has_frames()).map(|channel| channel.out.clone());
             let mut lost = None;
+            // All frames that have arrived go to the program in one write, and one piece carries all that follows from them. The windows
+            // limit what can precede a later branch.
             tokio::select! {
-                ready = ready(program.as_ref(), &self.flow) => {
-                    let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
-                    let moved = program.as_mut().map_or(Ok(()), transfer);
-                    if let Err(error) = moved {
-                        tracing::trace!(%error, "a local program reset its connection");
-                        self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
-                    }
+                biased;
+                () = self.withdrawn.cancelled(), if aborted.is_none() => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
                 }
-                permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
-                    match permit {
-                        Ok(permit) => permit.send(self.frames(false)),
-                        Err(_) => lost = Some(last_word(channel).await),
-                    }
+                () = until(give_up_at) => {
+                    let last = match channel {
+                        None => self.channels.last_error(),
+                        Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN.as_secs()))),
+                    };
+                    return aborted.unwrap_or_else(|| Outcome::unconnected(last));
                 }
-                frame = next(channel) => match frame {
-                    Ok(Frame::Accept(at)) if !self.accepted => {
-                        (self.accepted, give_up_at) = (true, None);
-                        if let Err(error) = self.flow.receive(Frame::Ack(at)) {
-                            return Outcome::Lost(error.to_string());
-                        }
-                    }
-                    Ok(Frame::Holder(node)) => self.channels.held_by(node),
-                    Ok(Frame::Refuse(refusal, text)) => return aborted.unwrap_or(Outcome::Refused(refusal, text)),
-                    Ok(frame) => if let Err(error) = self.flow.receive(frame) {
-                        return Outcome::Lost(error.to_string());
-                    },
-                    Err(why) => lost = Some(why),
-                },
                 joined = async { match &mut joining { Some(joining) => joining.await, None => std::future::pending().await } } => {
                     joining = None;
                     match joined {
@@ -393,6 +378,41 @@ impl<C: Channels> End<C> {
                         Err(ended) => return aborted.unwrap_or(ended),
                     }
                 }
+                frame = next(channel) => match frame {
+                    Ok(Frame::Accept(at)) if !self.accepted => {
+                        (self.accepted, give_up_at) = (true, None);
+                        if let Err(error) = self.flow.receive(Frame::Ack(at)) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Holder(node)) => self.channels.held_by(node),
+                    Ok(Frame::Reset) => {
+                        // What preceded the reset may say why. An error changes nothing: the connection is reset next.
+                        let _ = program.as_mut().map(|program| program.transfer(Ready::WRITABLE, &mut self.flow, metrics));
+                        if let Err(error) = self.flow.receive(Frame::Reset) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Refuse(refusal, text)) => return aborted.unwrap_or(Outcome::Refused(refusal, text)),
+                    Ok(frame) => if let Err(error) = self.flow.receive(frame) {
+                        return Outcome::Lost(error.to_string());
+                    },
+                    Err(why) => lost = Some(why),
+                },
+                ready = ready(program.as_ref(), &self.flow) => {
+                    let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
+                    let moved = program.as_mut().map_or(Ok(()), transfer);
+                    if let Err(error) = moved {
+                        tracing::trace!(%error, "a local program reset its connection");
+                        self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                    }
+                }
+                permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
+                    match permit {
+                        Ok(permit) => permit.send(self.frames(false)),
+                        Err(_) => lost = Some(last_word(channel).await),
+                    }
+                }
                 () = until(acknowledge_at) => {
                     acknowledge_at = None;
                     if let Some(channel) = channel {
@@ -401,16 +421,6 @@ impl<C: Channels> End<C> {
                             permit.send(self.frames(true));
                         }
                     }
-                }
-                () = until(give_up_at) => {
-                    let last = match channel {
-                        None => self.channels.last_error(),
-                        Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN.as_secs()))),
-                    };
-                    return aborted.unwrap_or_else(|| Outcome::unconnected(last));
-                }
-                () = self.withdrawn.cancelled(), if aborted.is_none() => {
-                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
                 }
             }
             match lost {
@@ -535,6 +545,27 @@ mod tests {
         }
         drop((program, service));
         assert_eq!((near.await.unwrap(), far.await.unwrap()), (Outcome::Regular, Outcome::Regular));
+    }
+
+    #[tokio::test]
+    async fn data_that_arrives_with_a_reset_reaches_the_program() {
+        let ((out, _sent), (far, body)) = (outgoing(), outgoing());
+        let mut flow = Flow::new(0);
+        flow.open();
+        let (mut program, end) = start(flow, Channel { out, incoming: Incoming::of_body(body) }).await;
+        for (text, resets) in [("hello", false), ("too many clients", true)] {
+            let mut frames = BytesMut::new();
+            Frame::Data(text.into()).encode(&mut frames);
+            if resets {
+                Frame::Reset.encode(&mut frames);
+            }
+            far.send(frames.freeze()).await.unwrap();
+            let mut read = vec![0; text.len()];
+            program.read_exact(&mut read).await.unwrap();
+            assert_eq!(read, text.as_bytes());
+        }
+        drop(far);
+        assert_eq!(end.await.unwrap(), Outcome::Reset);
     }
 
     /// How a flow ends whose gateways are these.
