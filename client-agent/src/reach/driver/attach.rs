@@ -18,8 +18,8 @@ use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
 use http::HeaderMap;
 use http_body_util::BodyExt;
-use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::{Channel, outgoing_of};
@@ -35,6 +35,8 @@ const FETCH: Duration = Duration::from_secs(2);
 struct PendingStream {
     channel: Channel,
     first: Frame,
+    /// Dropped when it is fetched.
+    _waits: oneshot::Sender<()>,
 }
 
 /// At a gateway: the registered agents, by the name of their node.
@@ -102,12 +104,14 @@ impl FlowAgents {
             return Err((channel, first));
         };
         let ticket: Ticket = rand::random();
-        self.waiting().insert(ticket, PendingStream { channel, first });
+        let (_waits, fetched) = oneshot::channel();
+        self.waiting().insert(ticket, PendingStream { channel, first, _waits });
         if agent.try_send(message(ticket, from)).is_ok() {
-            sleep(FETCH).await;
+            // Either way, the table tells whether it was fetched.
+            let _ = timeout(FETCH, fetched).await;
         }
         match self.waiting().remove(&ticket) {
-            Some(PendingStream { channel, first }) => Err((channel, first)),
+            Some(PendingStream { channel, first, .. }) => Err((channel, first)),
             None => Ok(()),
         }
     }
@@ -115,7 +119,8 @@ impl FlowAgents {
     /// Hands a stream to the agent that fetches it, and forwards its data.
     pub(super) fn hand_out(&self, request: Request, tasks: &Tasks, stop: CancellationToken) -> Response {
         let ticket = text(request.headers(), flow::TICKET).and_then(unhex);
-        let Some(PendingStream { channel, first }) = ticket.and_then(|ticket| self.waiting().remove(&ticket)) else {
+        let Some(PendingStream { channel, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
+        else {
             return Reason::NotFound.status("unknown flow ticket").into_http();
         };
         let Channel { out, incoming } = channel;
