@@ -47,7 +47,8 @@ struct ServedFlow {
     service: String,
     /// The rule that allows its port.
     port: PortRule,
-    arrivals: mpsc::Sender<ReplacementChannel>,
+    /// Boxed, since a queue allocates room for 32 items at once.
+    arrivals: mpsc::Sender<Box<ReplacementChannel>>,
     withdrawn: CancellationToken,
     is_connected: Arc<AtomicBool>,
 }
@@ -245,7 +246,7 @@ impl FlowServer {
         let flows = lock(&self.flows);
         let Some(held) = flows.get(from).and_then(|flows| flows.get(&id)) else { return Some(joined) };
         // If two are waiting already, this one is dropped, and the caller retries.
-        let _ = held.arrivals.try_send(joined);
+        let _ = held.arrivals.try_send(Box::new(joined));
         None
     }
 
@@ -258,7 +259,7 @@ impl FlowServer {
             let flows = flows.entry(from.clone()).or_default();
             if let Some(held) = flows.get(&id) {
                 // A retry of the caller, which came while the exports were read for the first attempt.
-                let _ = held.arrivals.try_send(joined);
+                let _ = held.arrivals.try_send(Box::new(joined));
                 return;
             }
             let enough = flows.len() >= MAX_FLOWS;
@@ -272,7 +273,7 @@ impl FlowServer {
         };
         let opened = match enough {
             true => Err((Refusal::Limit, format!("{from} has reached its limit of {MAX_FLOWS} connections"))),
-            false => self.connector.connect(&from, &target).await,
+            false => Box::pin(self.connector.connect(&from, &target)).await,
         };
         match opened {
             Ok(InstanceConnection { socket, port, _quotas }) => {
@@ -389,10 +390,10 @@ async fn refuse(mut channel: Channel, refusal: Refusal, text: String) {
 }
 
 /// Channels opened by the other end.
-struct Arrivals(Arc<tokio::sync::Mutex<mpsc::Receiver<ReplacementChannel>>>);
+struct Arrivals(Arc<tokio::sync::Mutex<mpsc::Receiver<Box<ReplacementChannel>>>>);
 
 impl Arrivals {
-    fn new(arriving: mpsc::Receiver<ReplacementChannel>) -> Self {
+    fn new(arriving: mpsc::Receiver<Box<ReplacementChannel>>) -> Self {
         Self(Arc::new(tokio::sync::Mutex::new(arriving)))
     }
 }
@@ -402,7 +403,7 @@ impl Channels for Arrivals {
         let arriving = self.0.clone();
         Box::pin(async move {
             match arriving.lock().await.recv().await {
-                Some(joined) => Ok(joined),
+                Some(joined) => Ok(*joined),
                 // The flow was withdrawn, which its token reports.
                 None => std::future::pending().await,
             }
