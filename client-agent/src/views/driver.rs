@@ -425,7 +425,8 @@ impl Views {
         }
         let now = Instant::now();
         let key = key(dc, name);
-        let new = || Slot::new(inner.started, clock::now, inner.stop.child_token(), inner.saved.token_version());
+        let suspended = || clock::now().saturating_duration_since(Instant::now());
+        let new = || Slot::new(inner.started, suspended, inner.stop.child_token(), inner.saved.token_version());
         let (slot, new) = C::table(inner).get_or_new(&key, new)?;
         slot.view_version.touch(now);
         if new {

@@ -27,19 +27,19 @@ pub struct ViewVersion {
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]: it has none.
     heard: AtomicU64,
     started: Instant,
-    /// The clock by which the stream dates the content; it counts suspensions of the machine. `None`: there is no stream.
-    clock: Option<fn() -> Instant>,
+    /// How far the clock by which the stream dates the content is ahead of the readers', since it counts suspensions of the machine.
+    suspended: fn() -> Duration,
 }
 
 impl ViewVersion {
     pub(crate) fn new(started: Instant) -> Self {
         let heard = AtomicU64::new(NO_STREAM);
-        Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, clock: None }
+        Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, suspended: || Duration::ZERO }
     }
 
     /// A reader's time by the clock of the stream, which is ahead of the reader's own after a suspension.
     fn stream_time(&self, now: Instant) -> Instant {
-        self.clock.map_or(now, |clock| clock().max(now))
+        now + (self.suspended)()
     }
 
     fn millis(&self, now: Instant) -> u64 {
@@ -139,9 +139,14 @@ pub(super) struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    pub(super) fn new(started: Instant, clock: fn() -> Instant, cancel: CancellationToken, token_version: u64) -> Self {
+    pub(super) fn new(
+        started: Instant,
+        suspended: fn() -> Duration,
+        cancel: CancellationToken,
+        token_version: u64,
+    ) -> Self {
         Self {
-            view_version: Arc::new(ViewVersion { clock: Some(clock), ..ViewVersion::new(started) }),
+            view_version: Arc::new(ViewVersion { suspended, ..ViewVersion::new(started) }),
             state: ArcSwap::from_pointee(State {
                 value: None,
                 index: 0,
@@ -299,7 +304,7 @@ mod tests {
     #[test]
     fn content_ages_while_the_machine_is_suspended() {
         const HOUR: Duration = Duration::from_secs(3600);
-        let slot = Slot::new(*START, || *START + HOUR, CancellationToken::new(), 0);
+        let slot = Slot::new(*START, || HOUR, CancellationToken::new(), 0);
         slot.view_version.hear(*START);
         for up in [true, false] {
             let heard = Some(*START);
@@ -316,7 +321,7 @@ mod tests {
     fn content_tells_its_age_at_once_after_a_pause() {
         let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
-        let slot = Slot::new(start, || *START, CancellationToken::new(), 0);
+        let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);
         let view = |up| State { value: Some(Arc::new(1)), index: 1, up, behind: false, heard: Some(at(1)), down: None };
         slot.view_version.hear(at(1));
         slot.publish(view(true));
