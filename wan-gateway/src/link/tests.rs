@@ -369,7 +369,11 @@ fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
         links.handle(t0, Event::Heard { conn: 1, rtt: ms(1) });
         links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: "reset".into() });
         assert_eq!(links.redialled(t0).get("b"), keeps_patience.then_some(&(t0 + REDIAL)));
-        run(&mut links, t0, t0 + ms(3000), |_, _, _| {});
+        run(&mut links, t0, t0 + ms(3000), |links, now, effect| {
+            if let Effect::Dial { key, attempt, .. } = effect {
+                links.handle(now, Event::DialFailed { key, attempt, why: "refused".into() });
+            }
+        });
         assert!(links.redialled(t0 + REDIAL).is_empty());
         assert_eq!(links.state(1) == State::Suspected, keeps_patience, "{ours} {theirs}: {:?}", links.state(1));
     }
