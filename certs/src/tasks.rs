@@ -2,8 +2,8 @@
 
 use std::future::Future;
 use std::ops::Deref;
-use std::pin::Pin;
 
+use futures::FutureExt;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
@@ -23,10 +23,8 @@ impl Tasks {
     where
         F: Future + Send + 'static,
     {
-        let work: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
-            work.await;
-        });
-        self.0.spawn(work)
+        // Not an async block, which would hold the future twice: as its capture, and while it awaits it.
+        self.0.spawn(work.map(drop).boxed())
     }
 }
 

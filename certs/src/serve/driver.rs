@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
@@ -143,7 +144,7 @@ struct Tasks {
 
 impl Tasks {
     fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) {
-        self.tracker.spawn(self.kill.clone().run_until_cancelled_owned(task));
+        self.tracker.spawn(task.with_cancellation_token_owned(self.kill.clone()));
     }
 }
 
