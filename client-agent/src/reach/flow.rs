@@ -266,6 +266,11 @@ impl Flow {
         self.send.widen(take);
     }
 
+    /// Number of bytes from both programs so far.
+    pub fn carried(&self) -> u64 {
+        self.send.end + self.receive.received
+    }
+
     /// Whether there is a connection.
     pub fn is_connected(&self) -> bool {
         self.connected

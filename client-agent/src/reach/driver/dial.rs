@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::door::Door;
-use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::channel::{Channel, ChannelError};
-use super::end::{Channels, ReplacementChannel};
+use super::end::{Channels, NextChannel, ReplacementChannel};
 use super::outcome::Outcome;
+use super::turns::{LastUse, Turns};
 
 /// Timeout for the other end's answer on a new channel.
 const ANSWER: Duration = Duration::from_secs(3);
@@ -31,7 +31,7 @@ pub(super) struct Path {
     /// Whether the last attempt failed. Then one flow at a time probes the path, and the others wait for it.
     broken: AtomicBool,
     probe: Semaphore,
-    turns: Semaphore,
+    turns: Turns,
     /// Counts channels that were opened successfully.
     restored: watch::Sender<u64>,
     /// Why the last attempt through all gateways failed; `None`: it succeeded.
@@ -43,7 +43,7 @@ impl Default for Path {
         Self {
             broken: AtomicBool::new(false),
             probe: Semaphore::new(1),
-            turns: Semaphore::new(TURNS),
+            turns: Turns::new(TURNS),
             restored: watch::Sender::new(0),
             last_error: Mutex::default(),
         }
@@ -69,13 +69,18 @@ pub(super) struct Dial {
 }
 
 impl Dial {
-    async fn join(self, at: Position, accepted: bool) -> Result<ReplacementChannel, Outcome> {
+    async fn join(
+        self,
+        at: Position,
+        accepted: bool,
+        mut used: watch::Receiver<Instant>,
+    ) -> Result<ReplacementChannel, Outcome> {
         let holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let first = match accepted {
             true => Frame::Resume(self.id, at, holder),
             false => Frame::Open(self.id, self.target.clone(), at),
         };
-        let mut refused_since = None;
+        let (mut refused_since, mut failures) = (None, 0_u32);
         loop {
             let mut restored = self.path.restored.subscribe();
             let mut probe = None;
@@ -86,7 +91,9 @@ impl Dial {
                     _ = restored.changed() => {}
                 }
             }
-            let turn = self.path.turns.acquire().await;
+            // One failure is excused: the path may have come back during that attempt.
+            let turn = self.path.turns.take(failures.saturating_sub(1), &mut used).await;
+            restored.mark_unchanged();
             let (mut refusal, mut last_error) = (None, ChannelError::NoGateway("none is a live member".to_owned()));
             for door in (self.gateways)() {
                 let attempt = self.attempt(&door, &first).await;
@@ -117,6 +124,7 @@ impl Dial {
                     return Err(Outcome::Refused(Refusal::Other, text));
                 }
             }
+            failures = failures.saturating_add(restored.has_changed().unwrap_or(false).into());
             self.path.set_last_error(Some(last_error));
             self.path.broken.store(true, Ordering::Relaxed);
             drop(turn);
@@ -153,8 +161,8 @@ impl Dial {
 }
 
 impl Channels for Dial {
-    fn next(&mut self, at: Position, accepted: bool) -> BoxFuture<'static, Result<ReplacementChannel, Outcome>> {
-        Box::pin(self.clone().join(at, accepted))
+    fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextChannel {
+        Box::pin(self.clone().join(at, accepted, used.watch()))
     }
 
     fn arrive(&self) -> bool {

@@ -21,6 +21,7 @@ use super::super::frame::{Frame, Position, Refusal};
 use super::channel::{Channel, ChannelError};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
+use super::turns::LastUse;
 
 /// Maximum number of bytes moved at once.
 pub(super) const BATCH: usize = 64 << 10;
@@ -126,10 +127,13 @@ pub(super) struct ReplacementChannel {
     pub(super) greets: Option<String>,
 }
 
+/// A channel that is being opened or waited for.
+pub(super) type NextChannel = BoxFuture<'static, Result<ReplacementChannel, Outcome>>;
+
 /// Source of new channels.
 pub(super) trait Channels: Send {
     /// The next channel for a flow at position `at`. `accepted`: whether the other end ever answered.
-    fn next(&mut self, at: Position, accepted: bool) -> BoxFuture<'static, Result<ReplacementChannel, Outcome>>;
+    fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextChannel;
     /// Whether the other end opens the channels, possibly while there is still one.
     fn arrive(&self) -> bool;
     /// Reports the node where the flow ends.
@@ -306,10 +310,11 @@ impl<C: Channels> End<C> {
         channel: &mut Option<Channel>,
         metrics: &Metrics,
     ) -> Outcome {
-        let mut joining: Option<BoxFuture<'static, Result<ReplacementChannel, Outcome>>> = None;
+        let mut joining: Option<NextChannel> = None;
         // The reason of an abort that the other end does not know yet.
         let mut aborted: Option<Outcome> = None;
         let (began, mut share) = (Instant::now(), BudgetShare { budget: self.budget.clone(), taken: 0 });
+        let mut used = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN);
         loop {
@@ -329,16 +334,18 @@ impl<C: Channels> End<C> {
                 // A later attempt to resume the flow is told that it has ended.
                 return Outcome::Reset;
             }
+            let now = Instant::now();
+            used.update(now, self.flow.carried());
             if joining.is_none() && (channel.is_none() || self.channels.arrive()) {
                 // If the other end opens the channels, it is told the position on arrival.
                 let at = if self.channels.arrive() { Position::default() } else { self.flow.position() };
-                joining = Some(self.channels.next(at, self.accepted));
+                joining = Some(self.channels.next(at, self.accepted, &mut used));
             }
-            self.flow.widen(began.elapsed(), |bytes| share.take(bytes));
+            self.flow.widen(now - began, |bytes| share.take(bytes));
             if !self.flow.owes_acknowledgement() {
                 acknowledge_at = None;
             } else if acknowledge_at.is_none() {
-                acknowledge_at = Some(Instant::now() + ACK_DELAY);
+                acknowledge_at = Some(now + ACK_DELAY);
             }
             let out = channel.as_ref().filter(|_| self.flow.has_frames()).map(|channel| channel.out.clone());
             let mut lost = None;
@@ -501,7 +508,7 @@ mod tests {
     struct SingleChannel;
 
     impl Channels for SingleChannel {
-        fn next(&mut self, _at: Position, _accepted: bool) -> BoxFuture<'static, Result<ReplacementChannel, Outcome>> {
+        fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextChannel {
             Box::pin(std::future::pending())
         }
 

@@ -18,6 +18,7 @@ mod serve;
 #[cfg(test)]
 mod tests;
 mod tickets;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;

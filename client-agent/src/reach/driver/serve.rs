@@ -12,7 +12,6 @@ use causeway_proto::flow;
 use causeway_proto::member::Members;
 use causeway_proto::meta::{Meta, neighbour};
 use causeway_proto::rejection::Reason;
-use futures::future::BoxFuture;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -27,10 +26,11 @@ use super::attach::FlowAgents;
 use super::channel::{Channel, Incoming, outgoing};
 use super::connect::{Connector, Instance, InstanceConnection, PortRule};
 use super::datagrams::{self, Local};
-use super::end::{Budgets, Channels, End, ReplacementChannel, tune};
+use super::end::{Budgets, Channels, End, NextChannel, ReplacementChannel, tune};
 use super::exports::{Exports, FRESH};
 use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
+use super::turns::LastUse;
 use crate::views::Views;
 
 /// Timeout for the first frame of a channel.
@@ -399,7 +399,7 @@ impl Arrivals {
 }
 
 impl Channels for Arrivals {
-    fn next(&mut self, _at: Position, _accepted: bool) -> BoxFuture<'static, Result<ReplacementChannel, Outcome>> {
+    fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextChannel {
         let arriving = self.0.clone();
         Box::pin(async move {
             match arriving.lock().await.recv().await {

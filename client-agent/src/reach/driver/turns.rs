@@ -1,0 +1,162 @@
+//! Limits the flows that open channels concurrently. The most recently used flow goes first, so that thousands of idle ones do not
+//! delay those that a program waits for.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+/// A flow's failures, its last use, and the order of arrival. The greatest goes first.
+type Priority = (Reverse<u32>, Instant, Reverse<u64>);
+
+/// When a flow last carried data.
+pub(super) struct LastUse {
+    at: Instant,
+    /// The bytes that it had carried by then.
+    bytes: u64,
+    /// Only while the flow waits for a channel, since it takes memory.
+    watched: Option<watch::Sender<Instant>>,
+}
+
+impl LastUse {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { at: now, bytes: 0, watched: None }
+    }
+
+    /// Records the bytes that the flow has carried so far.
+    pub(super) fn update(&mut self, now: Instant, bytes: u64) {
+        self.watched.take_if(|watched| watched.is_closed());
+        if bytes != self.bytes {
+            (self.at, self.bytes) = (now, bytes);
+            if let Some(watched) = &self.watched {
+                watched.send_replace(now);
+            }
+        }
+    }
+
+    pub(super) fn watch(&mut self) -> watch::Receiver<Instant> {
+        self.watched.insert(watch::Sender::new(self.at)).subscribe()
+    }
+}
+
+struct State {
+    free: usize,
+    arrived: u64,
+    /// At most one entry for each flow.
+    waiting: BTreeMap<Priority, oneshot::Sender<()>>,
+}
+
+/// A semaphore whose queue is ordered by last use.
+pub(super) struct Turns(Mutex<State>);
+
+/// A permit, or a place in the queue; released on drop.
+pub(super) struct Turn<'a> {
+    turns: &'a Turns,
+    priority: Priority,
+}
+
+impl Turns {
+    pub(super) fn new(count: usize) -> Self {
+        Self(Mutex::new(State { free: count, arrived: 0, waiting: BTreeMap::new() }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a turn. A flow that is used meanwhile moves up. `failures`: attempts that failed while those of others succeeded;
+    /// such flows go last, so that a machine that hangs does not take all turns.
+    pub(super) async fn take(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> Turn<'_> {
+        loop {
+            let (wake, woken) = oneshot::channel();
+            let last_use = *used.borrow_and_update();
+            let turn = {
+                let mut state = self.state();
+                state.arrived += 1;
+                let turn = Turn { turns: self, priority: (Reverse(failures), last_use, Reverse(state.arrived)) };
+                if state.free > 0 {
+                    state.free -= 1;
+                    return turn;
+                }
+                state.waiting.insert(turn.priority, wake);
+                turn
+            };
+            tokio::select! {
+                biased;
+                _ = woken => return turn,
+                Ok(()) = used.changed() => {}
+            }
+        }
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut state = self.turns.state();
+        if state.waiting.remove(&self.priority).is_some() {
+            return;
+        }
+        match state.waiting.pop_last() {
+            // If that flow gives up just now, its own drop passes the permit on.
+            Some((_, wake)) => _ = wake.send(()),
+            None => state.free += 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_most_recently_used_flow_goes_first() {
+        let (turns, began) = (Turns::new(1), Instant::now());
+        let at = |seconds| began + Duration::from_secs(seconds);
+        let mut flows = [0, 1, 2, 3].map(|seconds| LastUse::new(at(seconds)));
+        let [mut first, mut woken, mut idle, mut busy] = flows.each_mut().map(LastUse::watch);
+        let held = turns.take(0, &mut first).await;
+        let [mut woken, mut idle, mut busy] =
+            [&mut woken, &mut idle, &mut busy].map(|used| turns.take(0, used).boxed());
+        assert!([&mut woken, &mut idle, &mut busy].into_iter().all(|waits| waits.now_or_never().is_none()));
+        drop(held);
+        let held = busy.now_or_never().expect("an idle flow went first");
+        flows[1].update(at(4), 1);
+        flows[2].update(at(5), 0);
+        assert!((&mut woken).now_or_never().is_none() && (&mut idle).now_or_never().is_none(), "beyond the limit");
+        drop(held);
+        drop(woken.now_or_never().expect("its program wrote, but it did not move up"));
+        assert!(idle.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_flow_that_keeps_failing_goes_last() {
+        let (turns, now) = (Turns::new(1), Instant::now());
+        let [mut idle, mut busy] = [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
+        let held = turns.take(0, &mut idle).await;
+        let (mut failing, mut idle) = (turns.take(1, &mut busy).boxed(), turns.take(0, &mut idle).boxed());
+        assert!((&mut failing).now_or_never().is_none() && (&mut idle).now_or_never().is_none());
+        drop(held);
+        assert!((&mut failing).now_or_never().is_none() && idle.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn flows_that_give_up_keep_no_turn() {
+        let (turns, (_, used)) = (Turns::new(1), watch::channel(Instant::now()));
+        let take = || async { turns.take(0, &mut used.clone()).await }.boxed();
+        let held = take().await;
+        let (mut before, mut after) = (take(), take());
+        assert!((&mut before).now_or_never().is_none() && (&mut after).now_or_never().is_none());
+        drop(before);
+        drop(held);
+        // It was given the turn, and has not noticed yet.
+        drop(after);
+        let held = take().now_or_never();
+        assert!(held.is_some() && take().now_or_never().is_none());
+    }
+}
