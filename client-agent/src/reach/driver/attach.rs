@@ -16,10 +16,12 @@ use causeway_proto::flow;
 use causeway_proto::member::Member;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
+use futures::future::join_all;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::{Channel, outgoing_of};
@@ -60,11 +62,11 @@ impl FlowAgents {
     }
 
     /// Tells every agent to end the flows of a datacenter that have lost their channel.
-    pub(super) fn end_lost(&self, from: &str) {
-        for agent in self.agents().values() {
-            // An agent with a full queue does not respond, and will soon be disconnected.
-            let _ = agent.try_send(message(tickets::END, from));
-        }
+    pub(super) async fn end_lost(&self, from: &str) {
+        let agents: Vec<_> = self.agents().values().cloned().collect();
+        let told = join_all(agents.iter().map(|agent| agent.send(message(tickets::END, from))));
+        // Tickets wait for less time. An agent that takes longer does not respond, and will soon be disconnected.
+        let _ = timeout(FETCH * 2, told).await;
     }
 
     /// Whether an agent of this node is registered.
@@ -106,10 +108,14 @@ impl FlowAgents {
         let ticket: Ticket = rand::random();
         let (_waits, fetched) = oneshot::channel();
         self.waiting().insert(ticket, PendingStream { channel, first, _waits });
-        if agent.try_send(message(ticket, from)).is_ok() {
-            // Either way, the table tells whether it was fetched.
-            let _ = timeout(FETCH, fetched).await;
-        }
+        // After a link broke, more flows arrive at once than the queue holds.
+        let offered = async {
+            if agent.send(message(ticket, from)).await.is_ok() {
+                let _ = fetched.await;
+            }
+        };
+        // Either way, the table tells whether it was fetched.
+        let _ = timeout(FETCH, offered).await;
         match self.waiting().remove(&ticket) {
             Some(PendingStream { channel, first, .. }) => Err((channel, first)),
             None => Ok(()),
@@ -134,7 +140,7 @@ impl FlowAgents {
                 }
             }
         };
-        tasks.spawn(async move { stop.run_until_cancelled(pass).await });
+        tasks.spawn(pass.with_cancellation_token_owned(stop));
         Response::new(incoming.into_body(&first))
     }
 
@@ -143,5 +149,33 @@ impl FlowAgents {
         use rand::seq::IndexedRandom;
         let attached: Vec<String> = nodes.into_iter().filter(|node| self.has(node)).collect();
         attached.choose(&mut rand::rng()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use tonic::body::Body;
+
+    use super::super::channel::{Incoming, outgoing};
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_gets_all_flows_of_a_burst() {
+        let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_of(TICKETS));
+        agents.agents().insert("db-1".to_owned(), queue);
+        let channel = || Channel { out: outgoing().0, incoming: Incoming::of_body(Body::empty()) };
+        let burst = join_all((0..4 * TICKETS).map(|_| agents.pass_on("db-1", "dc2", channel(), Frame::Fin)));
+        let fetches = async {
+            while let Some(Ok(frame)) = registration.frame().await {
+                let (ticket, _) = tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();
+                agents.waiting().remove(&ticket).unwrap();
+            }
+        };
+        tokio::select! {
+            biased;
+            passed = burst => assert_eq!(passed.iter().filter(|passed| passed.is_ok()).count(), 4 * TICKETS),
+            () = fetches => panic!("the registration ended"),
+        }
     }
 }

@@ -15,6 +15,7 @@ use causeway_proto::rejection::Reason;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval, sleep, timeout};
+use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::super::flow::Flow;
@@ -154,9 +155,9 @@ impl FlowServer {
             return Reason::Invalid.status("flows come from other datacenters").into_http();
         };
         if request.uri().path() == flow::END {
-            self.agents.end_lost(&from);
             let inner = self.clone();
-            self.tasks.spawn(async move { inner.stop.run_until_cancelled(inner.end_lost(&from)).await });
+            let ended = async move { tokio::join!(inner.agents.end_lost(&from), inner.end_lost(&from)) };
+            self.tasks.spawn(ended.with_cancellation_token_owned(self.stop.clone()));
             return Response::default();
         }
         let (out, body) = outgoing();
