@@ -9,7 +9,8 @@ use bytes::BytesMut;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::flow;
 use http_body_util::BodyExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::future::FutureExt;
 use tonic::body::Body;
 
 use super::channel::{Channel, Incoming, outgoing, refusal};
@@ -19,6 +20,9 @@ use super::{GatewaysByName, LocalServices};
 
 /// Interval at which the agent looks for gateways to register with.
 const LOOK: Duration = Duration::from_secs(1);
+/// Pause between attempts after a gateway disconnected, and for how long. Flows wait for the registration once it has restarted.
+const PAUSE: Duration = Duration::from_millis(100);
+const RESTART: Duration = Duration::from_secs(3);
 /// Maximum age of the exports for this decision.
 const EXPORTS: Duration = Duration::from_secs(15);
 /// Timeout for registering with a gateway.
@@ -51,23 +55,43 @@ impl FlowServer {
                 held.entry(name).or_insert_with(|| {
                     self.tasks.spawn(async move {
                         let stop = server.stop.clone();
-                        let _ = stop.run_until_cancelled(server.offer(&door)).await;
+                        let _ = stop.run_until_cancelled(server.keep_offering(&door)).await;
                     })
                 });
             }
         }
     }
 
-    /// Serves the flows that a gateway has for this node, until the gateway disconnects.
-    async fn offer(self: &Arc<Self>, door: &Door) {
-        let mut request = post(flow::ATTACH, Body::empty());
-        let Ok(node) = http::HeaderValue::try_from(&self.node) else { return };
-        request.headers_mut().insert(flow::NODE, node);
-        let Ok(Ok(response)) = timeout(OFFER, door.call(request)).await else { return };
-        if let Some(status) = refusal(response.headers()) {
-            return tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
+    /// Registers with a gateway, and again as soon as it has restarted.
+    async fn keep_offering(self: &Arc<Self>, door: &Door) {
+        let mut until = Instant::now();
+        loop {
+            if let Some(incoming) = self.register(door).await {
+                self.offer(door, incoming).await;
+                until = Instant::now() + RESTART;
+            }
+            if Instant::now() >= until {
+                return;
+            }
+            sleep(PAUSE).await;
         }
-        let (mut incoming, mut buffer) = (response.into_body(), BytesMut::new());
+    }
+
+    /// Returns the stream of tickets, if the gateway accepts this node.
+    async fn register(&self, door: &Door) -> Option<Body> {
+        let mut request = post(flow::ATTACH, Body::empty());
+        request.headers_mut().insert(flow::NODE, http::HeaderValue::try_from(&self.node).ok()?);
+        let response = timeout(OFFER, door.call(request)).await.ok()?.ok()?;
+        if let Some(status) = refusal(response.headers()) {
+            tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
+            return None;
+        }
+        Some(response.into_body())
+    }
+
+    /// Serves the flows that a gateway has for this node, until the gateway disconnects.
+    async fn offer(self: &Arc<Self>, door: &Door, mut incoming: Body) {
+        let mut buffer = BytesMut::new();
         while let Some(Ok(frame)) = incoming.frame().await {
             let Ok(data) = frame.into_data() else { continue };
             buffer.extend_from_slice(&data);
@@ -79,7 +103,7 @@ impl FlowServer {
                         ticket => server.fetch(&door, ticket, from).await,
                     }
                 };
-                self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(fetch)).await });
+                self.tasks.spawn(fetch.with_cancellation_token_owned(stop));
             }
         }
     }
