@@ -40,6 +40,9 @@ const STAGGER: Duration = Duration::from_millis(150);
 const MAX_DIALLED: usize = 8;
 /// Interval of TCP keepalives.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Unsent bytes of flows in the kernel. It would hold megabytes, and a small message of another flow would wait behind them.
+#[cfg(target_os = "linux")]
+const UNSENT: u32 = 128 << 10;
 /// Backlog of the listening socket.
 const BACKLOG: u32 = 256;
 
@@ -59,6 +62,8 @@ pub(crate) fn tune_for_flows(socket: &SockRef<'_>) {
     let _ = socket.set_tcp_keepalive(&keep_alive);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_congestion(b"bbr");
+    #[cfg(target_os = "linux")]
+    let _ = socket.set_tcp_notsent_lowat(UNSENT);
 }
 
 /// Opens the listening TCP socket.
