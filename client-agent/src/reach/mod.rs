@@ -6,6 +6,7 @@
 //! forward its bytes. The two ends keep unacknowledged bytes, so a flow survives the loss of a gateway.
 
 pub mod address;
+mod claims;
 mod driver;
 pub mod flow;
 pub mod frame;

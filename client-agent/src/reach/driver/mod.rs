@@ -43,6 +43,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::claims::Claims;
 use super::flow::FIRST_WINDOW;
 use super::grants::Grants;
 use super::host::{Host, Kind};
@@ -208,6 +209,20 @@ struct ConnectablePorts {
     udp: Ports,
 }
 
+impl ConnectablePorts {
+    /// Removes the ports that another name with the same address has, and returns them. A service needs all its own ports.
+    fn claim(&mut self, claims: &mut Claims, host: &Host, address: Ipv4Addr) -> BTreeMap<u16, Host> {
+        let taken = claims.claim(address, host, self.ports.keys().chain(self.udp.keys()).copied().collect());
+        let is_own = |port| self.ports.contains_key(port) && !self.further.contains(port);
+        if host.kind == Kind::Service && taken.keys().any(is_own) {
+            *self = Self::default();
+        }
+        self.ports.retain(|port, _| !taken.contains_key(port));
+        self.udp.retain(|port, _| !taken.contains_key(port));
+        taken
+    }
+}
+
 #[derive(Default)]
 struct UdpListeners {
     ports: Ports,
@@ -220,6 +235,8 @@ struct RemoteHost {
     address: Ipv4Addr,
     listeners: BTreeMap<u16, Listener>,
     failed: BTreeMap<u16, String>,
+    /// Ports that another name with the same address has.
+    taken: BTreeMap<u16, Host>,
     /// Ports that accept connections, each with its exported service.
     ports: Ports,
     /// As above, for UDP.
@@ -243,6 +260,7 @@ impl RemoteHost {
             address: address::of(host),
             listeners: BTreeMap::new(),
             failed: BTreeMap::new(),
+            taken: BTreeMap::new(),
             ports: Ports::new(),
             udp: UdpListeners::default(),
             registered: None,
@@ -253,12 +271,20 @@ impl RemoteHost {
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
         }
     }
+
+    /// Ports that accept no connections, with the reason.
+    fn failures(&self) -> Vec<(u16, String)> {
+        let failed = self.failed.iter().chain(&self.udp.failed).map(|(port, why)| (*port, why.clone()));
+        let text = |port, other| format!("{other} has the same address, {}:{port}; rename one of them", self.address);
+        failed.chain(self.taken.iter().map(|(port, other)| (*port, text(port, other)))).collect()
+    }
 }
 
 #[derive(Default)]
 struct State {
     datacenters: BTreeMap<String, Datacenter>,
     hosts: BTreeMap<Host, RemoteHost>,
+    claims: Claims,
     /// Ports that local programs used on all addresses, with the time they were last seen.
     in_use: BTreeMap<u16, Instant>,
 }
@@ -354,7 +380,7 @@ impl Reach {
             host: host.clone(),
             address: of.address,
             ports: of.ports.keys().filter(|port| !of.failed.contains_key(port)).copied().collect(),
-            failed: of.failed.iter().chain(&of.udp.failed).map(|(port, why)| (*port, why.clone())).collect(),
+            failed: of.failures(),
             udp_ports: of.udp.listeners.keys().copied().collect(),
             counts: of.metrics.read(),
         };
@@ -574,7 +600,14 @@ impl Inner {
             tracing::warn!(%host, limit = listeners::MAX_PORTS, "not listening for a name with too many ports: it keeps its real address");
         }
         remote.has_many_ports = has_many_ports;
-        let found = if has_many_ports { Some(ConnectablePorts::default()) } else { found };
+        let mut found = if has_many_ports { Some(ConnectablePorts::default()) } else { found };
+        if let Some(found) = &mut found {
+            let taken = found.claim(&mut state.claims, host, remote.address);
+            if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty()) {
+                tracing::warn!(%host, %other, port, "two names have the same virtual address and port; rename one of them");
+            }
+            remote.taken = taken;
+        }
         let listening: BTreeSet<u16> = remote.listeners.keys().copied().collect();
         // Without the rule, a listener could block a local program that needs the same port on all addresses.
         let all = found.iter().flat_map(|found| found.ports.keys().copied());
@@ -714,6 +747,7 @@ impl Inner {
             let new = || Datacenter::new(Instant::now());
             state.datacenters.entry(host.datacenter.clone()).or_insert_with(new);
             state.hosts.entry(host.clone()).or_insert_with(|| RemoteHost::new(host)).is_told = true;
+            state.claims.restore(address::of(host), host);
         }
         hosts
     }

@@ -47,7 +47,7 @@ impl StatusService for Servers {
         let exported = self.exported.load(Ordering::SeqCst);
         let operations = vec![if exported { "connect" } else { "read" }.to_owned()];
         let rule = ExportRule {
-            services: vec!["db".to_owned()],
+            services: ["db", "db454", "db2729"].map(str::to_owned).into(),
             operations,
             ports: vec![self.further_port.load(Ordering::SeqCst)],
             flows_per_client: u32::try_from(EACH).unwrap(),
@@ -291,6 +291,42 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
     servers.silent.store(true, Ordering::SeqCst);
     sleep(REFRESH * 3).await;
     assert_eq!(address().await, Ok(None), "what it said last holds");
+    stop.cancel();
+}
+
+#[tokio::test]
+async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
+    let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = free.local_addr().unwrap().port();
+    let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+    servers.exported.store(true, Ordering::SeqCst);
+    let views = Views::start(fake.door(), "dc1".to_owned(), views::Limits::default(), stop.clone());
+    let deadline = std::time::Instant::now() + PATIENCE;
+    let [first, second] = ["db454", "db2729"].map(|name| Host::new("dc2", Kind::Service, name));
+    for name in [&first.name, &second.name] {
+        fake.put("dc2", instance("db-1", "192.0.2.1", name, name, i32::from(port)));
+        views.live_service("dc2", name, deadline).await.unwrap();
+    }
+    let parts = Parts {
+        views,
+        door: Door::new(StatusServer::new(servers)),
+        gateways: Arc::new(Vec::new),
+        node: "app-1".to_owned(),
+        routed: Vec::new(),
+        names_file: None,
+        local_ports: Arc::new(LocalPorts::new),
+    };
+    let reach = Reach::start(parts, stop.clone());
+    // As with the firewall rule, where no listener stands in the way of the second name.
+    reach.0.rule_looked_for.set(()).unwrap();
+    reach.0.redirected.send_replace(true);
+    reach.0.read_exports("dc2", false).await;
+    let address = address::of(&second);
+    assert_eq!(reach.decide(&first, deadline).await, Addressing::Virtual(address));
+    assert_eq!(reach.decide(&second, deadline).await, Addressing::Direct);
+    assert_eq!(*reach.0.accepting_at(SocketAddrV4::new(address, port)).unwrap().host, first);
+    let failed = reach.list().into_iter().find(|of| of.host == second).unwrap().failed;
+    assert!(failed[0].1.starts_with("db454.service.dc2 has the same address"), "{failed:?}");
     stop.cancel();
 }
 
