@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 /// Largest difference without a warning, in milliseconds.
 const SMALL_MS: u64 = 5_000;
+/// A probe that was delayed looks like a clock that is behind, but delays vary. So a difference must stay within this many milliseconds
+/// for this time.
+const STEADY_MS: u64 = 500;
+const STEADY: Duration = Duration::from_secs(10);
 /// Interval between warnings about one datacenter.
 const QUIET: Duration = Duration::from_secs(3600);
 
@@ -12,19 +16,31 @@ const QUIET: Duration = Duration::from_secs(3600);
 #[derive(Debug, Default)]
 pub struct SkewWarnings {
     told: BTreeMap<String, Instant>,
+    /// Differences that were not warned of yet, and since when they are measured. By link, since each gateway has its own clock.
+    seen: BTreeMap<u64, (Instant, i64)>,
 }
 
 impl SkewWarnings {
     /// Whether to warn about a datacenter's clock now. `skew_ms`: its clock minus ours.
-    pub fn due(&mut self, now: Instant, datacenter: &str, skew_ms: i64) -> bool {
+    pub fn due(&mut self, now: Instant, datacenter: &str, link: u64, skew_ms: i64) -> bool {
         if skew_ms.unsigned_abs() <= SMALL_MS {
+            self.seen.remove(&link);
             return false;
         }
         // Forget old entries, so that datacenters that come and go take up no memory.
         self.told.retain(|_, told| now.saturating_duration_since(*told) < QUIET);
+        self.seen.retain(|_, (since, _)| now.saturating_duration_since(*since) < STEADY * 6);
         if self.told.contains_key(datacenter) {
             return false;
         }
+        let (since, first_ms) = self.seen.entry(link).or_insert((now, skew_ms));
+        if first_ms.abs_diff(skew_ms) > STEADY_MS {
+            (*since, *first_ms) = (now, skew_ms);
+        }
+        if now.saturating_duration_since(*since) < STEADY {
+            return false;
+        }
+        self.seen.remove(&link);
         self.told.insert(datacenter.to_owned(), now);
         true
     }
@@ -34,22 +50,39 @@ impl SkewWarnings {
 mod tests {
     use super::*;
 
-    #[test]
+    /// `probes`: second, datacenter, measured difference, and whether a warning is due.
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn a_site_is_warned_of_once_an_hour() {
-        let start = Instant::now();
-        let at = |minutes: u64| start + Duration::from_secs(minutes * 60);
-        let mut warnings = SkewWarnings::default();
-        for (minutes, datacenter, skew_ms, wanted) in [
-            (0, "dc2", 5_000, false),
-            (0, "dc2", -1_900_000, true),
-            (1, "dc2", -1_900_000, false),
-            (1, "dc3", i64::MIN, true),
-            (59, "dc2", 1_900_000, false),
-            (60, "dc2", 1_900_000, true),
-            (61, "dc2", 0, false),
-        ] {
-            assert_eq!(warnings.due(at(minutes), datacenter, skew_ms), wanted, "{datacenter} at {minutes} min");
+    fn expect(probes: &[(u64, &str, i64, bool)]) {
+        let (start, mut warnings) = (Instant::now(), SkewWarnings::default());
+        for &(second, datacenter, skew_ms, wanted) in probes {
+            let now = start + Duration::from_secs(second);
+            assert!(!warnings.due(now, datacenter, 0, 0), "another gateway there has the right time");
+            let link = if datacenter == "dc2" { 2 } else { 3 };
+            assert_eq!(warnings.due(now, datacenter, link, skew_ms), wanted, "{datacenter} at {second} s");
         }
+    }
+
+    #[test]
+    fn a_datacenter_is_warned_of_once_an_hour() {
+        expect(&[
+            (0, "dc2", -1_900_000, false),
+            (0, "dc3", i64::MIN, false),
+            (10, "dc2", -1_900_300, true),
+            (20, "dc3", i64::MIN, true),
+            (3600, "dc2", 1_900_000, false),
+            (3610, "dc2", 1_900_000, false),
+            (3620, "dc2", 1_900_000, true),
+        ]);
+    }
+
+    #[test]
+    fn late_probes_are_no_difference_of_clocks() {
+        expect(&[
+            (0, "dc2", -19_000, false),
+            (10, "dc2", -7_000, false),
+            (15, "dc2", -5_000, false),
+            (20, "dc2", -7_000, false),
+            (30, "dc2", -12_000, false),
+        ]);
     }
 }

@@ -377,7 +377,7 @@ impl ControlLoop {
         let skew = their_ms.cast_signed().wrapping_add(half).wrapping_sub(our_ms.cast_signed());
         held.link.set_skew_ms(skew);
         let datacenter = &held.link.datacenter;
-        if self.skew_warnings.due(now, datacenter, skew) {
+        if self.skew_warnings.due(now, datacenter, id, skew) {
             tracing::warn!(
                 datacenter = %datacenter,
                 clock_skew_ms = skew,
