@@ -141,6 +141,12 @@ impl Routes {
         links.filter(|link| !link.conn.kind().is_quic()).map(|link| link.conn.progress()).sum()
     }
 
+    /// The round trips of all links that use the UDP socket directly.
+    pub(crate) fn round_trips_over_udp(&self) -> impl Iterator<Item = Duration> {
+        let links = self.sites.values().flat_map(|route| &route.links);
+        links.filter(|link| link.conn.kind().is_quic()).map(|link| link.conn.rtt())
+    }
+
     /// Selects a direct link to a neighbour.
     pub(crate) fn neighbour(&self, datacenter: &str) -> Option<Arc<Link>> {
         pick(self.sites.get(datacenter)?.links.iter().filter(|l| l.conn.kind() != TransportKind::Relay))

@@ -153,6 +153,14 @@ impl Transport {
         }
     }
 
+    /// UDP packets received so far.
+    pub(crate) fn packets(&self) -> u64 {
+        match self {
+            Self::Quic(conn) => conn.stats().udp_rx.datagrams,
+            Self::Tcp(_) => 0,
+        }
+    }
+
     /// Statistics; `None` for TCP.
     pub(crate) fn counts(&self) -> Option<Counts> {
         match self {

@@ -41,6 +41,8 @@ use crate::link::peer_limits::{self, Bound, SlowedAddresses};
 use crate::transport::dial::driver::{connect, tune_for_flows, without_mapping};
 use crate::transport::driver::{RecvHalf, SendHalf, Tcp, TcpPeer, Transport};
 use crate::transport::quic::driver::KEEP_ALIVE;
+use crate::transport::quic::socket::driver::Socket;
+use crate::transport::quic::socket::{are_far, is_bulk};
 use crate::transport::tls::Tls;
 use crate::transport::traffic::Traffic;
 use crate::transport::{CloseCode, Settings, TransportKind, quic};
@@ -89,6 +91,8 @@ pub(crate) struct Parts {
     pub(crate) config: Arc<Config>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) endpoint: quinn::Endpoint,
+    /// The endpoint's socket.
+    pub(crate) udp: Arc<Socket>,
     pub(crate) tls: Tls,
     pub(crate) routes: Arc<ArcSwap<Routes>>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
@@ -624,13 +628,17 @@ impl Inner {
     async fn watch(&self, connection: &Connection) -> CloseCode {
         let (mut tick, mut own, mut links) =
             (interval(LOOK), Silence::new(Instant::now()), Silence::new(Instant::now()));
-        let mut review_at = Instant::now() + REVIEW;
+        let (mut review_at, mut packets) = (Instant::now() + REVIEW, 0);
         loop {
             tick.tick().await;
             let now = Instant::now();
             // For TCP the kernel detects this.
             if connection.transport.kind().is_quic() {
                 let (routes, datacenter) = (self.parts.routes.load(), &connection.datacenter);
+                let before = std::mem::replace(&mut packets, connection.transport.packets());
+                if is_bulk(packets - before, LOOK) && are_far(routes.round_trips_over_udp()) {
+                    self.parts.udp.moderate(LOOK * 2);
+                }
                 let silence = own.measure(now, connection.transport.progress());
                 let without_udp = links.measure(now, routes.progress_without_udp(datacenter));
                 let only_tcp = routes.answer_without_udp(datacenter).then_some(without_udp);

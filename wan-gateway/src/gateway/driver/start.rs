@@ -49,6 +49,7 @@ use crate::transport::dial::driver::{self as dial, Dialler, TcpContext};
 use crate::transport::qlog::driver::Qlog;
 use crate::transport::quic;
 use crate::transport::quic::lan::driver::Lan;
+use crate::transport::quic::socket::driver::Socket;
 use crate::transport::tls::Tls;
 
 /// Capacity of the queue of events for the control loop.
@@ -107,7 +108,7 @@ impl Gateway {
             commands,
         };
         let join = common.join_service(shared_state.clone());
-        let flows = common.flows(services);
+        let flows = common.flows(services, &sockets.udp);
         let dialler = common.dialler();
         let (events_sender, events) = mpsc::channel(EVENTS);
         let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &flows, &events_sender);
@@ -258,6 +259,7 @@ async fn load_membership(dir: Option<PathBuf>) -> Result<Membership, StartError>
 struct Sockets {
     endpoint: Endpoint,
     lan: Lan,
+    udp: Arc<Socket>,
     local_addr: SocketAddr,
     /// Configuration for accepting QUIC connections; `None`: this gateway only dials.
     server: Option<ServerConfig>,
@@ -273,13 +275,13 @@ impl Sockets {
         server: Option<ServerConfig>,
         reset_key: &[u8; 32],
     ) -> Result<Self, StartError> {
-        let udp = || -> std::io::Result<_> {
-            let (endpoint, lan) = quic::driver::endpoint(own, listen, server.clone(), reset_key)?;
+        let open_udp = || -> std::io::Result<_> {
+            let (endpoint, lan, udp) = quic::driver::endpoint(own, listen, server.clone(), reset_key)?;
             let addr = endpoint.local_addr()?;
-            Ok((endpoint, lan, addr))
+            Ok((endpoint, lan, udp, addr))
         };
         let failed = |source| StartError::Bind { addr: listen, source };
-        let (mut endpoint, mut lan, mut local_addr) = udp().map_err(failed)?;
+        let (mut endpoint, mut lan, mut udp, mut local_addr) = open_udp().map_err(failed)?;
         let mut listener = None;
         if let Some(listen) = listen {
             // With port 0, the port that UDP got may be taken for TCP.
@@ -289,12 +291,14 @@ impl Sockets {
                         listener = Some(open);
                         break;
                     }
-                    Err(_) if listen.port() == 0 && left > 0 => (endpoint, lan, local_addr) = udp().map_err(failed)?,
+                    Err(_) if listen.port() == 0 && left > 0 => {
+                        (endpoint, lan, udp, local_addr) = open_udp().map_err(failed)?
+                    }
                     Err(source) => return Err(StartError::BindTcp { addr: listen, source }),
                 }
             }
         }
-        Ok(Self { endpoint, lan, local_addr, server, listener })
+        Ok(Self { endpoint, lan, udp, local_addr, server, listener })
     }
 }
 
@@ -345,11 +349,12 @@ impl Common {
         Some(Arc::new(JoinService::open(parts)))
     }
 
-    fn flows(&self, services: Option<Door>) -> Flows {
+    fn flows(&self, services: Option<Door>, udp: &Arc<Socket>) -> Flows {
         Flows::new(FlowsParts {
             config: Arc::clone(&self.config),
             settings: Arc::clone(&self.context.settings),
             endpoint: self.endpoint.clone(),
+            udp: Arc::clone(udp),
             tls: self.tls.clone(),
             routes: Arc::clone(&self.routes),
             removed: self.removals.removed(),

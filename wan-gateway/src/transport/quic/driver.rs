@@ -8,11 +8,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicServerConfig};
-use quinn::{Endpoint, EndpointConfig, IdleTimeout, Runtime, TransportConfig, VarInt};
+use quinn::{Endpoint, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
 
 use super::lan;
 use super::lan::driver::Lan;
 use super::server_id::{self, ServerId};
+use super::socket::driver::Socket;
 use crate::transport::congestion::PathModel;
 use crate::transport::tls::Tls;
 use crate::transport::{Congestion, Settings};
@@ -125,12 +126,13 @@ pub(crate) fn endpoint(
     listen: Option<SocketAddr>,
     server: Option<quinn::ServerConfig>,
     reset_key: &[u8; 32],
-) -> io::Result<(Endpoint, Lan)> {
+) -> io::Result<(Endpoint, Lan, Arc<Socket>)> {
     let own = ServerId::of(own);
     let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_key);
     let mut config = EndpointConfig::new(Arc::new(key));
     config.cid_generator(move || Box::new(ConnectionIds(own)));
     let runtime = Arc::new(quinn::TokioRuntime);
-    let (socket, lan) = lan::driver::share(runtime.wrap_udp_socket(socket(listen)?)?, own);
-    Ok((Endpoint::new_with_abstract_socket(config, server, socket, runtime)?, lan))
+    let socket = Arc::new(Socket::new(socket(listen)?)?);
+    let (shared, lan) = lan::driver::share(socket.clone(), own);
+    Ok((Endpoint::new_with_abstract_socket(config, server, shared, runtime)?, lan, socket))
 }

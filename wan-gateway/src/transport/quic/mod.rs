@@ -3,3 +3,4 @@
 pub(crate) mod driver;
 pub(crate) mod lan;
 pub(crate) mod server_id;
+pub(crate) mod socket;
