@@ -102,16 +102,18 @@ pub enum Header {
     Alien,
 }
 
+/// Whether all bytes are zero. Compares blocks, since the unused end of a segment has megabytes.
+fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|block| ZEROS.starts_with(block))
+}
+
 /// Reads a segment's header.
 pub fn read_header(bytes: &[u8]) -> Header {
     let Some(head) = bytes.get(..HEADER) else {
-        return if bytes.iter().all(|b| *b == 0) || header(0).starts_with(bytes) {
-            Header::Blank
-        } else {
-            Header::Alien
-        };
+        return if is_zero(bytes) || header(0).starts_with(bytes) { Header::Blank } else { Header::Alien };
     };
-    if head.iter().all(|b| *b == 0) {
+    if is_zero(head) {
         return Header::Blank;
     }
     if head[..8] != MAGIC || u32_at(head, 20) != crc32fast::hash(&head[..20]) {
@@ -166,10 +168,10 @@ pub enum RecordScan<'a> {
 pub fn read(segment: &[u8], at: usize, sequence: u64) -> RecordScan<'_> {
     let rest = segment.get(at..).unwrap_or_default();
     let Some(head) = rest.get(..HEAD) else {
-        return if rest.iter().all(|b| *b == 0) { RecordScan::End } else { RecordScan::Bad(None) };
+        return if is_zero(rest) { RecordScan::End } else { RecordScan::Bad(None) };
     };
-    if head.iter().all(|b| *b == 0) {
-        return if rest.iter().all(|b| *b == 0) { RecordScan::End } else { RecordScan::Bad(None) };
+    if is_zero(head) {
+        return if is_zero(rest) { RecordScan::End } else { RecordScan::Bad(None) };
     }
     match record(rest, sequence) {
         Ok((kind, batch, len)) => {
@@ -239,9 +241,9 @@ pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, ba
     let is_sound = |from: usize, to: usize| sound.iter().any(|record| record.start <= from && to <= record.end);
     let hole = (at.div_ceil(SECTOR)..written / SECTOR)
         .map(|sector| (sector * SECTOR, (sector + 1) * SECTOR))
-        .any(|(from, to)| segment[from..to].iter().all(|b| *b == 0) && !is_sound(from, to));
+        .any(|(from, to)| is_zero(&segment[from..to]) && !is_sound(from, to));
     // The start of the write may be missing: its first sector is zero from `at` on.
-    let lost_start = segment[at..written.min((at / SECTOR + 1) * SECTOR)].iter().all(|b| *b == 0);
+    let lost_start = is_zero(&segment[at..written.min((at / SECTOR + 1) * SECTOR)]);
     if (hole || lost_start) && !has_single_bit_error(&segment[at..], end.map(|end| end - at), sequence) {
         TailState::Torn
     } else {
