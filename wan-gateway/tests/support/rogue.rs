@@ -76,8 +76,11 @@ impl Rogue {
 /// Waits until the condition holds.
 pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
     let wait = async {
+        // Ever less often: some conditions render all metrics of the process.
+        let mut step = Duration::from_millis(5);
         while !so() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(step).await;
+            step = (step * 5 / 4).min(Duration::from_millis(250));
         }
     };
     tokio::time::timeout(crate::support::SOON, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
