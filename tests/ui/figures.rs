@@ -1,8 +1,9 @@
-//! Figures of the web interface with a large catalog. They are printed (`-- figures --nocapture`); times are not asserted, since
-//! machines differ.
+//! The web interface with a large catalog: what is drawn and sent does not grow with it. `FIGURES=1` takes the full sizes, for the
+//! figures that `-- figures --nocapture` prints. Times are not asserted, since machines differ.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
@@ -11,30 +12,40 @@ use super::browser::Browser;
 use super::harness::{Dir, Federation, Node, Part, SOON, wait};
 use super::{address, behind_a_network, reached, register};
 
-const SERVICES: usize = 5000;
 const NODES: usize = 100;
 /// Operations in one transaction.
 const OPS: usize = 64;
-/// Pages that are open at once.
-const PAGES: usize = 50;
-/// Changes that are timed.
-const CHANGES: usize = 30;
-/// Loads of a page that are timed after the first.
-const LOADS: usize = 5;
+/// Services whose check fails.
+const FAILING: usize = 50;
 
-/// Registers [`SERVICES`] services on [`NODES`] nodes; every hundredth fails.
+struct Size {
+    services: usize,
+    /// Pages that are open at once.
+    pages: usize,
+    /// Changes that are timed.
+    changes: usize,
+    /// Loads of a page that are timed after the first.
+    loads: usize,
+}
+
+static SIZE: LazyLock<Size> = LazyLock::new(|| match std::env::var_os("FIGURES") {
+    Some(_) => Size { services: 5000, pages: 50, changes: 30, loads: 5 },
+    None => Size { services: 1000, pages: 5, changes: 10, loads: 1 },
+});
+
+/// Registers the services on [`NODES`] nodes.
 fn fill(server: &Node) {
     let node = |n: usize| format!("node-{}", n % NODES);
     let nodes = (0..NODES).map(|n| {
         let address = format!("10.1.0.{}", n + 1);
         json!({"Node": {"Verb": "set", "Node": {"Node": node(n), "Address": address}}})
     });
-    let services = (0..SERVICES).map(|n| {
+    let services = (0..SIZE.services).map(|n| {
         let service = json!({"ID": format!("s{n}"), "Service": format!("service-{n}"), "Port": 80, "Tags": ["v1"]});
         json!({"Service": {"Verb": "set", "Node": node(n), "Service": service}})
     });
-    let checks = (0..SERVICES).map(|n| {
-        let status = if n % 100 == 0 { "critical" } else { "passing" };
+    let checks = (0..SIZE.services).map(|n| {
+        let status = if n % (SIZE.services / FAILING) == 0 { "critical" } else { "passing" };
         let check = json!({"Node": node(n), "CheckID": format!("c{n}"), "Name": "alive", "Status": status, "ServiceID": format!("s{n}")});
         json!({"Check": {"Verb": "set", "Check": check}})
     });
@@ -59,7 +70,7 @@ fn unix_ms() -> f64 {
 struct Browsers(Child);
 
 impl Browsers {
-    /// Opens [`PAGES`] of the page that the browser shows at once, and returns when all are answered; `None`: there is no Node.
+    /// Opens many copies of the page that the browser shows at once, and returns when all are answered; `None`: there is no Node.
     fn open(browser: &Browser, agent: &Node) -> Option<Self> {
         // A page says what it wants whenever it is seen again.
         let wants = browser.run(
@@ -69,13 +80,13 @@ impl Browsers {
              document.dispatchEvent(new Event('visibilitychange')); })",
         );
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/browsers.mjs");
-        let args = [script, &format!("http://127.0.0.1:{}", agent.http), &PAGES.to_string(), &wants.to_string()];
+        let args = [script, &format!("http://127.0.0.1:{}", agent.http), &SIZE.pages.to_string(), &wants.to_string()];
         let child = Command::new("node").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let child = child.inspect_err(|_| eprintln!("SKIPPED: many browsers at once: no node; apt-get install nodejs"));
         let mut browsers = Self(child.ok()?);
         wait("all pages to be answered", SOON, || {
             let come = browsers.come();
-            if come["known"] == PAGES { Ok(()) } else { Err(come.to_string()) }
+            if come["known"] == SIZE.pages { Ok(()) } else { Err(come.to_string()) }
         });
         Some(browsers)
     }
@@ -114,8 +125,8 @@ fn used(node: &Node) -> f64 {
 /// Milliseconds of the agent's processor for each of some changes that no page shows.
 fn work(agent: &Node) -> f64 {
     let before = used(agent);
-    (0..CHANGES).for_each(|n| change_another(agent, n));
-    1000.0 * (used(agent) - before) / CHANGES as f64
+    (0..SIZE.changes).for_each(|n| change_another(agent, n));
+    1000.0 * (used(agent) - before) / SIZE.changes as f64
 }
 
 /// Milliseconds until the page shows what this does.
@@ -159,7 +170,7 @@ fn cost(
     let before = bytes(&mut browsers);
     // Ten milliseconds for one change a second are a percent.
     let more = (work(agent) - alone) / 10.0;
-    let each = (bytes(&mut browsers) - before) / (PAGES * CHANGES) as u64;
+    let each = (bytes(&mut browsers) - before) / (SIZE.pages * SIZE.changes) as u64;
     table.push((words[1], each.to_string()));
     table.push((words[2], format!("{more:.1}")));
     Some(each)
@@ -172,9 +183,9 @@ fn changes(browser: &Browser, agent: &Node) -> Vec<f64> {
     browser.go(&address(agent, "dc1/services/timed"));
     browser.see("document.querySelector('.instances')");
     browser.run("document.querySelectorAll('details').forEach(one => one.open = true)");
-    let mut times: Vec<f64> = (0..CHANGES)
+    let mut times: Vec<f64> = (0..SIZE.changes)
         .map(|n| {
-            let mark = format!("change {n} of {CHANGES}");
+            let mark = format!("change {n} of {}", SIZE.changes);
             browser.run(&format!(
                 "window.shown = 0; const look = new MutationObserver(() => {{ \
                  if (document.body.textContent.includes({})) {{ window.shown = Date.now(); look.disconnect(); }} }}); \
@@ -207,9 +218,9 @@ fn paint(browser: &Browser, address: &str, shown: &str) -> f64 {
 /// First paints of a page in ms: as the first page of a browser, which also starts its own parts then; and the median of the next ones.
 fn paints(browser: &Browser, address: &str, shown: &str) -> String {
     let first = paint(browser, address, shown);
-    let mut next = [(); LOADS].map(|()| paint(browser, address, shown));
+    let mut next: Vec<f64> = (0..SIZE.loads).map(|_| paint(browser, address, shown)).collect();
     next.sort_by(f64::total_cmp);
-    format!("{first:.0}; {:.0}", next[LOADS / 2])
+    format!("{first:.0}; {:.0}", next[SIZE.loads / 2])
 }
 
 /// The same services in the web interface of Consul 1.8.7: its [`paints`], and the main thread's work until they are listed, in ms.
@@ -235,21 +246,22 @@ fn consuls(binary: &str) -> (String, f64) {
 }
 
 #[test]
-fn figures_of_five_thousand_services() {
+fn figures_of_a_large_catalog() {
     let Some(browser) = Browser::start() else { return };
-    let control = Browser::start().unwrap();
+    let control = std::env::var_os("FIGURES").and_then(|_| Browser::start());
     let federation = Federation::start_quietly("ui-figures", 1, 1);
     let agent = federation.agent("dc1");
     fill(federation.node("dc1-server-1"));
     wait("all services at the agent", SOON, || {
         let count = agent.get("/v1/internal/ui/services").json()?.as_array().map_or(0, Vec::len);
-        if count > SERVICES { Ok(()) } else { Err(count.to_string()) }
+        if count > SIZE.services { Ok(()) } else { Err(count.to_string()) }
     });
     let mut table: Vec<(&str, String)> = Vec::new();
 
-    let line = format!("http://127.0.0.1:{}/nothing", agent.http);
-    table.push(("first paint of one line of text, ms: in a new browser; later", paints(&control, &line, "not found")));
-    drop(control);
+    if let Some(control) = control {
+        let painted = paints(&control, &format!("http://127.0.0.1:{}/nothing", agent.http), "not found");
+        table.push(("first paint of one line of text, ms: in a new browser; later", painted));
+    }
     table.push(("first paint, ms: in a new browser; later", paints(&browser, &address(agent, ""), "fail in dc1")));
 
     let files = "return performance.getEntries().filter(e => e.encodedBodySize && !e.name.includes('/v1/')).reduce((sum, e) => sum + e.encodedBodySize, 0)";
@@ -260,16 +272,16 @@ fn figures_of_five_thousand_services() {
     let before = worked(&browser);
     browser.run("document.querySelector('nav a[href$=services]').click()");
     browser.see(&format!(
-        "parseInt(document.querySelector('.search [role=status]')?.innerText) >= {SERVICES} && document.querySelector('.rows .bad')"
+        "parseInt(document.querySelector('.search [role=status]')?.innerText) >= {} && document.querySelector('.rows .bad')",
+        SIZE.services
     ));
-    table
-        .push(("5,000 services listed, ms of the main thread", format!("{:.0}", 1000.0 * (worked(&browser) - before))));
+    table.push(("all services listed, ms of the main thread", format!("{:.0}", 1000.0 * (worked(&browser) - before))));
     let drawn = browser.run("return document.querySelectorAll('.rows tbody tr').length").as_u64().unwrap();
     assert!(drawn < 200, "{drawn} rows are drawn, far more than are seen");
     // The worst come first.
     browser.see("document.querySelector('.rows tbody tr:not([aria-hidden]) .sign').classList.contains('bad')");
     if let Some(mut browsers) = Browsers::open(&browser, agent) {
-        table.push(("50 pages of all services opened at once, ms until all are answered", browsers.opened()));
+        table.push(("pages of all services opened at once, ms until all are answered", browsers.opened()));
     }
 
     let times = changes(&browser, agent);
@@ -282,7 +294,7 @@ fn figures_of_five_thousand_services() {
     browser.go(&address(agent, ""));
     browser.read("fail in dc1");
     let words = [
-        "50 pages of what fails opened at once, ms until all are answered",
+        "pages of what fails opened at once, ms until all are answered",
         "a change of one check, bytes to each",
         "percent of a core that the agent uses more for one change a second",
     ];
@@ -292,7 +304,7 @@ fn figures_of_five_thousand_services() {
     browser.go(&address(agent, "dc1/services/timed"));
     browser.see("document.querySelector('.instances')");
     let words = [
-        "50 pages of a service opened at once, ms until all are answered",
+        "pages of a service opened at once, ms until all are answered",
         "a change of another service, bytes to each",
         "percent of a core that the agent uses more for one change a second",
     ];
@@ -304,9 +316,9 @@ fn figures_of_five_thousand_services() {
         drop(browser);
         let (painted, listed) = consuls(&binary);
         table.push(("Consul: first paint, ms: in a new browser; later", painted));
-        table.push(("Consul: 5,000 services listed, ms of the main thread", format!("{listed:.0}")));
+        table.push(("Consul: all services listed, ms of the main thread", format!("{listed:.0}")));
     }
-    print(&format!("web interface, {SERVICES} services"), &table);
+    print(&format!("web interface, {} services, {} pages", SIZE.services, SIZE.pages), &table);
 }
 
 #[test]
