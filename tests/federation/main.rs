@@ -145,7 +145,8 @@ impl Settings {
             format!("{why}\n    (the second time it passed: something here is not decided by the seed)")
         });
         let flaw = self.flaw.map_or_else(String::new, |flaw| format!("FLAW={flaw:?} "));
-        let release = if cfg!(debug_assertions) { "" } else { "--release " };
+        let is_optimised = std::env::current_exe().is_ok_and(|path| path.iter().any(|part| part == "release"));
+        let release = if is_optimised { "--release " } else { "" };
         let seconds = self.time.as_secs();
         let list: String = faults.iter().map(|fault| format!("{:>9.3} s  {fault}\n", fault.at.as_secs_f64())).collect();
         format!(

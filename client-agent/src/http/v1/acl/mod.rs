@@ -516,7 +516,6 @@ pub(crate) async fn agent_token(call: &Call<'_>) -> Result<Reply, Failure> {
     let (Some(port), Some(_)) = (&call.ctx.tokens, &call.ctx.acls) else {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
     };
-    debug_assert_eq!(call.method, Method::PUT);
     let value = decode::parse(&call.body).map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
     let secret = Fields::of(&value, false)
         .and_then(|fields| fields.only(&["Token"]).and_then(|()| fields.text("Token")))
