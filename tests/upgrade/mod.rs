@@ -368,10 +368,22 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
             load.goes_on();
         }
         load.end(name, federation.agent("dc1"));
-        // Then the other datacenter, and the agents, whose own clients have to wait for them.
-        for node in ["dc2-server-1", "dc2-gateway", "dc2-agent", "dc1-agent"] {
+        // The other datacenter has no second server or gateway that could take the load.
+        for node in ["dc2-server-1", "dc2-gateway"] {
             replace(&mut federation, node);
         }
+        federation.settle();
+        // The clients of an agent have to wait for it. All others keep finding its services.
+        let name = &format!("{name}-agents");
+        let (home, abroad) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+        web(home, "dc2");
+        let load = Load::start(name, home, abroad);
+        for agent in ["dc2-agent", "dc1-agent"] {
+            replace(&mut federation, agent);
+            federation.node(agent).serves(ROOT);
+            load.goes_on();
+        }
+        load.end(name, federation.agent("dc1"));
         federation.settle();
         let agent = federation.agent("dc1");
         web(agent, "dc1");
