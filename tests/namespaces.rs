@@ -23,7 +23,7 @@ mod sources;
 /// Bypasses output capture, so that a skipped test is visible.
 fn skip(why: &str) {
     use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "SKIP namespaces: needs root, ip and nft ({why})");
+    let _ = writeln!(std::io::stderr(), "SKIP namespaces: {why} (they need Linux, root, ip and nft)");
 }
 
 #[cfg(not(target_os = "linux"))]
