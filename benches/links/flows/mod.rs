@@ -208,20 +208,21 @@ fn others(subject: &Subject, round: usize, table: &mut Table) {
     subject.fill(&[first.clone(), then.clone()].concat());
     let all = |names: &[String]| [load::calls(agent.http), load::names(agent.dns, names), load::links(gateway.http)];
     let alone = subject.within("dc1", || all(&first));
+    let direct = SocketAddr::new(Pair::ADDRESSES[1].parse().unwrap(), PORT);
+    let plain = Way { name: "plain TCP", at: direct, pids: Vec::new() };
+    // Before the transfers, which leave a queue behind.
+    for way in [&way, &plain] {
+        let datagrams = subject.within("dc1", || load::datagrams(way.at));
+        table.add(Goal(16, "85"), "1200 bytes by UDP and back, p99, ms", way, percentile(&datagrams, 99));
+    }
     let beside = subject.within("dc1", || load::beside(at, FLOWS, || all(&then)));
     let what = ["calls to dc2", "first DNS queries for names of dc2", "the round trip that gossip has"];
     for ((what, alone), beside) in what.into_iter().zip(&alone).zip(&beside) {
         table.add(Goal(5, "–"), &format!("{what}, p99, ms"), &way, percentile(alone, 99));
         table.add(Goal(5, "1.2 times"), &format!("{what}, beside 16 flows, p99, ms"), &way, percentile(beside, 99));
     }
-    let direct = SocketAddr::new(Pair::ADDRESSES[1].parse().unwrap(), PORT);
-    let plain = Way { name: "plain TCP", at: direct, pids: Vec::new() };
     let [ours, theirs] = subject.within("dc1", || load::together([at, direct]));
     for (way, mbit) in [(&way, ours), (&plain, theirs)] {
         table.add(Goal(3, "–"), "one flow beside one plain TCP connection: Mbit/s", way, mbit);
-    }
-    for way in [way, plain] {
-        let datagrams = subject.within("dc1", || load::datagrams(way.at));
-        table.add(Goal(16, "85"), "1200 bytes by UDP and back, p99, ms", &way, percentile(&datagrams, 99));
     }
 }
