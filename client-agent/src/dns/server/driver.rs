@@ -3,7 +3,6 @@
 
 mod socket;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +11,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio_util::sync::CancellationToken;
 
-use self::socket::{Control, QueryAddresses};
+use self::socket::{Batch, QueryAddresses};
 use super::metrics::Tally;
 use super::shared::Shared;
 use super::worker::{Outcome, PendingQuery, Worker};
@@ -20,10 +19,8 @@ use crate::dns::response_limit::{self, ClientLimit};
 
 pub(in crate::dns) use self::socket::AnswerSocket;
 
-/// Maximum number of packets read from a socket before other tasks run.
-const BATCH: usize = 64;
-/// Maximum size of a query in bytes. The system truncates longer ones, which are then answered as malformed.
-const MAX_QUERY: usize = 4096;
+/// Number of packets after which other tasks run.
+const TURN: usize = 64;
 
 /// Runs a worker. It reads packets in batches, and answers most of them immediately.
 pub(in crate::dns) async fn work(
@@ -34,7 +31,8 @@ pub(in crate::dns) async fn work(
 ) {
     let rng = SmallRng::seed_from_u64(rand::random());
     let mut worker = Worker::failing_over(shared.views.clone(), shared.failover.clone(), shared.setup.load_full(), rng);
-    let (mut buffer, mut control) = (vec![0_u8; MAX_QUERY], Control::default());
+    let (mut queries, mut responses) = (Batch::default(), Batch::default());
+    let mut turn = 0;
     loop {
         tokio::select! {
             biased;
@@ -48,21 +46,13 @@ pub(in crate::dns) async fn work(
         worker.reload(&setup);
         let limits = &setup.config.udp;
         let (now, unix) = (Instant::now(), shared.clock.seconds());
-        let mut left = BATCH;
         let mut codes = Tally::default();
-        while left > 0 {
-            left -= 1;
-            let (len, ends) = match socket.try_recv(&mut buffer, &mut control) {
-                Ok(got) => got,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // An earlier response could not be delivered.
-                Err(_) => continue,
-            };
+        socket.try_recv(&mut queries);
+        for (packet, ends) in queries.packets() {
             let from = ends.client;
             if !response_limit::is_client_port(from.port()) {
                 continue;
             }
-            let packet = buffer.get(..len).unwrap_or_default();
             worker.set_local_clients(setup.reach.is_some() && from.ip().to_canonical().is_loopback());
             let (outcome, client_limit) = if limits.trusts(from.ip()) {
                 (worker.take(packet, now, unix), None)
@@ -97,12 +87,15 @@ pub(in crate::dns) async fn work(
             if let Some(why) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
                 shared.metrics.limited(why);
             }
-            // If the send buffer is full, the response is lost as in the network, and the client retries.
-            let _ = socket.try_send(worker.answer(), ends);
+            responses.push(worker.answer(), ends);
             codes.add(worker.answer());
         }
+        socket.try_send_all(&mut responses);
         shared.metrics.batch(&codes, now.elapsed());
-        if left == 0 {
+        // A read without packets counts too, since it may fail again at once.
+        turn += queries.packets().count().max(1);
+        if turn >= TURN {
+            turn = 0;
             tokio::task::yield_now().await;
         }
     }
