@@ -11,11 +11,17 @@ use http::uri::PathAndQuery;
 use prost::{EncodeError, Message};
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Body as HttpBody, StdError};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
+
+/// Buffers start small and grow with the message. tonic's start at 8 KiB, which a blocking query would hold for as long as it waits.
+fn small_buffers() -> BufferSettings {
+    // The second is tonic's default, and applies to streams only.
+    BufferSettings::new(512, 32 << 10)
+}
 
 /// A type-erased message to send.
 pub(crate) trait Outgoing: Send + Sync {
@@ -54,6 +60,10 @@ impl Encoder for AnyMessage {
     fn encode(&mut self, message: Self::Item, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.put(into).map_err(|error| Status::internal(error.to_string()))
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
 }
 
 impl Decoder for AnyMessage {
@@ -64,6 +74,10 @@ impl Decoder for AnyMessage {
         use bytes::Buf as _;
         // Without a copy.
         Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 
