@@ -95,8 +95,9 @@ impl Router {
     /// Answers a call as far as `exports` and the token allow.
     pub(super) async fn answer(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         match &call.meta.from {
-            None => self.with_token(call, proof).await,
-            Some(from) => self.with_exports(call, from, proof).await,
+            None if self.acls.is_none() => Box::pin(self.execute(call, proof)).await,
+            None => Box::pin(self.with_token(call, proof)).await,
+            Some(from) => Box::pin(self.with_exports(call, from, proof)).await,
         }
     }
 

@@ -269,6 +269,7 @@ impl Router {
         })
     }
 
+    /// Each route is boxed, so that a blocking query holds the state of its own alone, and not room for the largest.
     async fn retry(self: &Arc<Self>, call: &Call, doubt: &mut Option<Status>) -> Result<Response, Status> {
         loop {
             let verdict = self.decide(call.method, &call.meta, call.caller);
@@ -277,19 +278,19 @@ impl Router {
                 Route::Refuse(reason, text) => return Err(reason.status(text)),
                 Route::Away(to) => {
                     if let Some(acls) = &self.acls {
-                        acls.check_body(&to, call.method.path, &call.body).await?;
+                        Box::pin(acls.check_body(&to, call.method.path, &call.body)).await?;
                     }
-                    return self.forward_to_gateway(call).await;
+                    return Box::pin(self.forward_to_gateway(call)).await;
                 }
                 Route::Gateway => {
-                    self.check_token(call).await?;
-                    return self.forward_to_gateway(call).await;
+                    Box::pin(self.check_token(call)).await?;
+                    return Box::pin(self.forward_to_gateway(call)).await;
                 }
                 Route::Here(proof) if is_large(call.method, &call.body, &self.store.state()) => {
-                    self.large(call, proof).await?
+                    Box::pin(self.large(call, proof)).await?
                 }
                 Route::Here(proof) => self.answer(call, proof).await?,
-                Route::Leader(leader) => self.forward_to_leader(call, leader).await?,
+                Route::Leader(leader) => Box::pin(self.forward_to_leader(call, leader)).await?,
                 Route::Hold => Attempt::Again,
             };
             match tried {
