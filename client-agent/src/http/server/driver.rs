@@ -17,7 +17,7 @@ use causeway_certs::stream::AnyStream;
 use causeway_proto::bound::Bound;
 use causeway_proto::quota::{QuotaGuard, Quotas};
 use futures::future::BoxFuture;
-use http::Request;
+use http::{HeaderValue, Request};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -202,7 +202,10 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
     let noted = TrackedIo { io, progress: Arc::clone(&progress) };
     // Borrowed, since clones would contend for the same reference counts on all connections.
     let (api, stopping) = (&api, &stop);
-    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+    let service = service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        if request.uri().query().is_some_and(|query| query.contains("index=")) {
+            copy_head(&mut request);
+        }
         let under_way = ServingGuard::start(&progress);
         async move {
             let answer = api.answer(request).await;
@@ -235,6 +238,19 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
     };
     if let Err(error) = ended {
         debug!(%error, "connection ended");
+    }
+}
+
+/// Copies a head out of the connection's read buffer. While it refers to that one, hyper allocates a second buffer of 8 KiB to watch for
+/// the end of the connection, and a blocking query would hold both.
+fn copy_head<B>(request: &mut Request<B>) {
+    if let Ok(uri) = request.uri().to_string().parse() {
+        *request.uri_mut() = uri;
+    }
+    for value in request.headers_mut().values_mut() {
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
+        }
     }
 }
 
