@@ -47,7 +47,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, memory_bytes: 64 << 20 }
+        Self { segment_bytes: 16 << 20, memory_bytes: 8 << 20 }
     }
 }
 
