@@ -45,12 +45,12 @@ fn a_greedy_client_starves_nobody() {
         if found.as_array().map_or(0, Vec::len) == INSTANCES { Ok(()) } else { Err("not yet".into()) }
     });
     agent.put("/v1/kv/small", "x").ok().unwrap();
-    // Each connection requests the service continuously.
+    // Each connection requests the service continuously. The requests differ, since equal ones would share a call.
     let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let threads: Vec<_> = (0..GREEDY)
-        .map(|_| {
+        .map(|n| {
             let (stop, answers, port) = (Arc::clone(&stop), Arc::clone(&answers), agent.http);
-            std::thread::spawn(move || greedy(port, "/v1/health/service/many", &stop, &answers))
+            std::thread::spawn(move || greedy(port, &format!("/v1/health/service/many?n={n}"), &stop, &answers))
         })
         .collect();
     wait("the greedy client to be served", SOON, || match answers.load(Ordering::Relaxed) {

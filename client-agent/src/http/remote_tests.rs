@@ -1,4 +1,4 @@
-//! Tests of reads while a datacenter is unreachable, and of equal large reads at once.
+//! Tests of reads while a datacenter is unreachable, and of equal reads at once.
 #![allow(clippy::disallowed_methods, reason = "tests use tasks and clocks")]
 
 use std::sync::Arc;
@@ -152,4 +152,47 @@ async fn equal_large_reads_at_once_are_made_once() {
         assert!(answer.text.contains("\"Node\":\"ext\""), "{}", answer.text);
     }
     assert_eq!(servers.seen.lock().unwrap().len(), 2);
+}
+
+/// The API of a client agent, whose first read gets its response only after `go`, though the servers have answered it.
+fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
+    let (mut context, _) = context(servers);
+    Arc::get_mut(&mut context.info).unwrap().server = false;
+    let (door, first) = (servers.door(), Arc::new(AtomicBool::new(true)));
+    context.door = Door::from_fn(move |request| {
+        let held = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
+        let (door, go) = (door.clone(), go.clone());
+        async move {
+            let response = door.call(request).await;
+            if held {
+                go.notified().await;
+            }
+            response
+        }
+    });
+    Api::new(context)
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_small_reads_share_a_call_that_is_made_after_they_arrived() {
+    let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
+    let api = with_first_read_held(&servers, go.clone());
+    let mut first = Box::pin(ask(&api, "GET", "/v1/kv/k?raw"));
+    assert!(futures::poll!(&mut first).is_pending());
+    ask(&api, "PUT", "/v1/kv/k").await;
+    let mut later = futures::future::join_all((0..20).map(|_| ask(&api, "GET", "/v1/kv/k?raw")));
+    assert!(futures::poll!(&mut later).is_pending());
+    go.notify_one();
+    assert_eq!(first.await.code, 404);
+    assert!(later.await.iter().all(|answer| answer.text == "x"), "they began after the write");
+    assert_eq!(servers.seen.lock().unwrap().len(), 3, "the first read, the write, and one read for the rest");
+}
+
+#[tokio::test]
+async fn a_small_read_does_not_hang_with_an_equal_one() {
+    let servers = Servers::new();
+    let api = with_first_read_held(&servers, Arc::default());
+    let mut first = Box::pin(ask(&api, "GET", "/v1/kv/k"));
+    assert!(futures::poll!(&mut first).is_pending());
+    assert_eq!(ask(&api, "GET", "/v1/kv/k").await.code, 404);
 }

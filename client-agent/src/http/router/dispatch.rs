@@ -181,7 +181,7 @@ fn as_read(failure: Failure, endpoint: &Endpoint) -> Failure {
     Failure { read: endpoint.fails_as_read && failure.code == StatusCode::INTERNAL_SERVER_ERROR, ..failure }
 }
 
-/// Coalesces equal blocking reads, and equal large ones, into one request to the servers.
+/// Coalesces equal reads into one request to the servers.
 async fn coalesced(
     shared: &Shared,
     call: &mut Call<'_>,
@@ -195,7 +195,7 @@ async fn coalesced(
     let leader = match waiter.next().await {
         Next::Response(answer) => return answer,
         Next::Lead(leader) => Some(leader),
-        Next::TimedOut if waiter.is_blocking() => None,
+        Next::TimedOut if waiter.is_blocking() || !large => None,
         Next::TimedOut => return Err(timed_out(wait)),
     };
     let mut tries = 0;

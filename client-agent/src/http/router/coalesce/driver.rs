@@ -10,7 +10,7 @@ use causeway_proto::backoff;
 use causeway_proto::meta::Meta;
 use tokio::sync::watch;
 
-use super::QueryKey;
+use super::{QueryKey, SHARE_TIMEOUT};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::{BufferedReply, Reply};
 
@@ -32,6 +32,8 @@ pub(in crate::http) struct Coalescer(Mutex<HashMap<Arc<QueryKey>, Arc<InFlight>>
 struct InFlight {
     /// Waiters that have ever joined. Their numbers start at 1.
     joined: AtomicU64,
+    /// Value of `joined` when the last leader asked.
+    asked: AtomicU64,
     /// Waiters now. Changed only while the table is locked.
     waiting: AtomicUsize,
     /// Held by the leader, which asks the servers.
@@ -50,6 +52,8 @@ pub(in crate::http) struct Waiter<'a> {
     until: Instant,
     /// `until` with jitter, so that clients do not all return at once.
     deadline: Instant,
+    /// Whether it waits beyond the deadline for a request that was made for it, which has a timeout of its own.
+    is_small: bool,
 }
 
 /// The next step of a waiter.
@@ -58,7 +62,7 @@ pub(in crate::http) enum Next<'a> {
     Response(Result<Reply, Failure>),
     /// Ask the servers, for all waiters.
     Lead(Leader<'a>),
-    /// Timed out without a change: read the current state.
+    /// Timed out without a change or a response: read the current state.
     TimedOut,
 }
 
@@ -91,6 +95,7 @@ impl Coalescer {
             None => {
                 let in_flight = InFlight {
                     joined: AtomicU64::new(0),
+                    asked: AtomicU64::new(0),
                     waiting: AtomicUsize::new(0),
                     leadership: tokio::sync::Mutex::default(),
                     response: watch::Sender::new((0, None)),
@@ -102,7 +107,8 @@ impl Coalescer {
         };
         let number = in_flight.joined.fetch_add(1, Ordering::SeqCst) + 1;
         in_flight.waiting.fetch_add(1, Ordering::SeqCst);
-        Waiter { coalescer: self, key, in_flight, number, until: now + wait, deadline: now + longest }
+        let is_small = key.index == 0 && wait <= SHARE_TIMEOUT;
+        Waiter { coalescer: self, key, in_flight, number, until: now + wait, deadline: now + longest, is_small }
     }
 }
 
@@ -110,6 +116,12 @@ impl Waiter<'_> {
     /// Returns once there is a response, the leader has given up, or the deadline has passed.
     pub(in crate::http) async fn next(&self) -> Next<'_> {
         let mut response = self.in_flight.response.subscribe();
+        let timed_out = async {
+            tokio::time::sleep_until(self.deadline.into()).await;
+            if self.is_small && self.in_flight.asked.load(Ordering::SeqCst) >= self.number {
+                std::future::pending().await
+            }
+        };
         tokio::select! {
             // In this order: a new leader may find that the previous one has published a response.
             biased;
@@ -119,9 +131,11 @@ impl Waiter<'_> {
                 None => Next::TimedOut,
             },
             guard = self.in_flight.leadership.lock() => {
-                Next::Lead(Leader { waiter: self, joined: self.in_flight.joined.load(Ordering::SeqCst), _guard: guard })
+                let joined = self.in_flight.joined.load(Ordering::SeqCst);
+                self.in_flight.asked.store(joined, Ordering::SeqCst);
+                Next::Lead(Leader { waiter: self, joined, _guard: guard })
             }
-            () = tokio::time::sleep_until(self.deadline.into()) => Next::TimedOut,
+            () = timed_out => Next::TimedOut,
         }
     }
 
@@ -208,6 +222,19 @@ mod tests {
         drop(turn(&fourth).await);
         drop((first, second, third, fourth));
         assert!(coalescer.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_small_read_gives_up_on_an_earlier_request_and_not_on_its_own() {
+        let coalescer = Coalescer::default();
+        let [first, second] = [(); 2].map(|()| coalescer.join(key(0), SHARE_TIMEOUT));
+        let asks = turn(&first).await;
+        let third = coalescer.join(key(0), 2 * SHARE_TIMEOUT);
+        assert!(matches!(third.next().await, Next::TimedOut));
+        let mut waits = Box::pin(second.next());
+        assert!(futures::poll!(&mut waits).is_pending());
+        asks.publish(&answer(6));
+        assert!(matches!(waits.await, Next::Response(Ok(_))));
     }
 
     /// A server that shuts down ends blocking queries without a change.

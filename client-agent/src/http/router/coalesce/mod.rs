@@ -1,5 +1,5 @@
-//! Coalesces equal reads that wait for a change, and equal large ones, into one request to the servers, whose response is rendered
-//! once for all. Ten thousand clients that watch a service cost the servers as much as one.
+//! Coalesces equal reads into one request to the servers, whose response is rendered once for all: those that wait for a change, large
+//! ones, and at a client agent all of its own datacenter. Ten thousand clients that watch a service cost the servers as much as one.
 //!
 //! A response serves the clients that were waiting when it was requested. A later client may know a newer index, so the next request is
 //! made for it ([`driver`]).
@@ -9,11 +9,15 @@ pub(crate) mod driver;
 use std::time::Duration;
 
 use causeway_proto::meta::Consistency;
+use causeway_proto::trace::Trace;
 
 use crate::http::call::Call;
 use crate::http::message::failure::Failure;
 use crate::http::message::params::{CALL_TIMEOUT, Options, Params};
 use crate::http::message::reply::Reply;
+
+/// How long a small read waits for an earlier equal one to end, before it asks the servers itself.
+const SHARE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Identifies a read. Equal reads get the same response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -32,14 +36,17 @@ pub(crate) struct QueryKey {
 }
 
 impl QueryKey {
-    /// The key of a read, with its timeout. `None`: it is not coalesced, since it neither blocks nor is `large`.
+    /// The key of a read, with how long it waits for others. `None`: it is not coalesced. A small read that does not block is cheaper than
+    /// its key at a server, would wait for a whole round trip if it is of another datacenter, and would lose a trace of the client's.
     pub(crate) fn of(call: &Call<'_>, endpoint: &'static str, large: bool) -> Option<(Self, Duration)> {
-        if !large && call.params.get("index").is_empty() {
+        let may_share = !call.ctx.info.server && Trace::of(call.headers).is_none();
+        if !large && !may_share && call.params.get("index").is_empty() {
             return None;
         }
         let meta = call.options().ok().filter(|options| !options.cached)?.meta;
         let wait = match meta.min_index {
-            0 => large.then(|| meta.timeout.unwrap_or(CALL_TIMEOUT))?,
+            0 if large => meta.timeout.unwrap_or(CALL_TIMEOUT),
+            0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
             _ => meta.wait?,
         };
         let (rest, params) = (call.rest.clone(), call.params.without(&["wait"]));
@@ -85,7 +92,6 @@ mod tests {
     use std::time::Instant;
 
     use bytes::Bytes;
-    use causeway_proto::trace::Trace;
     use http::{HeaderMap, Method};
     use tokio_util::sync::CancellationToken;
 
