@@ -606,12 +606,7 @@ impl Inner {
         let mut unsettled = false;
         let mut see = |dc: &str, linked: bool, own: bool| match self.views.look_service(dc, asked.name) {
             Lookup::Warm(live) => {
-                let fit = match fits(&live, asked.tags, choice.strict) {
-                    // Our own servers may be down while the services are healthy, so their last known state stays valid.
-                    true if own || (live.up && linked) => Availability::Yes,
-                    true => Availability::Old,
-                    false => Availability::No,
-                };
+                let fit = Availability::of(fits(&live, asked.tags, choice.strict), live.up && linked, own);
                 from.push((live.view_version, live.version));
                 fit
             }

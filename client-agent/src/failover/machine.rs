@@ -15,6 +15,18 @@ pub enum Availability {
     Yes,
 }
 
+impl Availability {
+    /// By a view: whether an instance in it qualifies, and whether it is current. The last known state of the own datacenter stays valid,
+    /// since its servers may be down while the services are healthy.
+    pub fn of(qualifies: bool, is_current: bool, is_own: bool) -> Self {
+        match qualifies {
+            true if is_current || is_own => Self::Yes,
+            true => Self::Old,
+            false => Self::No,
+        }
+    }
+}
+
 /// A datacenter that may serve the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {

@@ -30,7 +30,7 @@ pub struct Site {
 }
 
 /// Whether an instance qualifies: it has all tags (in lower case) and no critical check; with `strict` all its checks pass.
-fn is_suitable(instance: &ServiceHealth, tags: &[String], strict: bool) -> bool {
+pub fn is_suitable(instance: &ServiceHealth, tags: &[String], strict: bool) -> bool {
     let healthy = instance.checks.iter().all(|c| c.status == "passing" || (!strict && c.status == "warning"));
     let has = |tag: &String| instance.service.as_ref().is_some_and(|service| service_ports::answers_to(service, tag));
     healthy && tags.iter().all(has)
