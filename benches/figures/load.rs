@@ -1,5 +1,4 @@
-//! Load generators, which also measure the CPU time of the servers. Requests per CPU-second are comparable between machines with different
-//! load; requests per second are not.
+//! Load for DNS, and Knot as its peer.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -18,37 +17,15 @@ pub fn have(program: &str) -> bool {
         .is_ok_and(|s| s.success())
 }
 
-/// User and system CPU time of the processes, in seconds.
-fn cpu(pids: &[u32]) -> f64 {
-    let one = |pid: &u32| -> Option<f64> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
-        Some(ticks / 100.0)
-    };
-    pids.iter().filter_map(one).sum()
-}
-
-/// Runs a load; returns its result and the CPU time that these processes used, in seconds.
-pub fn measured(pids: &[u32], load: impl FnOnce() -> f64) -> (f64, f64) {
-    let before = cpu(pids);
-    let rate = load();
-    (rate, (cpu(pids) - before).max(0.01))
-}
-
-/// Resident memory, in kB.
-pub fn rss_kb(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or("0 kB");
-    line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
-}
-
 /// The results of dnsperf.
 pub struct DnsperfResult {
     /// Responses per second.
     pub rate: f64,
     /// Queries without a response.
     pub lost: f64,
+    /// Mean latency in seconds.
+    #[allow(dead_code, reason = "not every benchmark reads it")]
+    pub latency: f64,
 }
 
 /// Runs dnsperf with these queries (`name type`), duration and additional options. Panics if there are error responses.
@@ -69,7 +46,11 @@ pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) 
     };
     let codes = text.lines().find(|l| l.contains("Response codes:")).unwrap_or_default();
     assert!(codes.contains("NOERROR") && !codes.contains("FAIL") && !codes.contains("NXDOMAIN"), "{text}");
-    DnsperfResult { rate: figure("Queries per second:"), lost: figure("Queries lost:") }
+    DnsperfResult {
+        rate: figure("Queries per second:"),
+        lost: figure("Queries lost:"),
+        latency: figure("Average Latency (s):"),
+    }
 }
 
 /// Queries the A records of these names over UDP; returns responses per second. Panics if more than 0.1 % of the queries are lost.

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
+mod bare;
 mod elsewhere;
 mod flooded;
 #[path = "../../tests/floods/mod.rs"]
@@ -13,28 +14,24 @@ mod floods;
 #[path = "../../tests/harness/mod.rs"]
 mod harness;
 mod load;
+mod names;
+mod reads;
 mod subject;
 mod table;
+mod usage;
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::wait;
 use hickory_proto::rr::RecordType;
 use subject::Subject;
-use table::{Table, median};
+use table::{Table, median, quantile};
 
-/// Runs wrk with 64 connections; returns requests per second.
-fn http(port: u16, path: &str, seconds: u32) -> f64 {
-    let url = format!("http://127.0.0.1:{port}{path}");
-    let out = Command::new("wrk").args(["-t1", "-c64", &format!("-d{seconds}s"), &url]).output().unwrap();
-    let text = String::from_utf8_lossy(&out.stdout).into_owned();
-    assert!(!text.contains("Non-2xx"), "{text}");
-    let rate = text.lines().find_map(|l| l.trim().strip_prefix("Requests/sec:")?.trim().parse().ok());
-    rate.unwrap_or_else(|| panic!("{text}"))
-}
+/// Leaders that are killed for row 15.
+const KILLS: usize = 20;
 
 fn main() {
+    bare::serve_if_asked();
     let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
     let on = |row: &str| wanted.is_empty() || wanted.iter().any(|w| w == row);
     let rounds: usize = std::env::var("ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(5);
@@ -45,7 +42,7 @@ fn main() {
     for tool in ["dnsperf", "wrk"] {
         assert!(load::have(tool), "{tool} is missing: apt-get install dnsperf wrk");
     }
-    let mut table = Table::new(&["causeway", "consul", "knot"]);
+    let mut table = Table::new(&["causeway", "consul", "knot", "floor"]);
     let make = |round: usize| -> Vec<Subject> {
         let mut subjects = vec![Subject::causeway(&format!("bench-{round}"))];
         if let Some(bin) = &consul {
@@ -67,53 +64,10 @@ fn main() {
         subject.fill();
     }
     if on("dns") {
-        let knot = load::Knot::start();
-        for _ in 0..rounds {
-            for subject in &subjects {
-                let agent = subject.agent("dc1");
-                for (row, names) in [
-                    ("1 DNS UDP A, client agent, local", subject.names("service.consul")),
-                    ("2 DNS UDP A, client agent, remote dc2, warm", subject.names("service.dc2.consul")),
-                ] {
-                    load::dns(agent.dns, &names, 1);
-                    let (rate, cpu) = load::measured(&[agent.pid()], || load::dns(agent.dns, &names, 5));
-                    table.add(row, "answers per CPU-second", true, subject.kind(), rate * 5.0 / cpu);
-                    table.add(&format!("{row}, rate"), "answers/s", true, subject.kind(), rate);
-                }
-            }
-            if let Some(knot) = &knot {
-                let (rate, cpu) = load::measured(&[knot.pid()], || load::dns(knot.port, &knot.names(), 5));
-                table.add("1 DNS UDP A, client agent, local", "answers per CPU-second", true, "knot", rate * 5.0 / cpu);
-            }
-        }
+        names::rows(&mut table, &subjects, rounds);
     }
     if on("http") {
-        for _ in 0..rounds {
-            for subject in &subjects {
-                let leader = subject.leader("dc1");
-                let servers = subject.server_pids("dc1");
-                for (row, path) in [
-                    ("6 GET KV, default, at the leader", "/v1/kv/bench"),
-                    ("6 GET KV, stale, at the leader", "/v1/kv/bench?stale"),
-                    ("6 GET KV, consistent, at the leader", "/v1/kv/bench?consistent"),
-                ] {
-                    let (rate, cpu) = load::measured(&servers, || http(leader.http, path, 5));
-                    table.add(row, "requests per server CPU-second", true, subject.kind(), rate * 5.0 / cpu);
-                }
-                let agent = subject.agent("dc1");
-                let mut all = servers.clone();
-                all.push(agent.pid());
-                let path = "/v1/health/service/bench-1?passing&stale";
-                let (rate, cpu) = load::measured(&all, || http(agent.http, path, 5));
-                table.add(
-                    "6 health of a service of 10, through an agent",
-                    "requests per CPU-second",
-                    true,
-                    subject.kind(),
-                    rate * 5.0 / cpu,
-                );
-            }
-        }
+        reads::rows(&mut table, &subjects, rounds);
     }
     if on("cold") {
         for subject in &subjects {
@@ -147,7 +101,7 @@ fn main() {
     }
     if on("memory") {
         for subject in &subjects {
-            let mb = |pid: u32| load::rss_kb(pid) as f64 / 1024.0;
+            let mb = |pid: u32| usage::rss_kb(&[pid]) / 1024.0;
             table.add(
                 "memory of a client agent after this",
                 "MB",
@@ -159,8 +113,9 @@ fn main() {
         }
     }
     if on("failover") {
-        for _ in 0..rounds.max(3) {
-            for subject in &mut subjects {
+        for subject in &mut subjects {
+            let mut times = Vec::new();
+            for _ in 0..KILLS {
                 let leader = subject.leader("dc1").name.clone();
                 subject.node_mut(&leader).kill();
                 let began = Instant::now();
@@ -168,14 +123,12 @@ fn main() {
                 let took = wait("a write after the leader's death", Duration::from_secs(30), || {
                     agent.put("/v1/kv/failover", "x").ok().map(|_| began.elapsed())
                 });
-                table.add(
-                    "15 leader killed to the next write acknowledged",
-                    "s",
-                    false,
-                    subject.kind(),
-                    took.as_secs_f64(),
-                );
+                times.push(took.as_secs_f64());
                 subject.restart(&leader);
+            }
+            for (name, share) in [("median", 0.5), ("worst", 1.0)] {
+                let row = format!("15 leader killed to the next write acknowledged, {name} of {KILLS}");
+                table.add(&row, "s", false, subject.kind(), quantile(&times, share));
             }
         }
     }

@@ -10,6 +10,9 @@
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
 #[cfg(target_os = "linux")]
+#[path = "../figures/bare.rs"]
+mod bare;
+#[cfg(target_os = "linux")]
 mod flows;
 #[cfg(target_os = "linux")]
 #[path = "../../tests/harness/mod.rs"]
@@ -25,6 +28,9 @@ mod rows;
 mod subject;
 #[cfg(target_os = "linux")]
 mod table;
+#[cfg(target_os = "linux")]
+#[path = "../figures/usage.rs"]
+mod usage;
 
 #[cfg(not(target_os = "linux"))]
 fn main() {
@@ -33,6 +39,7 @@ fn main() {
 
 #[cfg(target_os = "linux")]
 fn main() {
+    bare::serve_if_asked();
     if let Some(why) = lab::lacking() {
         println!("links: needs root, ip and nft; nothing is measured here ({why})");
         return;

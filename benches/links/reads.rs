@@ -128,28 +128,13 @@ pub fn percentile(times: &[f64], percent: usize) -> f64 {
     sorted.get((sorted.len() * percent / 100).min(sorted.len().saturating_sub(1))).copied().unwrap_or(f64::NAN)
 }
 
-/// Measures the median round trip of UDP packets to a socket that echoes them, in ms.
-pub fn echo(near: &UdpSocket, far: UdpSocket, packets: usize) -> f64 {
-    let stop = &AtomicBool::new(false);
-    let mut times = Vec::new();
-    std::thread::scope(|scope| {
-        far.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        scope.spawn(move || {
-            let mut buffer = [0; 64];
-            while !stop.load(Ordering::SeqCst) {
-                if let Ok((n, from)) = far.recv_from(&mut buffer) {
-                    let _ = far.send_to(&buffer[..n], from);
-                }
-            }
-        });
-        near.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-        for _ in 0..packets {
-            let begun = Instant::now();
-            if near.send(b"echo").is_ok() && near.recv(&mut [0; 64]).is_ok() {
-                times.push(begun.elapsed().as_secs_f64() * 1e3);
-            }
-        }
-        stop.store(true, Ordering::SeqCst);
-    });
-    percentile(&times, 50)
+/// Measures the median round trip of UDP packets to a peer that echoes them, in ms.
+pub fn echo(near: &UdpSocket, packets: usize) -> f64 {
+    near.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let trip = |_| {
+        let begun = Instant::now();
+        near.send(b"echo").and_then(|_| near.recv(&mut [0; 64])).ok()?;
+        Some(begun.elapsed().as_secs_f64() * 1e3)
+    };
+    percentile(&(0..packets).filter_map(trip).collect::<Vec<_>>(), 50)
 }

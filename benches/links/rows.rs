@@ -10,6 +10,7 @@ use crate::harness::{self, pause, wait};
 use crate::reads::{self, ReadResult, by_dns, by_http, pass, percentile};
 use crate::subject::{Kind, ONE_WAY, Subject};
 use crate::table::{Figure, Table};
+use crate::usage;
 
 /// The configured round trip time in ms.
 const RTT_MS: f64 = 2.0 * ONE_WAY.as_millis() as f64;
@@ -79,10 +80,22 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
     subject.fill(&[for_http.clone(), for_dns.clone(), vec!["any".to_owned()]].concat());
     settle(subject, "any");
     let bare = subject.round_trip();
-    let answers = [
-        ("HTTP", subject.within("dc1", || for_http.iter().map(|n| by_http(http, &current(n))).collect::<Vec<_>>())),
-        ("DNS", subject.within("dc1", || for_dns.iter().map(|n| by_dns(dns, &domain(n))).collect::<Vec<_>>())),
-    ];
+    let path: &[&str] = match subject.kind() {
+        Kind::Causeway => &["dc1", "dc1", "dc1", "dc2", "dc2"],
+        Kind::Consul => &["dc1", "dc1", "dc2"],
+    };
+    let unit = "ms above round trip";
+    let figure = Figure { number: 7, name: "a UDP packet through as many bare processes, p50", unit, goal: "–" };
+    table.add(figure, subject.kind(), subject.through_relays(path) - bare, &format!("{} processes", path.len()));
+    let (answers, cpu) = usage::measured(&[subject.pids("dc1"), subject.pids("dc2")].concat(), || {
+        [
+            ("HTTP", subject.within("dc1", || for_http.iter().map(|n| by_http(http, &current(n))).collect::<Vec<_>>())),
+            ("DNS", subject.within("dc1", || for_dns.iter().map(|n| by_dns(dns, &domain(n))).collect::<Vec<_>>())),
+        ]
+    });
+    let figure =
+        Figure { number: 7, name: "CPU of all nodes from one such query to the next", unit: "ms", goal: "–" };
+    table.add(figure, subject.kind(), cpu * 1e3 / (2 * COLD) as f64, "");
     for (by, seen) in answers {
         let times: Vec<f64> = seen.iter().map(ReadResult::ms).collect();
         println!(
@@ -92,9 +105,9 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
             percentile(&times, 25),
             percentile(&times, 75)
         );
-        for (percent, goal) in [(50, "2"), (99, "10")] {
+        for (percent, goal) in [(50, "1.5"), (99, "4")] {
             let name = format!("first remote query of a name, {by}, p{percent}");
-            let figure = Figure { number: 7, name: &name, unit: "ms above round trip", goal };
+            let figure = Figure { number: 7, name: &name, unit, goal };
             table.add(figure, subject.kind(), percentile(&times, percent) - bare, &tell("reads", &seen));
         }
     }
@@ -103,7 +116,7 @@ pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
 /// Row 8: many concurrent reads with packet loss, which applies to all IP packets in both directions.
 pub fn loss(subject: &Subject, round: usize, table: &mut Table) {
     let (http, dns) = ports(subject);
-    for (percent, goal) in [(0, "– (the machine's own share)"), (1, "2.1"), (5, "3.5")] {
+    for (percent, goal) in [(0, "– (the machine's own share)"), (1, "2.1"), (5, "2.7")] {
         let names: Vec<String> = (0..READERS).map(|n| format!("loss-{percent}-{round}-{n}")).collect();
         subject.fill(&[names.clone(), vec!["any".to_owned()]].concat());
         settle(subject, "any");
@@ -189,7 +202,7 @@ pub fn change(subject: &Subject, table: &mut Table) {
             times.push(seen.map_or(f64::NAN, |took| took.as_secs_f64() * 1e3));
         }
         let name = format!("a change in dc2 to {who} in dc1, p50");
-        let figure = Figure { number: 13, name: &name, unit: "ms above one way", goal: "5" };
+        let figure = Figure { number: 13, name: &name, unit: "ms above one way", goal: "3" };
         table.add(figure, subject.kind(), percentile(&times, 50) - one_way, "");
     }
 }
@@ -245,7 +258,7 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     });
     let deadline = "its deadline (HTTP client's, or 10 s)";
     show_three(table, kind, "at that moment", &seen, [deadline, "local speed, age shown", "local speed"]);
-    let figure = Figure { number: 20, name: "link cut until dc1's own list says so", unit: "s", goal: "–" };
+    let figure = Figure { number: 20, name: "link cut until dc1's own list says so", unit: "s", goal: "1.5" };
     table.add(figure, kind, known.as_secs_f64(), "");
     // Latencies are in milliseconds from now on: use the median of several reads.
     let mut rounds: Vec<[ReadResult; 3]> = (0..KNOWN).map(|_| three(subject)).collect();
@@ -257,7 +270,8 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     let reads = Duration::from_secs(5);
     let long = (begun.elapsed() + reads).as_secs();
     let healed = heal(subject, reads);
-    let figure = Figure { number: 21, name: "healed after it was known dead, first good answer", unit: "s", goal: "1" };
+    let figure =
+        Figure { number: 21, name: "healed after it was known dead, first good answer", unit: "s", goal: "0.5" };
     table.add(figure, kind, healed, &format!("cut for {long} s"));
     settle(subject, "any");
 
@@ -266,7 +280,7 @@ pub fn cut(subject: &Subject, table: &mut Table) {
         subject.pair.cut(true);
         let healed = heal(subject, Duration::from_secs(seconds));
         let name = format!("healed after {seconds} s, first good answer");
-        table.add(Figure { number: 21, name: &name, unit: "s", goal: "1" }, kind, healed, "");
+        table.add(Figure { number: 21, name: &name, unit: "s", goal: "0.5" }, kind, healed, "");
         settle(subject, "any");
     }
     subject.await_links();
@@ -324,27 +338,35 @@ pub fn hung(subject: &Subject, table: &mut Table) {
         let failed = seen.iter().filter(|(_, s)| !s.good).count();
         (percentile(&seen.iter().map(|(_, s)| s.ms()).collect::<Vec<_>>(), 99), failed)
     };
-    let (quiet, _) = local();
-    let memory = subject.memory("dc1");
+    // The same readers of dc2 run in both measurements, so that only the hang differs.
+    let beside_readers = || {
+        let stop = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let asks = || by_http(http, &current("any"));
+            let stop = &stop;
+            scope.spawn(move || subject.within("dc1", || reads::steadily(Duration::from_millis(10), stop, asks)));
+            let ((p99, failed), memory) = (local(), subject.memory("dc1"));
+            stop.store(true, Ordering::SeqCst);
+            subject.freeze("dc2", false);
+            (p99, failed, memory)
+        })
+    };
+    // Warms up.
+    beside_readers();
+    let (first, ..) = beside_readers();
+    let (quiet, _, memory) = beside_readers();
     subject.freeze("dc2", true);
-    let stop = AtomicBool::new(false);
-    let (loud, failed, grown) = std::thread::scope(|scope| {
-        let asks = || by_http(http, &current("any"));
-        let asking = &stop;
-        let remote =
-            scope.spawn(move || subject.within("dc1", || reads::steadily(Duration::from_millis(10), asking, asks)));
-        let (loud, failed) = local();
-        let grown = subject.memory("dc1") - memory;
-        stop.store(true, Ordering::SeqCst);
-        subject.freeze("dc2", false);
-        remote.join().unwrap();
-        (loud, failed, grown)
-    });
+    let ((loud, failed, grown), cpu) = usage::measured(&subject.pids("dc1"), beside_readers);
+    let grown = grown - memory;
     let name = "all of dc2 hangs, 100 reads/s of it: p99 of local DNS against before";
     let said = format!("{quiet:.2} to {loud:.2} ms, {failed} failed");
     table.add(Figure { number: 25, name, unit: "x", goal: "1.1" }, kind, loud / quiet, &said);
     let name = "the same: memory of dc1's processes, more than before";
     table.add(Figure { number: 25, name, unit: "MB", goal: "flat" }, kind, grown, "");
+    let name = "the same: CPU of dc1's processes";
+    table.add(Figure { number: 25, name, unit: "s", goal: "–" }, kind, cpu, "");
+    let name = "two such measurements without a hang: the greater p99 against the other";
+    table.add(Figure { number: 25, name, unit: "x", goal: "–" }, kind, (first / quiet).max(quiet / first), "");
     settle(subject, "any");
     subject.await_links();
 }

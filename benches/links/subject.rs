@@ -1,14 +1,15 @@
 //! The systems under test: two datacenters of Causeway or Consul, in two network namespaces.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::bare::Bare;
 use crate::harness::{Dir, Federation, Node, Part, causeway, signal, wait};
 use crate::lab::{Pair, Space};
-use crate::reads;
+use crate::{reads, usage};
 
 /// The one-way latency of the link.
 pub const ONE_WAY: Duration = Duration::from_millis(40);
@@ -260,13 +261,12 @@ impl Subject {
 
     /// The memory of all processes of a datacenter, in MB.
     pub fn memory(&self, dc: &str) -> f64 {
-        let nodes = self.federation.nodes.iter().filter(|n| n.dc == dc && n.child.is_some());
-        let kb = |pid: u32| {
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or_default();
-            line.split_whitespace().next().and_then(|n| n.parse::<f64>().ok()).unwrap_or(f64::NAN)
-        };
-        nodes.map(|n| kb(n.pid())).sum::<f64>() / 1024.0
+        usage::rss_kb(&self.pids(dc)) / 1024.0
+    }
+
+    /// The running processes of a datacenter.
+    pub fn pids(&self, dc: &str) -> Vec<u32> {
+        self.federation.nodes.iter().filter(|n| n.dc == dc && n.child.is_some()).map(Node::pid).collect()
     }
 
     /// Registers services with one instance each in dc2.
@@ -298,10 +298,20 @@ impl Subject {
 
     /// The current round trip of a UDP packet, in ms.
     pub fn round_trip(&self) -> f64 {
-        let bound = |dc: &str| self.within(dc, || UdpSocket::bind((Pair::ADDRESSES[side(dc)], 0))).unwrap();
-        let (near, far) = (bound("dc1"), bound("dc2"));
-        near.connect(far.local_addr().unwrap()).unwrap();
-        reads::echo(&near, far, 25)
+        self.through_relays(&["dc2"])
+    }
+
+    /// The same through bare processes in these datacenters, of which the last echoes the packet.
+    pub fn through_relays(&self, dcs: &[&str]) -> f64 {
+        let address = |dc: &str| Pair::ADDRESSES[side(dc)].parse::<IpAddr>().unwrap();
+        let mut relays: Vec<Bare> = Vec::new();
+        for dc in dcs.iter().rev() {
+            let next = relays.last().map(|relay| relay.addr);
+            relays.push(self.within(dc, || Bare::relay(address(dc), next)));
+        }
+        let near = self.within("dc1", || UdpSocket::bind((address("dc1"), 0))).unwrap();
+        near.connect(relays.last().unwrap().addr).unwrap();
+        reads::echo(&near, 25)
     }
 
     /// The nodes to kill in row 22: gateways, or Consul's followers in dc2.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! CONSUL_BIN=/path/to/consul cargo bench --bench site [-- ROW ...]
-//!                     rows: names overload writes syncs change history stall readers views failure size lists
+//!                     rows: names overload writes syncs change history stall readers views failure size checks lists
 //! ROUNDS=5            rounds of the short rows, of which medians are printed
 //! INSTANCES=100000    for `size`; READERS=10000 for `readers`; VIEWS=1000 for `views`; AGENTS=30 for `failure`
 //! SERVICES=5000       for `lists`, with three instances each
@@ -16,6 +16,9 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
+#[path = "../figures/bare.rs"]
+mod bare;
+mod checks;
 mod client;
 mod etcd;
 #[path = "../../tests/harness/mod.rs"]
@@ -25,10 +28,13 @@ mod lists;
 mod load;
 mod names;
 mod paced;
+mod quorum;
 mod size;
 mod subject;
 #[path = "../figures/table.rs"]
 mod table;
+#[path = "../figures/usage.rs"]
+mod usage;
 mod writes;
 
 use subject::Site;
@@ -40,6 +46,7 @@ fn setting(name: &str, otherwise: usize) -> usize {
 }
 
 fn main() {
+    bare::serve_if_asked();
     let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
     let on = |row: &str| wanted.is_empty() || wanted.iter().any(|w| w == row);
     let rounds = setting("ROUNDS", 5);
@@ -107,6 +114,7 @@ fn main() {
             site.start();
             size::loners(&runtime, &mut table, &site);
         }
+        size::bare_waiters(&runtime, &mut table);
     }
     if on("views") {
         for mut site in make("views") {
@@ -121,6 +129,12 @@ fn main() {
         for mut site in make("size") {
             site.start();
             size::registrations(&runtime, &mut table, &site);
+        }
+    }
+    if on("checks") {
+        for mut site in make("checks") {
+            site.start();
+            checks::rows(&runtime, &mut table, &site);
         }
     }
     if on("lists") {

@@ -11,10 +11,11 @@ use tokio::runtime::Runtime;
 
 use crate::client::put_all;
 use crate::harness::wait;
-use crate::load::{self, Knot, dnsperf};
+use crate::load::{self, DnsperfResult, Knot, dnsperf};
 use crate::paced::{self, Echo};
 use crate::subject::Site;
 use crate::table::{Table, quantile};
+use crate::usage;
 
 /// Instances of the large service.
 const LARGE: usize = 5_000;
@@ -72,12 +73,8 @@ pub fn rows(table: &mut Table, sites: &[Site], rounds: usize) {
             let agent = site.agent();
             let mut measure = |row: &str, questions: &[String], options: &[&str]| {
                 dnsperf(agent.dns, questions, 1, options);
-                let mut lost = 0.0;
-                let (rate, cpu) = load::measured(&[agent.pid()], || {
-                    let asked = dnsperf(agent.dns, questions, 5, options);
-                    lost = asked.lost;
-                    asked.rate
-                });
+                let (DnsperfResult { rate, lost, .. }, cpu) =
+                    usage::measured(&[agent.pid()], || dnsperf(agent.dns, questions, 5, options));
                 table.add(row, "answers per CPU-second", true, site.kind(), rate * 5.0 / cpu);
                 table.add(&format!("{row}: lost"), "questions", false, site.kind(), lost);
                 rate * 5.0 / cpu
@@ -94,7 +91,7 @@ pub fn rows(table: &mut Table, sites: &[Site], rounds: usize) {
         }
         if let Some(knot) = &knot {
             let questions: Vec<String> = knot.names().iter().map(|n| format!("{n} A")).collect();
-            let (rate, cpu) = load::measured(&[knot.pid()], || dnsperf(knot.port, &questions, 5, &["-m", "tcp"]).rate);
+            let (rate, cpu) = usage::measured(&[knot.pid()], || dnsperf(knot.port, &questions, 5, &["-m", "tcp"]).rate);
             table.add("3 DNS A over TCP, client agent", "answers per CPU-second", true, "knot", rate * 5.0 / cpu);
         }
     }

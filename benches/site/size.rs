@@ -6,20 +6,24 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
+use crate::bare::Bare;
 use crate::client::{Conn, put_all};
+use crate::harness::http::Answer;
 use crate::harness::{Part, wait};
+use crate::setting;
 use crate::subject::Site;
 use crate::table::{Table, quantile};
-use crate::{load, setting};
+use crate::usage::{self, rss_kb as kb};
 
-fn kb(pids: &[u32]) -> f64 {
-    pids.iter().map(|p| load::rss_kb(*p) as f64).sum()
+const LONER: &str = "14 memory of one who waits for a key of its own, at all servers";
+
+fn server_ports(site: &Site) -> Vec<u16> {
+    site.nodes().iter().filter(|n| n.part == Part::Server).map(|n| n.http).collect()
 }
 
-/// Starts this number of blocking queries, distributed among the servers, each on its own connection. The tasks return the time and the
+/// Starts this number of blocking queries, distributed among these ports, each on its own connection. The tasks return the time and the
 /// size of the response.
-async fn wait_all(site: &Site, count: usize, path: impl Fn(usize) -> String) -> JoinSet<(Instant, usize)> {
-    let ports: Vec<u16> = site.nodes().iter().filter(|n| n.part == Part::Server).map(|n| n.http).collect();
+async fn wait_all(ports: &[u16], count: usize, path: impl Fn(usize) -> String) -> JoinSet<(Instant, usize)> {
     let mut tasks = JoinSet::new();
     for n in 0..count {
         let (path, port) = (path(n), ports[n % ports.len()]);
@@ -49,7 +53,7 @@ pub fn readers(runtime: &Runtime, table: &mut Table, site: &Site) {
     site.leader().put("/v1/catalog/register", &change(1)).ok().unwrap();
     let before = kb(&servers);
     let (times, bytes, waiting) = runtime.block_on(async {
-        let mut tasks = wait_all(site, count, |_| path.to_owned()).await;
+        let mut tasks = wait_all(&server_ports(site), count, |_| path.to_owned()).await;
         let waiting = kb(&servers);
         let at = Instant::now();
         let mut writer = Conn::open(site.leader().http).await.expect("a connection");
@@ -74,16 +78,25 @@ pub fn readers(runtime: &Runtime, table: &mut Table, site: &Site) {
 /// The second part of row 14: the memory per blocking query if each waits for a different key, so that nothing can be shared. Requires a
 /// new datacenter.
 pub fn loners(runtime: &Runtime, table: &mut Table, site: &Site) {
-    let count = setting("READERS", 10_000);
-    let servers = site.server_pids();
-    let before = kb(&servers);
+    table.add(LONER, "kB", false, site.kind(), loner_kb(runtime, &site.server_pids(), &server_ports(site)));
+}
+
+/// The limit of that: the memory of a connection to bare hyper whose request waits.
+pub fn bare_waiters(runtime: &Runtime, table: &mut Table) {
+    let absent = Answer { code: 404, headers: Vec::new(), body: Vec::new() };
+    let servers = [(); 3].map(|()| Bare::http(&absent));
+    let (pids, ports) = (servers.each_ref().map(Bare::pid), servers.each_ref().map(|server| server.addr.port()));
+    table.add(LONER, "kB", false, "floor", loner_kb(runtime, &pids, &ports));
+}
+
+fn loner_kb(runtime: &Runtime, servers: &[u32], ports: &[u16]) -> f64 {
+    let (count, before) = (setting("READERS", 10_000), kb(servers));
     let waiting = runtime.block_on(async {
         // Dropping the tasks closes their connections.
-        let _tasks = wait_all(site, count, |n| format!("/v1/kv/own/{n}")).await;
-        kb(&servers)
+        let _tasks = wait_all(ports, count, |n| format!("/v1/kv/own/{n}")).await;
+        kb(servers)
     });
-    let row = "14 memory of one who waits for a key of its own, at all servers";
-    table.add(row, "kB", false, site.kind(), (waiting - before) / count as f64);
+    (waiting - before) / count as f64
 }
 
 /// A thousand services that an agent subscribes to: the memory of each on the agent and servers, and the latency of a change.
@@ -136,17 +149,26 @@ pub fn views(runtime: &Runtime, table: &mut Table, site: &Site) {
 pub fn registrations(runtime: &Runtime, table: &mut Table, site: &Site) {
     let count = setting("INSTANCES", 100_000);
     let leader = site.leader();
-    table.add("17 memory of an idle agent", "MB", false, site.kind(), kb(&[site.agent().pid()]) / 1024.0);
+    for (who, pid) in [("agent", site.agent().pid()), ("leader", leader.pid())] {
+        let row = format!("17 memory of an idle {who}");
+        table.add(&row, "MB", false, site.kind(), kb(&[pid]) / 1024.0);
+        let own = usage::status_kb(pid, "RssAnon") / 1024.0;
+        table.add(&format!("{row}, without pages of files"), "MB", false, site.kind(), own);
+    }
     let before = kb(&[leader.pid()]);
-    let rate = runtime.block_on(put_all(leader.http, 64, count, |n| {
+    let registration = |n: usize| {
         let body = json!({
             "Node": format!("node-{}", n % 1000), "Address": format!("10.{}.{}.1", n % 1000 / 250, n % 250), "SkipNodeUpdate": n >= 1000,
             "Service": {"ID": format!("s-{n}"), "Service": format!("service-{}", n % 500), "Port": 1 + n % 60_000, "Tags": ["v1"]},
             "Check": {"CheckID": format!("c-{n}"), "Name": "alive", "Status": "passing", "ServiceID": format!("s-{n}")},
         });
         ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
-    }));
+    };
+    let load = || runtime.block_on(put_all(leader.http, 64, count, registration));
+    let ((rate, cpu), busy) = usage::busy(|| usage::measured(&site.server_pids(), load));
     table.add("17 registrations of an instance with a check", "registrations/s", true, site.kind(), rate);
+    table.add("17 CPU of all servers for one", "ms", false, site.kind(), cpu * 1e3 / count as f64);
+    table.add("17 the cores are busy", "%", false, site.kind(), busy);
     let held = kb(&[leader.pid()]) - before;
     table.add("17 memory of the leader for an instance", "kB", false, site.kind(), held / count as f64);
     table.add("17 memory of the leader then", "MB", false, site.kind(), kb(&[leader.pid()]) / 1024.0);

@@ -1,8 +1,5 @@
 //! Rows 9 to 12 of docs/benchmarks.md: latency and throughput of writes, and the latency of blocking queries.
 
-use std::fs::OpenOptions;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -10,85 +7,44 @@ use tokio::runtime::Runtime;
 
 use crate::client::{Conn, put_all, puts};
 use crate::etcd::Etcd;
-use crate::harness::{Dir, wait};
+use crate::harness::wait;
 use crate::subject::Site;
 use crate::table::{Table, quantile};
-use crate::{load, setting};
+use crate::{quorum, setting, usage};
 
 fn key(n: usize) -> (String, Vec<u8>) {
     (format!("/v1/kv/bench/{n}"), vec![b'v'; 256])
 }
 
-/// The lower bound for the latency of a write: the medians of an fdatasync after appending 256 bytes, and of a round trip over loopback TCP, in ms.
-fn floor() -> f64 {
-    let dir = Dir::new("floor");
-    let mut file = OpenOptions::new().create(true).append(true).open(dir.0.join("file")).unwrap();
-    let timed = |mut step: Box<dyn FnMut() + '_>| {
-        let times: Vec<f64> = (0..500)
-            .map(|_| {
-                let at = Instant::now();
-                step();
-                at.elapsed().as_secs_f64() * 1e3
-            })
-            .collect();
-        quantile(&times, 0.5)
-    };
-    let sync = timed(Box::new(|| {
-        file.write_all(&[b'v'; 256]).unwrap();
-        file.sync_data().unwrap();
-    }));
-    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
-    let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let (mut far, _) = listener.accept().unwrap();
-    near.set_nodelay(true).unwrap();
-    far.set_nodelay(true).unwrap();
-    let echo = std::thread::spawn(move || {
-        let mut bytes = [0; 256];
-        while far.read_exact(&mut bytes).and_then(|()| far.write_all(&bytes)).is_ok() {}
-    });
-    let mut bytes = [0; 256];
-    let trip = timed(Box::new(|| {
-        near.write_all(&bytes).unwrap();
-        near.read_exact(&mut bytes).unwrap();
-    }));
-    drop(near);
-    echo.join().unwrap();
-    sync + trip
-}
-
 /// Rows 9 and 10.
 pub fn rows(runtime: &Runtime, table: &mut Table, sites: &[Site], etcd: Option<&Etcd>, rounds: usize) {
+    let (alone, time) = ("9 KV put, one client, p50", Duration::from_secs(4));
     for _ in 0..rounds {
-        table.add("9 KV put, one client, p50", "ms", false, "floor", floor());
+        table.add(alone, "ms", false, "floor", quorum::latency());
         for clients in [1, 64, 256] {
-            let mut add = |who: &str, (rate, times): (f64, Vec<f64>), cpu: f64| match clients {
-                1 => table.add("9 KV put, one client, p50", "ms", false, who, quantile(&times, 0.5)),
-                n => {
-                    let row = format!("10 KV put, {n} clients");
-                    table.add(&row, "puts/s", true, who, rate);
-                    let per = rate * times.len() as f64 / rate.max(1.0) / cpu;
-                    table.add(&format!("{row}, per CPU-second of all servers"), "puts", true, who, per);
+            let mut measure = |who: &str, pids: &[u32], load: &dyn Fn() -> (f64, Vec<f64>)| {
+                let (((rate, times), cpu), busy) = usage::busy(|| usage::measured(pids, load));
+                let row = if clients == 1 { "9 KV put, one client" } else { &format!("10 KV put, {clients} clients") };
+                if clients == 1 {
+                    table.add(alone, "ms", false, who, quantile(&times, 0.5));
+                } else {
+                    table.add(row, "puts/s", true, who, rate);
                 }
+                table.add(
+                    &format!("{row}: CPU of all servers for one"),
+                    "ms",
+                    false,
+                    who,
+                    cpu * 1e3 / times.len() as f64,
+                );
+                table.add(&format!("{row}: the cores are busy"), "%", false, who, busy);
             };
-            let time = Duration::from_secs(4);
             for site in sites {
                 let port = site.leader().http;
-                let mut all = Vec::new();
-                let (rate, cpu) = load::measured(&site.server_pids(), || {
-                    let (rate, times) = runtime.block_on(puts(port, clients, time, key));
-                    all = times;
-                    rate
-                });
-                add(site.kind(), (rate, all), cpu);
+                measure(site.kind(), &site.server_pids(), &|| runtime.block_on(puts(port, clients, time, key)));
             }
             if let Some(etcd) = etcd {
-                let mut all = Vec::new();
-                let (rate, cpu) = load::measured(&etcd.pids(), || {
-                    let (rate, times) = etcd.puts(runtime, clients, time);
-                    all = times;
-                    rate
-                });
-                add("etcd", (rate, all), cpu);
+                measure("etcd", &etcd.pids(), &|| etcd.puts(runtime, clients, time));
             }
         }
     }
@@ -196,22 +152,26 @@ pub fn change(runtime: &Runtime, table: &mut Table, sites: &[Site], rounds: usiz
                 });
                 ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
             };
-            let times = runtime.block_on(changes(leader, follower, "/v1/kv/changes", kv));
-            for (name, share) in [("p50", 0.5), ("p99", 0.99)] {
-                let row = format!("12 a change to a waiting reader at another server, KV, {name}");
-                table.add(&row, "ms", false, site.kind(), quantile(&times, share));
-            }
-            let times = runtime.block_on(changes(leader, follower, "/v1/health/service/changing", health));
-            for (name, share) in [("p50", 0.5), ("p99", 0.99)] {
-                let row = format!("12 the same, health, {name}");
-                table.add(&row, "ms", false, site.kind(), quantile(&times, share));
+            let by_key = runtime.block_on(changes(leader, follower, "/v1/kv/changes", kv));
+            let by_health = runtime.block_on(changes(leader, follower, "/v1/health/service/changing", health));
+            for (what, (written, heard)) in [("KV", by_key), ("health", by_health)] {
+                let row = format!("12 a change to a waiting reader at another server, {what}");
+                table.add(&format!("{row}, p50"), "ms", false, site.kind(), quantile(&heard, 0.5));
+                table.add(&format!("{row}, p99"), "ms", false, site.kind(), quantile(&heard, 0.99));
+                table.add(&format!("{row}: the write alone, p50"), "ms", false, site.kind(), quantile(&written, 0.5));
             }
         }
     }
 }
 
-/// The latency from sending a write until a blocking query at another server returns it, in ms, two hundred times.
-async fn changes(leader: u16, follower: u16, path: &str, next: impl Fn(usize) -> (String, Vec<u8>)) -> Vec<f64> {
+/// The latencies from sending a write until it is acknowledged, and until a blocking query at another server returns it, in ms, two
+/// hundred times.
+async fn changes(
+    leader: u16,
+    follower: u16,
+    path: &str,
+    next: impl Fn(usize) -> (String, Vec<u8>),
+) -> (Vec<f64>, Vec<f64>) {
     let mut writer = Conn::open(leader).await.expect("a connection");
     let mut reader = Conn::open(follower).await.expect("a connection");
     let mut write = async |n: usize| {
@@ -221,7 +181,7 @@ async fn changes(leader: u16, follower: u16, path: &str, next: impl Fn(usize) ->
     };
     write(0).await;
     let mut index = 0;
-    let mut times = Vec::new();
+    let (mut writes, mut times) = (Vec::new(), Vec::new());
     for n in 1..=200 {
         while index == 0 {
             index = reader.call("GET", path, b"").await.expect("an answer").index;
@@ -236,11 +196,12 @@ async fn changes(leader: u16, follower: u16, path: &str, next: impl Fn(usize) ->
             tokio::time::sleep(Duration::from_millis(5)).await;
             let at = Instant::now();
             write(n).await;
+            writes.push(at.elapsed().as_secs_f64() * 1e3);
             at
         };
         let ((new, heard), at) = tokio::join!(heard, changed);
         times.push(heard.duration_since(at).as_secs_f64() * 1e3);
         index = new;
     }
-    times
+    (writes, times)
 }

@@ -1,5 +1,6 @@
 //! Row 19: cost of forwarding. Calls of 256 bytes each way through two gateways, compared with bare gRPC over one QUIC connection with the
-//! same certificates and congestion control: HTTP/2 in a single stream, and a new HTTP/2 connection in a stream for each call.
+//! same certificates and congestion control: HTTP/2 in a single stream, and a new HTTP/2 connection in a stream for each call. The
+//! limit is a stream for each call that carries the message alone.
 //!
 //! `cargo bench -p causeway-gateway --bench forward`; `ROUNDS=5` and `SECONDS=4` set the number and length of rounds. Subjects alternate,
 //! and the medians are printed. All run in one process, so its CPU time covers both ends and the load generator, which is the same for all.
@@ -7,6 +8,8 @@
 
 #[path = "../tests/support/mod.rs"]
 mod support;
+#[path = "../tests/support/usage.rs"]
+mod usage;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -30,6 +33,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
+use usage::cpu;
 
 /// Concurrent calls.
 const CONCURRENT: usize = 64;
@@ -58,13 +62,6 @@ async fn echo<B: http_body::Body<Data = Bytes> + Send>(request: http::Request<B>
     let mut response = Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
     response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
     response
-}
-
-/// CPU seconds of this process.
-fn cpu() -> f64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
-    (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / 100.0
 }
 
 /// Calls per CPU second. `call` makes one call and returns the number of bytes received.
@@ -128,6 +125,8 @@ struct Bare {
     near: Runtime,
     far: Runtime,
     conn: quinn::Connection,
+    /// Its streams are echoed.
+    raw: quinn::Connection,
 }
 
 fn transport() -> Arc<quinn::TransportConfig> {
@@ -152,6 +151,7 @@ impl Bare {
         let addr = endpoint.local_addr().unwrap();
         far.spawn(async move {
             let conn = endpoint.accept().await.unwrap().await.unwrap();
+            tokio::spawn(Self::echo_streams(endpoint.accept().await.unwrap().await.unwrap()));
             while let Ok((send, recv)) = conn.accept_bi().await {
                 tokio::spawn(async move {
                     let service =
@@ -169,10 +169,24 @@ impl Bare {
         client.transport_config(transport());
         let dial = near.spawn(async move {
             let endpoint = quinn::Endpoint::client(local).unwrap();
-            endpoint.connect_with(client, addr, "gateway.dc2.consul").unwrap().await.unwrap()
+            let connect = || endpoint.connect_with(client.clone(), addr, "gateway.dc2.consul").unwrap();
+            (connect().await.unwrap(), connect().await.unwrap())
         });
-        let conn = dial.await.unwrap();
-        Self { near, far, conn }
+        let (conn, raw) = dial.await.unwrap();
+        Self { near, far, conn, raw }
+    }
+
+    async fn echo_streams(conn: quinn::Connection) {
+        while let Ok((mut send, mut recv)) = conn.accept_bi().await {
+            tokio::spawn(async move { send.write_all(&recv.read_to_end(MESSAGE).await.unwrap()).await.unwrap() });
+        }
+    }
+
+    async fn raw_call(conn: quinn::Connection, message: Bytes) -> usize {
+        let (mut send, mut recv) = conn.open_bi().await.unwrap();
+        send.write_chunk(message).await.unwrap();
+        send.finish().unwrap();
+        recv.read_to_end(MESSAGE).await.unwrap().len()
     }
 
     /// Opens an HTTP/2 connection in a stream of its own.
@@ -209,7 +223,7 @@ fn main() {
         let gateways = Gateways::start(&federation).await;
         let bare = Bare::start(&federation).await;
         let shared = bare.near.spawn(Bare::open(bare.conn.clone())).await.unwrap();
-        let (message, mut found) = (message(), [Vec::new(), Vec::new(), Vec::new()]);
+        let (message, mut found) = (message(), [const { Vec::new() }; 4]);
         for round in 0..rounds {
             let (door, body) = (gateways.door.clone(), message.clone());
             found[0].push(measure(seconds, move || Gateways::call(door.clone(), body.clone())).await);
@@ -221,14 +235,17 @@ fn main() {
                 async move { Bare::call(Bare::open(conn).await, body).await }
             };
             found[2].push(measure(seconds, anew).await);
+            let (conn, body) = (bare.raw.clone(), message.clone());
+            found[3].push(measure(seconds, move || Bare::raw_call(conn.clone(), body.clone())).await);
             let last: Vec<String> = found.iter().filter_map(|v| Some(format!("{:.0}", v.last()?))).collect();
             println!("round {round}: {} calls per CPU-second", last.join(", "));
         }
-        let [ours, shared, anew] = found.each_mut().map(|v| median(v));
+        let [ours, shared, anew, raw] = found.each_mut().map(|v| median(v));
         println!("19 forwarding of {MESSAGE} B, calls per CPU-second");
         println!("  gateway to gateway                 {ours:>9.0}");
-        println!("  bare gRPC, one stream for all      {shared:>9.0}  ours is {:.2}x (goal: 0.6x)", ours / shared);
+        println!("  bare gRPC, one stream for all      {shared:>9.0}  ours is {:.2}x (goal: 1.0x)", ours / shared);
         println!("  bare gRPC, a stream for each call  {anew:>9.0}  ours is {:.2}x", ours / anew);
+        println!("  bare QUIC, a stream for each call  {raw:>9.0}  ours is {:.2}x", ours / raw);
         for (_, gateway) in &gateways.sites {
             gateway.stop().await;
         }

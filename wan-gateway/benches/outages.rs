@@ -13,6 +13,8 @@ mod load;
 mod scenes;
 #[path = "../tests/support/mod.rs"]
 mod support;
+#[path = "../tests/support/usage.rs"]
+mod usage;
 #[path = "../tests/support/wan.rs"]
 mod wan;
 
@@ -178,10 +180,12 @@ async fn crowd() {
         site.linked("dc0").await;
         (site, begun.elapsed())
     };
+    let before = usage::cpu();
     let (sites, mut took): (Vec<Site>, Vec<Duration>) =
         futures::future::join_all(plans.iter().map(link)).await.into_iter().unzip();
     took.sort();
     row("24 64 gateways dial one at once: linked, p99", took[COUNT * 99 / 100], ms(250));
+    println!("24 CPU until then, of all {} gateways with their start: {:.2} s", COUNT + 1, usage::cpu() - before);
     all_linked(&hub, COUNT).await;
     let hub = hub.kill().await.start().await;
     let begun = Instant::now();
