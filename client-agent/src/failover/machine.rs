@@ -108,7 +108,6 @@ impl Machine {
         };
         if let Some(next) = seen.iter().filter(due).min_by_key(order) {
             self.current = next.site.clone();
-            self.better_since.clear();
             return self.watch(now, hysteresis, measured, seen, next);
         }
         wakeup
@@ -230,6 +229,18 @@ mod tests {
             &seen(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
         );
         assert_eq!(at(&m), "b");
+    }
+
+    #[test]
+    fn a_move_between_others_does_not_delay_the_return() {
+        use Availability::{No, Yes};
+        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut step = |after: u64, own, first| {
+            m.step(t + s(after), HYST, false, &seen(own, &[("a", first, 0), ("b", Yes, 1)]));
+            at(&m).to_owned()
+        };
+        assert_eq!([step(0, No, No), step(1, No, Yes), step(5, Yes, Yes)], ["b"; 3]);
+        assert_eq!([step(11, Yes, Yes), step(15, Yes, Yes)], ["a", "own"]);
     }
 
     #[test]
