@@ -12,7 +12,7 @@ use causeway_proto::view::ViewEvent;
 use futures::Stream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -25,6 +25,8 @@ use crate::store::{State, Store, Watch};
 const BACKLOG: usize = 64;
 /// Interval of heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(1);
+/// Heartbeats fall on multiples of this time, so that those of many views share their wake-ups and packets.
+const HEARTBEAT_GRID: Duration = Duration::from_millis(50);
 /// Timeout for the tasks to end when stopped.
 const STOP_WITHIN: Duration = Duration::from_secs(1);
 
@@ -109,6 +111,8 @@ pub struct ViewPublishers {
     store: Arc<Store>,
     /// Channels with their numbers of subscribers.
     channels: Mutex<Channels>,
+    /// Origin of [`HEARTBEAT_GRID`].
+    began: Instant,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -116,7 +120,7 @@ pub struct ViewPublishers {
 impl ViewPublishers {
     /// Without subscribers yet. `stop` ends all tasks.
     pub fn new(store: Arc<Store>, stop: CancellationToken) -> Self {
-        Self { store, channels: Mutex::default(), tasks: TaskTracker::new(), stop }
+        Self { store, channels: Mutex::default(), began: Instant::now(), tasks: TaskTracker::new(), stop }
     }
 
     /// Ends every view and waits for the tasks, at most [`STOP_WITHIN`].
@@ -162,9 +166,10 @@ impl ViewPublishers {
         };
         drop(channels);
         let (state, deltas) = channel.join();
-        let mut beat = tokio::time::interval(HEARTBEAT);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        beat.reset();
+        let now = Instant::now();
+        let beyond = u64::try_from((now - self.began).as_nanos() % HEARTBEAT_GRID.as_nanos()).unwrap_or_default();
+        let mut beat = tokio::time::interval_at(now + HEARTBEAT - Duration::from_nanos(beyond), HEARTBEAT);
+        beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Subscriber {
             publishers: Arc::clone(self),
             channel,
@@ -287,16 +292,40 @@ impl Drop for Subscriber {
 
 /// A point in time by which something must be done.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Deadline(tokio::time::Instant);
+pub(super) struct Deadline(Instant);
 
 /// The deadline after this time.
 pub(super) fn deadline(left: Duration) -> Deadline {
-    Deadline(tokio::time::Instant::now() + left)
+    Deadline(Instant::now() + left)
 }
 
 impl Deadline {
     /// Remaining time.
     pub(super) fn left(self) -> Duration {
-        self.0.saturating_duration_since(tokio::time::Instant::now())
+        self.0.saturating_duration_since(Instant::now())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn heartbeats_of_many_views_come_together_and_in_time() {
+        let publishers = Arc::new(ViewPublishers::new(Arc::new(Store::new()), CancellationToken::new()));
+        let mut views = Vec::new();
+        for _ in 0..200 {
+            views.push((Instant::now(), publishers.follow(Subject::Names, 1).unwrap()));
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        let mut moments = BTreeSet::new();
+        for (opened, view) in &mut views {
+            let beat = view.beat.tick().await;
+            assert!(beat <= *opened + HEARTBEAT);
+            moments.insert(beat);
+        }
+        assert_eq!(moments.len(), 4, "one for every 50 ms");
     }
 }
