@@ -22,7 +22,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -312,26 +312,8 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
                 (Stream::Tls(..), None) => {}
                 (Stream::Tcp(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
                 (Stream::Unix(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
-                (Stream::Tls(stream, tls), Some(_slot)) => {
-                    let acceptor = TlsAcceptor::from((tls.current)());
-                    let handshake = timeout(limits.handshake_timeout, acceptor.accept(stream));
-                    let stream = tokio::select! {
-                        stream = handshake => stream,
-                        () = stop.cancelled() => return,
-                    };
-                    match stream {
-                        Ok(Ok(stream)) => {
-                            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                            let revoked = tls.material.revoked(chain);
-                            tokio::select! {
-                                () = connection(stream, api, limits, stop) => {}
-                                () = revoked => warn!(?ip, "closed an HTTPS connection: its client certificate is revoked"),
-                            }
-                        }
-                        Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
-                        Err(_) => debug!("TLS handshake timed out"),
-                    }
-                }
+                // Boxed, or the task of every connection would have room for it: 10 kB.
+                (Stream::Tls(stream, tls), Some(_slot)) => Box::pin(https(stream, tls, ip, api, limits, stop)).await,
             }
         });
     }
@@ -339,10 +321,37 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
     while connections.join_next().await.is_some() {}
 }
 
+/// Serves one connection over TLS, until the client's certificate is revoked at the latest.
+async fn https(
+    stream: TcpStream,
+    tls: Tls,
+    ip: Option<IpAddr>,
+    api: Api,
+    limits: Arc<Limits>,
+    stop: CancellationToken,
+) {
+    let acceptor = TlsAcceptor::from((tls.current)());
+    let stream = tokio::select! {
+        stream = timeout(limits.handshake_timeout, acceptor.accept(stream)) => stream,
+        () = stop.cancelled() => return,
+    };
+    match stream {
+        Ok(Ok(stream)) => {
+            let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+            tokio::select! {
+                () = connection(Box::new(stream), api, limits, stop) => {}
+                () = revoked => warn!(?ip, "closed an HTTPS connection: its client certificate is revoked"),
+            }
+        }
+        Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
+        Err(_) => debug!("TLS handshake timed out"),
+    }
+}
+
 enum Stream {
-    Tcp(tokio::net::TcpStream),
+    Tcp(TcpStream),
     Unix(tokio::net::UnixStream),
-    Tls(tokio::net::TcpStream, Tls),
+    Tls(TcpStream, Tls),
 }
 
 async fn accept_one(listener: &Listener) -> io::Result<(Stream, Option<IpAddr>)> {
@@ -359,7 +368,7 @@ async fn accept_one(listener: &Listener) -> io::Result<(Stream, Option<IpAddr>)>
     })
 }
 
-async fn accept_tcp(listener: &TcpListener) -> io::Result<(tokio::net::TcpStream, IpAddr)> {
+async fn accept_tcp(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
     let (stream, addr) = causeway_certs::serve::accept(listener).await?;
     // Small responses are sent at once.
     let _ = stream.set_nodelay(true);
