@@ -416,7 +416,8 @@ macro_rules! read {
         $crate::http::call::current($options, |meta| {
             let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::http::call::MAX_RESPONSE);
             let request = meta.request(request.clone());
-            async move { client.$method(request).await }
+            // Boxed, since each layer of timeouts above it would hold a copy of its size.
+            Box::pin(async move { client.$method(request).await })
         })
         .await
     }};
