@@ -26,6 +26,8 @@ use super::service::RaftService;
 use super::suite::Dir;
 use super::types::{Peer, vote_out};
 use crate::feature;
+use crate::leader::peers::driver::{change, configuration};
+use crate::leader::peers::{Change, Rules, Tracker};
 use crate::store::Store;
 
 /// Generous deadline: nothing here takes this long.
@@ -330,6 +332,34 @@ async fn leadership_is_handed_to_a_server_that_answers() {
     assert!(refused.contains("does not answer"), "{refused}");
     leader.consensus.transfer_leadership(None, SOON).await.unwrap();
     assert_eq!(leader.consensus.leadership(), Leadership::There(b.consensus.id()));
+}
+
+/// Otherwise both servers of the smaller set stay indispensable, while three are listed as voters.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
+    let [leader, stays, leaves] = Lan::default().cluster(SLOWLY).await;
+    let (consensus, mut metrics) = (&leader.consensus, leader.consensus.metrics());
+    stays.gate.hold(false);
+    let mut joint = async |wanted: bool| {
+        while configuration(consensus).is_joint != wanted {
+            metrics.changed().await.unwrap();
+        }
+    };
+    tokio::select! {
+        done = change(consensus, Change::Remove(leaves.consensus.id())) => panic!("without a quorum: {done:?}"),
+        () = soon("a joint configuration", joint(true)) => {}
+    }
+    stays.gate.let_all_go();
+    soon("a write", async { while leader.write("after it").await.is_err() {} }).await;
+
+    let (mut tracker, now) = (Tracker::default(), std::time::Instant::now());
+    let mut next = |now| tracker.next(now, consensus.id(), &[], &configuration(consensus), &Rules::default());
+    assert_eq!(next(now), None, "it may still be in progress");
+    assert_eq!(next(now + SOON), Some(Change::Finish));
+    change(consensus, Change::Finish).await.unwrap();
+    soon("a uniform configuration", joint(false)).await;
+    assert_eq!(configuration(consensus).voters, [consensus.id(), stays.consensus.id()].into());
+    assert_eq!(next(now + SOON), None);
 }
 
 /// A check made before the level rises would admit a server that cannot read the log.

@@ -150,6 +150,7 @@ impl Site {
         turn.health.note(now, leader, &config, &seen.collect::<Vec<_>>());
         let now_is = Configuration {
             voters: members.voters.iter().map(|id| *id as u64).collect(),
+            is_joint: false,
             peers: all.iter().map(|id| (*id as u64, self.peer(*id))).collect(),
             matched: server.raft.matched().map(|(id, index)| (id as u64, index)).collect(),
             last,
@@ -179,6 +180,7 @@ impl Site {
                     next.learners.remove(&id(gone));
                     next.voters.remove(&id(gone));
                 }
+                Change::Finish => panic!("{}: the model has no joint configurations", self.name),
                 Change::Update(of, peer) => panic!("{}: server {of} has not moved to {peer:?}", self.name),
             }
             let now = self.now;

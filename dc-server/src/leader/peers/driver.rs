@@ -17,6 +17,7 @@ pub fn configuration(consensus: &Consensus) -> Configuration {
     let membership = metrics.membership_config.membership();
     Configuration {
         voters: membership.voter_ids().collect(),
+        is_joint: membership.get_joint_config().len() > 1,
         peers: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
         matched: metrics.replication.iter().flatten().filter_map(|(id, at)| Some((*id, at.as_ref()?.index))).collect(),
         last: metrics.last_log_index.unwrap_or(0),
@@ -37,6 +38,8 @@ pub async fn change(consensus: &Consensus, change: Change) -> Result<(), String>
             raft.change_membership(ChangeMembers::RemoveVoters(one(id)), false).await
         }
         Change::Remove(id) => raft.change_membership(ChangeMembers::RemoveNodes(one(id)), false).await,
+        // To the new voters, as openraft's own second step; back to the old ones if the change would remove this leader.
+        Change::Finish => raft.change_membership(ChangeMembers::AddVoterIds(one(consensus.id())), false).await,
     };
     done.map(|_| ()).map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NO_QUORUM.to_owned(),

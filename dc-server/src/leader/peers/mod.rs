@@ -15,6 +15,8 @@ use crate::feature;
 pub const DEAD_AFTER: Duration = Duration::from_secs(200);
 /// How long it stays if it was replaced, that is if fewer than half of the other voters failed. Consul's autopilot uses this interval.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(10);
+/// How long a joint configuration is left to whoever began the change.
+const JOINT_FOR: Duration = Duration::from_secs(1);
 
 /// Rules from the configuration, and from the servers' health.
 #[derive(Debug, Clone, Default)]
@@ -103,6 +105,8 @@ pub fn bootstrap(own: u64, expect: usize, servers: &[Candidate], probes: &HashMa
 pub struct Configuration {
     /// Raft IDs of the voters.
     pub voters: BTreeSet<u64>,
+    /// Whether a change of the voters is half done: a quorum then takes a majority of the old ones and one of the new ones.
+    pub is_joint: bool,
     /// Voters and learners.
     pub peers: BTreeMap<u64, Peer>,
     /// Highest log index known to be replicated to each follower.
@@ -122,12 +126,15 @@ pub enum Change {
     Remove(u64),
     /// Updates a server's address or name.
     Update(u64, Peer),
+    /// Leaves a joint configuration, which openraft does not do when the leader changes or its caller gives up halfway.
+    Finish,
 }
 
-/// Tracks since when servers have been gone.
+/// Tracks since when servers have been gone, and the configuration joint.
 #[derive(Debug, Default)]
 pub struct Tracker {
     gone: HashMap<u64, Instant>,
+    joint: Option<Instant>,
 }
 
 impl Tracker {
@@ -145,6 +152,10 @@ impl Tracker {
         self.gone.retain(|id, _| now_is.peers.contains_key(id) && !alive(id));
         for id in now_is.peers.keys().filter(|id| !alive(id)) {
             self.gone.entry(*id).or_insert(now);
+        }
+        self.joint = now_is.is_joint.then(|| self.joint.unwrap_or(now));
+        if self.joint.is_some_and(|since| now.saturating_duration_since(since) >= JOINT_FOR) {
+            return Some(Change::Finish);
         }
         let moved = servers
             .iter()
@@ -218,6 +229,7 @@ mod tests {
     fn of(voters: &[u64], learners: &[u64]) -> Configuration {
         Configuration {
             voters: voters.iter().copied().collect(),
+            is_joint: false,
             peers: voters.iter().chain(learners).map(|id| (*id, peer(*id))).collect(),
             matched: voters.iter().chain(learners).map(|id| (*id, 1000)).collect(),
             last: 1000,
