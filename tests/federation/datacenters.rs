@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use crate::failover::Failover;
 use crate::faults::{Fault, FaultKind, Way};
 use crate::follower::{Follower, STEP};
 use crate::newcomer::Newcomer;
@@ -13,6 +14,7 @@ use crate::site::{GATEWAYS, HOSTS, SERVERS, Site};
 use crate::station::Plan;
 use crate::tokens::PRIMARY;
 use crate::trace::Trace;
+use crate::tunnel::Tunnel;
 use crate::world::World;
 
 /// After the last fault, everything must have recovered within this time. Gossip retries failed members every ten seconds.
@@ -37,11 +39,23 @@ pub(crate) fn gateways(wan: &World, site: usize, sites: usize) -> impl Iterator<
     (site..wan.gateways.len()).step_by(sites).zip(GATEWAYS)
 }
 
+/// Cuts these machines off from those.
+fn part(site: &mut Site, these: &[usize], those: &[usize], way: Way, lasts: Duration) {
+    if way != Way::Out {
+        site.cut(those, these, lasts);
+    }
+    if way != Way::In {
+        site.cut(these, those, lasts);
+    }
+}
+
 pub(crate) struct Federation {
     wan: World,
     sites: Vec<Site>,
-    /// Each subscribes to a service of the next datacenter.
+    /// For the agent of each datacenter: its views of the service in all of them, its failover, and its connections to the next one.
     followers: Vec<Follower>,
+    failovers: Vec<Failover>,
+    tunnels: Vec<Tunnel>,
     followed: Duration,
     /// Next replication of tokens.
     copies_at: Duration,
@@ -84,7 +98,9 @@ impl Federation {
         let mut federation = Self {
             sites: (0..sites).map(site).collect(),
             wan,
-            followers: (0..sites).map(|i| Follower::new(i, (i + 1) % sites)).collect(),
+            followers: (0..sites * sites).map(|n| Follower::new(n / sites, n % sites)).collect(),
+            failovers: (0..sites).map(|i| Failover::new(seed, i, sites, trace.clone())).collect(),
+            tunnels: (0..sites).map(|i| Tunnel::new([i, (i + 1) % sites], trace.clone())).collect(),
             followed: Duration::ZERO,
             copies_at: Duration::ZERO,
             newcomer,
@@ -157,6 +173,10 @@ impl Federation {
                     let chance = self.wan.rng.random();
                     follower.step((self.wan.start, at), &self.sites, &mut self.wan, chance);
                 }
+                for (failover, views) in self.failovers.iter_mut().zip(self.followers.chunks(self.sites.len())) {
+                    failover.step((self.wan.start, at), views, &self.sites, &mut self.wan);
+                }
+                self.tunnels.iter_mut().for_each(|tunnel| tunnel.step(at, &self.sites, &mut self.wan));
                 self.copy_tokens();
                 self.let_in();
                 continue;
@@ -228,13 +248,10 @@ impl Federation {
         match what {
             FaultKind::Parted(side, way) => {
                 let (these, those): (Vec<usize>, Vec<usize>) = (0..HOSTS).partition(|host| (side >> host) & 1 == 1);
-                if way != Way::Out {
-                    site.cut(&those, &these, lasts);
-                }
-                if way != Way::In {
-                    site.cut(&these, &those, lasts);
-                }
+                part(site, &these, &those, way, lasts);
             }
+            FaultKind::Apart(one, other, way) => part(site, &[one], &[other], way, lasts),
+            FaultKind::Ill => site.sicken(lasts),
             FaultKind::Storm => site.storm(lasts),
             FaultKind::Paused(host) => {
                 site.pause(host, lasts);
@@ -291,12 +308,12 @@ impl Federation {
         let healed = self.now;
         loop {
             self.pass(self.now + LOOK);
-            let Some(why) = self.unsettled() else { return self.now };
+            let Some(why) = self.unsettled(healed) else { return self.now };
             assert!(self.now < healed + BOUND, "{BOUND:?} after the last fault {why}");
         }
     }
 
-    fn unsettled(&mut self) -> Option<String> {
+    fn unsettled(&mut self, healed: Duration) -> Option<String> {
         if let Some(i) = self.wan.outside.first() {
             return Some(format!("dc{i} has not joined"));
         }
@@ -321,6 +338,8 @@ impl Federation {
         let (now, removed) = (self.wan.start + self.now, &self.wan.removed);
         let members = self.followers.iter().filter(|follower| follower.between().iter().all(|i| !removed.contains(i)));
         let open = open.or_else(|| members.map(|follower| follower.unsettled(now, &self.sites)).find_map(|why| why));
+        let open = open.or_else(|| self.failovers.iter().find_map(|it| it.unsettled(&self.sites, &self.wan)));
+        let open = open.or_else(|| self.tunnels.iter().find_map(|it| it.unsettled(healed, &self.wan)));
         open.or_else(|| unknown(&self.wan)).or_else(|| self.wan.unsettled())
     }
 }

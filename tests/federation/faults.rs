@@ -22,6 +22,10 @@ pub(crate) enum Way {
 pub(crate) enum FaultKind {
     /// Partition: these machines of the datacenter, one bit each, are cut off from the others.
     Parted(u8, Way),
+    /// Two machines are cut off from each other, and from no other.
+    Apart(usize, usize, Way),
+    /// The check of the service fails.
+    Ill,
     /// The LAN loses, delays and duplicates packets.
     Storm,
     /// The processes of a machine stop and resume later, as after a VM pause.
@@ -85,6 +89,8 @@ impl fmt::Display for FaultKind {
                 let these: Vec<String> = these.map(|host| Machine(host).to_string()).collect();
                 write!(f, "{} {way} the other machines", these.join(" with "))
             }
+            Self::Apart(one, other, way) => write!(f, "{} {way} {}", Machine(*one), Machine(*other)),
+            Self::Ill => f.write_str("the check of the service fails"),
             Self::Storm => f.write_str("the LAN loses, delays and doubles packets"),
             Self::Paused(host) => write!(f, "{} is paused", Machine(*host)),
             Self::Killed(host) => write!(f, "{} is down", Machine(*host)),
@@ -129,7 +135,7 @@ pub(crate) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
         let way = [Way::In, Way::Out, Way::Both][rng.random_range(0..3)];
         let gateway = GATEWAYS[rng.random_range(0..GATEWAYS.len())];
         let server = rng.random_range(0..SERVERS);
-        let what = match rng.random_range(0..17) {
+        let what = match rng.random_range(0..21) {
             0..4 => FaultKind::Parted(rng.random_range(1..(1 << HOSTS) - 1), way),
             4 => FaultKind::Storm,
             5..8 => FaultKind::Paused(host),
@@ -140,6 +146,8 @@ pub(crate) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             14 => [FaultKind::NoUdp(other), FaultKind::Alone(None), FaultKind::Alone(Some(gateway))]
                 [rng.random_range(0..3)],
             15 => FaultKind::Upgraded(server),
+            16 => FaultKind::Apart(host, (host + rng.random_range(1..HOSTS)) % HOSTS, way),
+            17..20 => FaultKind::Ill,
             _ => FaultKind::WanStorm,
         };
         // The other datacenters do not need the last one to reach each other.

@@ -1,4 +1,4 @@
-//! An agent's view of a service in another datacenter: the server that publishes it, the gateways that forward it, and the agent's state machine.
+//! An agent's view of a service in any datacenter: the server that publishes it, the gateways that forward it, and the agent's state machine.
 //!
 //! Streams advance step by step and follow the drivers: a silent stream is closed and reopened at any server.
 
@@ -17,8 +17,8 @@ use causeway_server::store::Watch;
 use futures::FutureExt;
 use prost::Message;
 
-use crate::datacenters::gateways;
-use crate::site::{AGENT, GATEWAYS, SERVERS, SERVICE, Site};
+use crate::route::Route;
+use crate::site::{AGENT, SERVERS, SERVICE, Site};
 use crate::world::World;
 
 /// Interval between steps.
@@ -32,16 +32,14 @@ const UNSEEN: Duration = Duration::from_secs(10);
 
 /// The stream of one view.
 struct Stream {
-    /// The publishing server, and which start of it.
-    server: (usize, u64),
+    /// The path to the publishing server.
+    route: Route,
     watch: Watch,
     look: SubjectState,
     index: u64,
     beat_at: Duration,
     /// Events in flight, with the time at which they were sent.
     under_way: VecDeque<(Duration, Bytes)>,
-    /// Gateways on the path, the agent's first.
-    way: Vec<usize>,
     splitter: Splitter,
     topic: Topic,
     position: Position,
@@ -58,7 +56,7 @@ impl Stream {
 
     /// The server publishes changes, of which only its watch informs it, and heartbeats.
     fn tell(&mut self, now: Duration, site: &Site) {
-        let Some(store) = site.store(self.server.0) else { return };
+        let Some(store) = site.store(self.route.host()) else { return };
         if self.watch.changed().now_or_never().is_some() {
             let look = SubjectState::at(&store.state(), &subject());
             for event in look.since(&self.look) {
@@ -69,14 +67,13 @@ impl Stream {
         }
         if self.beat_at <= now {
             self.beat_at = now + HEARTBEAT;
-            self.send(now, &heartbeat(self.index, site.contact(self.server.0)));
+            self.send(now, &heartbeat(self.index, site.contact(self.route.host())));
         }
     }
 
     /// Events that have arrived by now, as the agent's gateway forwards them.
     fn arrived(&mut self, now: Duration, wan: &World) -> Vec<ViewEvent> {
-        let hops = self.way.windows(2).map(|hop| (hop[1], hop[0]));
-        let delay: Duration = hops.map(|(from, to)| wan.delays[from][to]).sum();
+        let delay = self.route.delay(wan);
         while self.under_way.front().is_some_and(|(sent, _)| *sent + delay <= now) {
             let Some((_, bytes)) = self.under_way.pop_front() else { break };
             self.splitter.push(&bytes);
@@ -91,11 +88,6 @@ impl Stream {
         }
         events
     }
-}
-
-/// The machines of the first and the last gateway on a path.
-fn ends(way: &[usize], sites: usize) -> [usize; 2] {
-    [way.first(), way.last()].map(|gateway| GATEWAYS[gateway.map_or(0, |gateway| gateway / sites)])
 }
 
 fn subject() -> Subject {
@@ -119,7 +111,7 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// An agent of datacenter `own` that subscribes to [`SERVICE`] of another.
+    /// An agent of datacenter `own` that subscribes to [`SERVICE`] of datacenter `of`.
     pub(crate) fn new(own: usize, of: usize) -> Self {
         let view = Machine::new();
         let seen = view.state();
@@ -138,28 +130,20 @@ impl Follower {
         }
         if self.stream.is_none() && self.again_at <= now {
             self.stream = self.open(now, sites, wan, chance);
-            let contact = self.stream.as_ref().map(|stream| of.contact(stream.server.0));
+            let contact = self.stream.as_ref().map(|stream| of.contact(stream.route.host()));
             self.view.opened(start + now, Duration::ZERO, contact.unwrap_or_default());
             self.heard = now;
         }
-        let is_whole = self.stream.as_ref().is_some_and(|stream| {
-            of.life(stream.server.0) == stream.server.1
-                && stream.way.windows(2).all(|hop| wan.is_linked(hop[0], hop[1]))
-        });
-        let Some(stream) = self.stream.as_mut().filter(|_| is_whole) else {
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.route.is_whole(sites, wan)) else {
             if self.again_at <= now {
                 self.fail(now, chance);
             }
             return self.judge(start + now, now, of);
         };
-        if of.runs(stream.server.0) {
+        if of.runs(stream.route.host()) {
             stream.tell(now, of);
         }
-        let [near, far] = ends(&stream.way, sites.len());
-        let passes = of.passes(stream.server.0, far)
-            && own.passes(near, AGENT)
-            && stream.way.windows(2).all(|hop| wan.passes(hop[1], hop[0]));
-        let events = if passes { stream.arrived(now, wan) } else { Vec::new() };
+        let events = if stream.route.passes_in(sites, wan) { stream.arrived(now, wan) } else { Vec::new() };
         for event in events {
             match self.view.handle(start + now, event) {
                 // The agent was paused. The stream is closed below, since it has been silent.
@@ -189,14 +173,7 @@ impl Follower {
     fn open(&self, now: Duration, sites: &[Site], wan: &mut World, chance: f64) -> Option<Stream> {
         let of = &sites[self.of];
         let server = (chance * SERVERS as f64) as usize;
-        let (own, count) = (&sites[self.own], sites.len());
-        let mut near: Vec<(usize, usize)> = gateways(wan, self.own, count).collect();
-        // Gateways are tried in order, from a random one.
-        let first = (chance * 100.0) as usize % near.len();
-        near.rotate_left(first);
-        near.retain(|(_, at)| own.passes(AGENT, *at));
-        let mut ways = near.into_iter().map(|(gateway, _)| wan.follow(gateway, of.name()));
-        let (way, _) = ways.find(|(way, arrives)| *arrives && of.passes(ends(way, count)[1], server))?;
+        let route = Route::find(self.own, (self.of, server), sites, wan, chance)?;
         // A server that has heard no leader since its start does not know its own staleness, and its view does not report one.
         let is_dated = of.contact(server) < Duration::MAX;
         let store = of.store(server).filter(|_| is_dated && of.runs(server))?;
@@ -204,14 +181,13 @@ impl Follower {
         let watch = store.watch(&[subject().topic()]);
         let look = SubjectState::at(&store.state(), &subject());
         let mut stream = Stream {
-            server: (server, of.life(server)),
+            route,
             watch,
             index: look.index,
             look: look.clone(),
             // A server that is cut off reports this at once.
             beat_at: if of.contact(server) > HEARTBEAT { now } else { now + HEARTBEAT },
             under_way: VecDeque::new(),
-            way,
             splitter: Splitter::default(),
             topic: Topic::default(),
             position: Position::default(),
@@ -242,6 +218,11 @@ impl Follower {
         );
         let ports: Vec<i32> = value.instances.iter().filter_map(|i| Some(i.service.as_ref()?.port)).collect();
         assert_eq!(ports, of.ports_at(index), "an agent of dc{reader} has another {SERVICE} than {name} at {index}");
+    }
+
+    /// The view as readers see it.
+    pub(crate) fn seen(&self) -> &State<ServiceView> {
+        &self.seen
     }
 
     /// The agent's datacenter, and the one to which it subscribes.

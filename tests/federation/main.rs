@@ -1,6 +1,7 @@
 //! Deterministic simulation of a whole federation: datacenters whose machines gossip, whose servers apply a replicated log, and whose gateways,
-//! one or two each, link them. It runs the product's own code, except for networks, disks and Raft, which is a model (`raft`). One clock and one
-//! seed decide all that happens. With some seeds datacenters start with the first release and are upgraded server by server.
+//! one or two each, link them. It runs the product's own code, except for networks, disks and Raft, which is a model (`raft`) that is held to
+//! openraft's recorded steps. One clock and one seed decide all that happens. With some seeds datacenters start with the first release and are
+//! upgraded server by server.
 //!
 //! Invariants, at every moment:
 //! - A term has one leader, and servers agree on every applied entry and on the keys after it.
@@ -8,7 +9,9 @@
 //! - A session lives for twice its TTL after the last confirmed renewal was requested, a lock has one holder, and its lock delay is kept.
 //! - No server receives a command or snapshot that its release does not know.
 //! - A deleted token opens nothing and does not return by replication; an expired one stays expired, whatever clocks do.
-//! - An agent's view of a service in another datacenter is no staler than it claims, and correct for its index.
+//! - An agent's view of a service in any datacenter is no staler than it claims, and correct for its index.
+//! - A service fails over at once, only to an imported datacenter where it was healthy, and moves to a preferred one after its hysteresis.
+//! - A connection through the gateways delivers each byte once and in order, however often it resumes on another path.
 //! - A join token is exchanged for one response only.
 //! - Calls between datacenters do not loop, a gateway's record never goes back, and a removed datacenter is linked to no gateway that knows of the
 //!   removal.
@@ -16,7 +19,7 @@
 //! Recovery, soon after the last fault:
 //! - Every datacenter accepts writes and has all acknowledged ones, and exactly its servers vote.
 //! - Every machine and the catalog list all machines of the datacenter, and every gateway the servers of all.
-//! - Tokens are known everywhere, new datacenters have joined, and views are current.
+//! - Tokens are known everywhere, new datacenters have joined, views are current, healthy services answer, and connections go on.
 //!
 //! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60` injects faults for that long in each, `FLAW=Lease` puts a
 //! bug into the model of Raft ([`raft::Flaw`]). For the first failing seed, the test prints the fewest faults that still make it fail; with
@@ -28,11 +31,16 @@
 
 mod caught;
 mod datacenters;
+mod failover;
 mod faults;
 mod follower;
 mod joining;
 mod newcomer;
+#[path = "../../dc-server/src/consensus/simulation/model.rs"]
+#[allow(dead_code, reason = "some of it is for the comparison with openraft alone")]
 mod raft;
+mod raft_tests;
+mod route;
 mod shrink;
 mod site;
 #[path = "../../wan-gateway/src/simulation/station.rs"]
@@ -40,6 +48,7 @@ mod site;
 mod station;
 mod tokens;
 mod trace;
+mod tunnel;
 mod unseen;
 #[path = "../../wan-gateway/src/simulation/world.rs"]
 #[allow(dead_code, reason = "some of it is for the tests of gateways alone")]

@@ -15,7 +15,7 @@ use causeway_agent::gossip::retry_join::{JoinSchedule, LONGEST_PAUSE};
 use causeway_agent::gossip::wire::Id;
 use causeway_gateway::federation::join::Refusal;
 use causeway_proto::acl::Token;
-use causeway_proto::catalog::{Node, RegisterRequest, Service};
+use causeway_proto::catalog::{Check, Node, RegisterRequest, Service};
 use causeway_proto::command::Command;
 use causeway_proto::command::command::Command as Kind;
 use causeway_proto::federation::v1::{Gateway, Server as Listed};
@@ -35,6 +35,7 @@ use self::locks::{DELAY, LOCK, Lock};
 use self::servers::Turn;
 use crate::joining::Request;
 use crate::raft::{Effect, Entry, Envelope, Flaw, Image, Raft, Snapshot};
+use crate::tokens;
 use crate::trace::Trace;
 
 /// The first machines of a datacenter are its servers.
@@ -220,9 +221,11 @@ pub(crate) struct Site {
     known: BTreeMap<String, u64>,
     /// The newest index that a client has seen, by time.
     acknowledged: Vec<(Duration, u64)>,
-    /// Acknowledged registrations by time, and the port of each applied one by index.
+    /// Acknowledged registrations by time, and the port and health of each applied one by index.
     registered: Vec<(Duration, u64)>,
-    ports: BTreeMap<u64, i32>,
+    instances: BTreeMap<u64, (i32, bool)>,
+    /// Until when the check of the service fails.
+    ill: Duration,
     /// Keys that were written once and acknowledged.
     written: BTreeSet<String>,
     /// Sessions, with the time at which their last confirmed renewal was requested.
@@ -231,6 +234,8 @@ pub(crate) struct Site {
     /// Existing tokens, and deleted ones, as acknowledged.
     tokens: Vec<u64>,
     gone: Vec<u64>,
+    /// Accessor IDs of the tokens, or copies, that the log has deleted.
+    deleted: BTreeSet<String>,
     /// Lists of tokens that are ready for other datacenters.
     lists: Vec<(Copier, Vec<Token>)>,
     /// This datacenter's last request for the tokens of the first one.
@@ -257,11 +262,13 @@ fn set(key: &str, number: u64) -> Kind {
     Kind::Kv(ApplyRequest { verb: Verb::Set.into(), key: key.to_owned(), value, ..ApplyRequest::default() })
 }
 
-fn register(number: u64) -> Kind {
+fn register(number: u64, is_healthy: bool) -> Kind {
     let node = Node { name: "alpha".into(), address: "10.0.0.1".into(), ..Node::default() };
     let port = i32::try_from(number).unwrap_or(i32::MAX);
     let service = Service { id: SERVICE.into(), name: SERVICE.into(), port, ..Service::default() };
-    Kind::Register(RegisterRequest { node: Some(node), service: Some(service), ..RegisterRequest::default() })
+    let status = if is_healthy { "passing" } else { "critical" }.into();
+    let checks = vec![Check { id: SERVICE.into(), service_id: SERVICE.into(), status, ..Check::default() }];
+    Kind::Register(RegisterRequest { node: Some(node), service: Some(service), checks, ..RegisterRequest::default() })
 }
 
 fn uuid(number: u64) -> String {
@@ -313,12 +320,14 @@ impl Site {
             known: BTreeMap::new(),
             acknowledged: Vec::new(),
             registered: Vec::new(),
-            ports: BTreeMap::new(),
+            instances: BTreeMap::new(),
+            ill: Duration::ZERO,
             written: BTreeSet::new(),
             sessions: BTreeMap::new(),
             lock: Lock::default(),
             tokens: Vec::new(),
             gone: Vec::new(),
+            deleted: BTreeSet::new(),
             lists: Vec::new(),
             copier: None,
             offers: Vec::new(),
@@ -479,7 +488,12 @@ impl Site {
 
     /// Ports of the service as of this index.
     pub(crate) fn ports_at(&self, index: u64) -> Vec<i32> {
-        self.ports.range(..=index).next_back().map(|(_, port)| *port).into_iter().collect()
+        self.instances.range(..=index).next_back().map(|(_, (port, _))| *port).into_iter().collect()
+    }
+
+    /// Whether the service had a healthy instance as of this index.
+    pub(crate) fn is_healthy_at(&self, index: u64) -> bool {
+        self.instances.range(..=index).next_back().is_some_and(|(_, (_, is_healthy))| *is_healthy)
     }
 
     pub(crate) fn is_up(&self, at: usize) -> bool {
@@ -810,7 +824,15 @@ impl Site {
         if let Some(Kind::Register(request)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
             && let Some(service) = request.service.as_ref().filter(|service| service.name == SERVICE)
         {
-            self.ports.insert(index, service.port);
+            let is_healthy = request.checks.iter().all(|check| check.status == "passing");
+            self.instances.insert(index, (service.port, is_healthy));
+        }
+        if let Some(Kind::Acl(change)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
+            && is_first
+        {
+            let returned = tokens::set(change).find(|token| self.deleted.contains(*token));
+            assert_eq!(returned, None, "{}: entry {index} brings back a token that was deleted here", self.name);
+            self.deleted.extend(change.delete.iter().map(|of| of.id.clone()));
         }
         if let Some(outcome) = outcome {
             if let Some((_, key, began)) = write {
@@ -885,6 +907,11 @@ impl Site {
             *self.cut.entry((from, to)).or_default() += 1;
             self.push(time, SiteEvent::Heal(from, to));
         }
+    }
+
+    /// Makes the check of the service fail, as the next registrations say.
+    pub(crate) fn sicken(&mut self, time: Duration) {
+        self.ill = self.ill.max(self.now + time);
     }
 
     pub(crate) fn storm(&mut self, time: Duration) {

@@ -34,6 +34,14 @@ pub(crate) fn revoke(number: u64) -> Command {
     Command::Acl(Change { delete: vec![of], ..Change::default() })
 }
 
+/// Accessor IDs of the tokens that a change creates or updates.
+pub(crate) fn set(change: &Change) -> impl Iterator<Item = &String> {
+    change.set.iter().filter_map(|item| match &item.item {
+        Some(Of::Token(token)) => Some(&token.accessor_id),
+        _ => None,
+    })
+}
+
 /// Whether the token is known by its secret, expired or not.
 pub(crate) fn opens(state: &State, number: u64) -> bool {
     Credential::Secret(&secret(number)).find(state).is_some()

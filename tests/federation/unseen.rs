@@ -1,63 +1,52 @@
-//! Faults of the product that this simulation cannot detect, with the reason. It detects all others: their patches in `tests/mutations` say
-//! `found by: federation`.
+//! Faults that no simulation can detect, with the reason. All others are detected, and their patches in `tests/mutations` say by which: this
+//! one (`found by: federation`), or that of the real openraft (`found by: server consensus::simulation`).
 //!
-//! Faults of the product's dependencies and environment, which no patch can reintroduce:
+//! Known faults without a patch:
 //!
-//! | fault | detected |
+//! | fault | why no simulation sees it |
 //! |---|---|
-//! | openraft takes the response to one message for that to the next one | `FLAW=LateAnswer` |
-//! | a disk acknowledges unsynced writes, and loses them after a failed sync | `FLAW=NoSync` |
-//! | a clock stops while a machine is suspended, so that a lease seems valid | `FLAW=Lease`: a read without a quorum |
-//! | a restarted server stands for election during the lease that it granted | no: the model has no leases |
-//! | HTTP/2 closes a connection after a number of cancelled calls | no: only the path of calls between datacenters is simulated |
-//! | UDP responses from the wrong address; a proxy with several addresses; half-closed connections | no: there are no sockets |
-//! | TLS refuses expired certificates that need no verification; a CRL revokes certificates of another CA | no: there are no certificates |
-//! | options take precedence by kind instead of order, or reach only some parts | no: there is no configuration |
-//! | a follower installs a snapshot more slowly than its leader's timeout, and gets it again and again | no: installing takes no time |
-//! | leadership is transferred to a dead server | no: there are no transfers |
-//! | a proxy's error taken for a wrong password; a recursor without DNSSEC signatures | no: there is nothing outside the federation |
-//! | JWKS requests that bypass the proxy; negative gauges in StatsD | no: there is nothing outside the federation |
-
-/// Product code that the simulation runs, beside what that calls.
-const RUNS: [&str; 15] = [
-    "client-agent/src/gossip/",
-    "client-agent/src/views/",
-    "dc-server/src/access/acl/clock.rs",
-    "dc-server/src/access/acl/copies.rs",
-    "dc-server/src/consensus/staleness.rs",
-    "dc-server/src/feature.rs",
-    "dc-server/src/leader/autopilot/mod.rs",
-    "dc-server/src/leader/expiry.rs",
-    "dc-server/src/leader/peers/mod.rs",
-    "dc-server/src/leader/reconcile.rs",
-    "dc-server/src/store/",
-    "wan-gateway/src/directory/",
-    "wan-gateway/src/federation/join/token_record.rs",
-    "wan-gateway/src/federation/membership/mod.rs",
-    "wan-gateway/src/link/",
-];
+//! | after a failed sync, a restart reads data that only the page cache holds | there is no kernel: a simulated sync never fails |
+//! | a restarted server stands for election during the lease that it granted | it needs three faults within 0.4 s; `cluster_tests.rs` arranges them |
+//! | heartbeats wait behind entries if openraft changes how it sends them | it costs an election, and breaks no invariant |
+//! | appends reach openraft out of order under load | a simulation has one thread |
+//! | a congestion controller misjudges a link | simulated links have no bandwidth; `wan-gateway/src/transport/congestion` has its own |
+//! | an error shows openraft's own text | there is no HTTP |
+//! | HTTP/2 closes a connection after a number of cancelled calls | only the path of calls between datacenters is simulated |
+//! | UDP responses from the wrong address; a proxy with several addresses; half-closed connections | there are no sockets |
+//! | TLS refuses old certificates and cipher suites where nothing is to be verified; a CRL revokes certificates of another CA | there are no certificates |
+//! | options take precedence by kind instead of order, or reach only some parts | there is no configuration |
+//! | a follower installs a snapshot more slowly than its leader's timeout, and gets it again and again | installing takes no time |
+//! | leadership is transferred to a dead server | it costs a timeout, and breaks no invariant |
+//! | a proxy's error taken for a wrong password; a recursor without DNSSEC signatures | there is nothing outside the federation |
+//! | JWKS requests that bypass the proxy; negative gauges in StatsD | there is nothing outside the federation |
 
 /// A path, or the name of a patch, and what the simulation lacks for it. The longest match applies.
-const UNSEEN: [(&str, &str); 34] = [
+const UNSEEN: &[(&str, &str)] = &[
     ("certs/", "certificates and TLS"),
     ("client-agent/src/dns/", "DNS: agents are asked for their views"),
     ("client-agent/src/gossip/driver.rs", "connections of gossip"),
     ("client-agent/src/gossip/envelope.rs", "encrypted gossip"),
     ("client-agent/src/gossip/event.rs", "user events, which the simulation of gossip has"),
     ("client-agent/src/http/", "HTTP"),
-    ("client-agent/src/reach/", "connections to services"),
+    ("client-agent/src/reach/driver/", "sockets of connections, and the names that they ask for"),
+    ("client-agent/src/reach/grants.rs", "exports"),
     ("client-agent/src/registry/", "checks of services"),
+    ("client-agent/src/servers/answers.rs", "limits of calls"),
     ("dc-server/src/access/acl/authorize.rs", "rules: tokens here open all or nothing"),
     ("dc-server/src/access/acl/driver.rs", "what a datacenter remembers of the primary one's answers"),
     ("dc-server/src/access/acl/outbound.rs", "tokens in calls to other datacenters"),
     ("dc-server/src/access/exports/", "exports"),
     ("dc-server/src/access/signing/", "certificates and TLS"),
-    ("dc-server/src/consensus/", "Raft, its log and its disk: a model, which has faults of the kind as `FLAW`"),
+    ("dc-server/src/consensus/driver/files.rs", "files; the model has the same fault as `FLAW=LostLog`"),
+    (
+        "dc-server/src/consensus/log/driver/",
+        "files and the thread that syncs them; the model has the same fault as `FLAW=NoSync`",
+    ),
+    ("dc-server/src/consensus/log/format.rs", "files: simulated disks lose whole records, and damage none"),
     ("dc-server/src/replicate/", "replicated keys"),
     ("dc-server/src/route/", "limits of calls"),
     ("dc-server/src/rpc/", "requests that are refused"),
     ("proto/src/filter.rs", "filters"),
-    ("proto/src/imports.rs", "failover"),
     ("proto/src/jobs.rs", "background jobs"),
     ("proto/src/limits/", "limits of calls"),
     ("src/", "the executable"),
@@ -71,6 +60,13 @@ const UNSEEN: [(&str, &str); 34] = [
     ("wan-gateway/src/link/peer_limits.rs", "limits of calls"),
     ("wan-gateway/src/transport/", "connections between datacenters: their ends see a network that is simulated"),
     ("dials-without-end", "more datacenters than are dialled at a time"),
+    ("handshakes-without-end", "gateways that lie"),
+    (
+        "late-answer",
+        "a cut leader that gets one write and then none; the model has the same fault as `FLAW=LateAnswer`",
+    ),
+    ("news-without-end", "replicated keys"),
+    ("views-for-show", "more than one service, and a count of the views"),
     ("word-of-others", "gateways that lie"),
     // Enables the other mutations.
     ("the-switch", "no fault"),
@@ -89,9 +85,7 @@ mod tests {
             let rows = UNSEEN.iter().filter(|(of, _)| what.starts_with(of));
             rows.max_by_key(|(of, _)| of.len()).map(|(_, why)| *why)
         };
-        let is_here = files.iter().any(|file| RUNS.iter().any(|part| file.starts_with(part)));
-        let elsewhere = (!is_here).then_some("this part of the product");
-        of(name).or_else(|| files.iter().find_map(|file| of(file))).or(elsewhere)
+        of(name).or_else(|| files.iter().find_map(|file| of(file)))
     }
 
     /// Prints a line for each patch.
@@ -108,6 +102,8 @@ mod tests {
             let files: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("+++ b/")).collect();
             if text.contains("\nfound by: federation ") {
                 println!("{name}: found");
+            } else if text.contains("\nfound by: server consensus::simulation::") {
+                println!("{name}: found with the real openraft");
             } else if let Some(why) = unseen(&name, &files) {
                 println!("{name}: not seen, not here: {why}");
             } else {
@@ -116,7 +112,7 @@ mod tests {
         }
         assert!(
             wrong.is_empty(),
-            "the simulation runs what these patches break. Let it find them (`found by: federation no_fault_breaks_a_promise_of_the_federation`), \
+            "no simulation finds these patches. Let one find them (`found by: federation no_fault_breaks_a_promise_of_the_federation`), \
              or say in tests/federation/unseen.rs what it lacks for that:\n{}",
             wrong.join("\n")
         );

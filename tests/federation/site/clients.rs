@@ -138,7 +138,7 @@ impl Site {
             let (name, command) = match oldest {
                 Some(token) if wanted.is_none() => (format!("gone/{token}"), tokens::revoke(token)),
                 _ if name == SERVICE && begins => (format!("session/{}", uuid(number)), begin(number)),
-                _ if name == SERVICE => (name, register(number)),
+                _ if name == SERVICE => (name, register(number, self.ill <= self.now)),
                 _ if name == MADE => (format!("made/{number}"), tokens::make(number, self.wall_ms(at))),
                 _ => (name.clone(), set(&name, number)),
             };

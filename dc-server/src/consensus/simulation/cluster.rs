@@ -17,6 +17,7 @@ use super::history::History;
 use super::lan::{Lan, Listener};
 use super::membership::{self, Gossip};
 use super::runtime::{self, Process, between};
+use super::steps::Recorder;
 use super::{FOUNDERS, SLOTS};
 use crate::consensus::driver::{Consensus, Leadership, Parts, Settings};
 use crate::consensus::log::Options;
@@ -63,12 +64,13 @@ pub(super) struct Cluster {
     next: u64,
     dir: PathBuf,
     began: Instant,
+    recorder: Option<Recorder>,
     pub(super) history: History,
 }
 
 impl Cluster {
     /// Founds a cluster; its snapshots are below this directory.
-    pub(super) async fn found(dir: &Path) -> Self {
+    pub(super) async fn found(dir: &Path, recorder: Option<&Recorder>) -> Self {
         // Drift in parts per million, of a synchronised clock or of a broken one.
         let drift = if between(0, 4) == 0 { 40_000 } else { 500 };
         let slot = |i: usize| Slot {
@@ -87,6 +89,7 @@ impl Cluster {
             next: SLOTS as u64 + 1,
             dir: dir.to_owned(),
             began: Instant::now(),
+            recorder: recorder.cloned(),
             history: History::new(drift == 500),
         };
         for i in 0..FOUNDERS {
@@ -134,7 +137,7 @@ impl Cluster {
         let doors: Doors = Arc::new(move |to| lan.door(i, &own, to));
         let parts = Parts {
             id: slot.id,
-            log,
+            log: log.clone(),
             machine,
             store: Arc::clone(&store),
             files: None,
@@ -145,7 +148,10 @@ impl Cluster {
         let settling = Arc::clone(&consensus);
         process.spawn(async move { settling.settle().await });
         process.spawn(membership::keep(Arc::clone(&consensus), self.gossip.clone()));
-        let door = Door::new(RaftServer::new(consensus.service()));
+        let mut door = Door::new(RaftServer::new(consensus.service()));
+        if let Some(recorder) = &self.recorder {
+            door = recorder.door(&log, &consensus, door);
+        }
         self.lan.listen(i, Some(Listener { process: Arc::clone(&process), door }));
         self.gossip.tell(slot.id, i, MemberStatus::Alive);
         self.members[i] = Some(Member { process, consensus, store, looked: Arc::default() });

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::runtime::{Process, between};
 use crate::consensus::log::format::Kind;
-use crate::consensus::log::memory::{EntryLocation, Memory, StoredEntry, encode_position};
+use crate::consensus::log::memory::{EntryLocation, LogPositions, Memory, StoredEntry, encode_position};
 use crate::consensus::types::{Entry, LogId, Types, Vote, entry_out, vote_out};
 
 const PLACE: EntryLocation = EntryLocation { segment: 1, offset: 0, len: 0 };
@@ -126,7 +126,19 @@ impl Log {
         safe.await.map_err(io::Error::other)
     }
 
-    fn entries(&self, from: u64, to: u64) -> Vec<Entry> {
+    /// Vote, commit index and last purged entry.
+    pub(super) fn positions(&self) -> LogPositions {
+        lock(&self.memory).positions
+    }
+
+    /// What a crash could lose: how many entries, and whether a vote.
+    pub(super) fn unsynced(&self) -> (u64, bool) {
+        let records = lock(&self.disk.records);
+        let count = |wanted: Kind| records.written.iter().filter(|(kind, _)| *kind == wanted).count() as u64;
+        (count(Kind::Entry), count(Kind::Vote) > 0)
+    }
+
+    pub(super) fn entries(&self, from: u64, to: u64) -> Vec<Entry> {
         let held = lock(&self.memory).range(from, to, usize::MAX);
         let entry = |held| match held {
             StoredEntry::Cached(entry) => entry,

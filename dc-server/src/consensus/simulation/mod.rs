@@ -20,12 +20,16 @@
 mod clients;
 mod clock;
 mod cluster;
+mod conformance;
 mod disk;
 mod faults;
 mod history;
 mod lan;
 mod membership;
+#[allow(dead_code, reason = "most of it is for tests/federation")]
+mod model;
 pub(super) mod runtime;
+mod steps;
 
 use std::time::Duration;
 
@@ -34,6 +38,7 @@ use tokio::time::Instant;
 use super::suite::Dir;
 use cluster::Cluster;
 use faults::{Fault, plan};
+use steps::Recorder;
 
 /// Servers that found a cluster, and slots for servers.
 const FOUNDERS: usize = 3;
@@ -56,12 +61,12 @@ struct Operations {
 }
 
 /// Runs a cluster with these faults. The error names the broken invariant and shows the trace.
-fn run(seed: u64, faults: &[Fault]) -> Result<Operations, String> {
+fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Operations, String> {
     runtime::seed(seed);
     let dir = Dir::new("simulation");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let mut cluster = Cluster::found(&dir.0).await;
+        let mut cluster = Cluster::found(&dir.0, recorder).await;
         let history = cluster.history.clone();
         let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(clients::run(n, history.clone()))).collect();
         cluster.suffer(faults).await;
@@ -99,7 +104,7 @@ fn shortest(seed: u64, mut faults: Vec<Fault>, mut why: String) -> (Vec<Fault>, 
         n -= 1;
         let mut fewer = faults.clone();
         fewer.remove(n);
-        if let Err(still) = run(seed, &fewer) {
+        if let Err(still) = run(seed, &fewer, None) {
             (faults, why) = (fewer, still);
         }
     }
@@ -120,7 +125,7 @@ fn no_fault_makes_a_read_stale_or_loses_a_write() {
     let (mut writes, mut reads) = (0, 0);
     for seed in seeds.clone() {
         let faults = plan(seed, time);
-        match run(seed, &faults) {
+        match run(seed, &faults, None) {
             Ok(shown) => (writes, reads) = (writes + shown.writes, reads + shown.reads),
             Err(why) => {
                 let (faults, why) = shortest(seed, faults, why);

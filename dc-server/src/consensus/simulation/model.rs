@@ -1,5 +1,5 @@
-//! A model of Raft: terms, quorums, linearizable reads, log compaction, and disks that lose unsynced writes. It replaces openraft, which
-//! has its own simulation (`dc-server/src/consensus/simulation`) and cannot be advanced step by step.
+//! A model of Raft: terms, quorums, linearizable reads, log compaction, and disks that lose unsynced writes. In `tests/federation` it
+//! replaces openraft, which cannot be advanced step by step. `conformance.rs` holds it to what openraft does.
 //!
 //! Time and randomness are arguments.
 
@@ -50,6 +50,13 @@ pub(crate) struct Entry<C> {
     members: Option<Rc<Members>>,
 }
 
+impl<C> Entry<C> {
+    /// An entry without a command.
+    pub(crate) fn blank(term: u64) -> Self {
+        Self { term, command: None, members: None }
+    }
+}
+
 impl<C> Clone for Entry<C> {
     fn clone(&self) -> Self {
         Self { term: self.term, command: self.command.clone(), members: self.members.clone() }
@@ -87,6 +94,13 @@ impl<C> Default for Image<C> {
 }
 
 impl<C> Image<C> {
+    /// A disk in this term, with a snapshot up to this index and term, and then blank entries of these terms.
+    pub(crate) fn of(term: u64, base: (u64, u64), terms: &[u64], voters: BTreeSet<usize>) -> Self {
+        let members = Rc::new(Members { voters, ..Members::default() });
+        let base = Snapshot { index: base.0, term: base.1, members, ..Snapshot::default() };
+        Self { term, voted: None, base, log: terms.iter().copied().map(Entry::blank).collect() }
+    }
+
     fn last(&self) -> u64 {
         self.base.index + self.log.len() as u64
     }
@@ -226,6 +240,9 @@ pub(crate) struct Raft<C> {
     waiting: VecDeque<(u64, Waiting<C>)>,
     role: Role,
     committed: u64,
+    /// Up to where its log is known to equal that of the current leader, and the highest commit index that a leader has told it.
+    matched: u64,
+    told: u64,
     applied: u64,
     due: Duration,
     round: u64,
@@ -247,6 +264,8 @@ impl<C> Raft<C> {
             waiting: VecDeque::new(),
             role: Role::Follower,
             committed: disk.base.index,
+            matched: 0,
+            told: 0,
             applied: disk.base.index,
             disk,
             due: now + ELECTION.mul_f64(1.0 + chance),
@@ -261,6 +280,22 @@ impl<C> Raft<C> {
     pub(crate) fn with(mut self, flaw: Option<Flaw>) -> Self {
         self.flaw = flaw;
         self
+    }
+
+    /// Gives it what a follower knows beside its disk: what it has committed and applied, [`Self::matched`] and [`Self::told`].
+    pub(crate) fn knowing(mut self, committed: u64, matched: u64, told: u64) -> Self {
+        self.committed = self.committed.max(committed);
+        (self.applied, self.matched, self.told) = (self.committed, matched, told);
+        self
+    }
+
+    pub(crate) fn committed(&self) -> u64 {
+        self.committed
+    }
+
+    /// Terms of the entries after the snapshot.
+    pub(crate) fn terms(&self) -> Vec<u64> {
+        self.disk.log.iter().map(|entry| entry.term).collect()
     }
 
     /// The disk after a crash: it has any number of the unsynced writes, the last one possibly in part.
@@ -448,7 +483,7 @@ impl<C> Raft<C> {
 
     fn follow(&mut self, term: u64) {
         if term > self.disk.term {
-            (self.disk.term, self.disk.voted) = (term, None);
+            (self.disk.term, self.disk.voted, self.matched) = (term, None, 0);
             self.write();
         }
         self.role = Role::Follower;
@@ -585,7 +620,10 @@ impl<C> Raft<C> {
             }
             Message::Append { before, entries, committed, round, sent, dated } => {
                 self.heard(now, chance);
-                let (matches, index) = self.take(before, entries, committed);
+                let (matches, index) = self.take(before, entries);
+                self.told = self.told.max(committed.unwrap_or_default());
+                self.committed = self.committed.max(self.told.min(self.matched));
+                self.apply();
                 if matches {
                     self.effects.push(Effect::Heard { leader: (term, from), sent: dated, committed });
                 }
@@ -637,8 +675,14 @@ impl<C> Raft<C> {
     }
 
     /// Appends entries. Returns whether the log now equals the leader's, and up to which index.
-    fn take(&mut self, before: (u64, u64), entries: Vec<Entry<C>>, committed: Option<u64>) -> (bool, u64) {
+    fn take(&mut self, before: (u64, u64), entries: Vec<Entry<C>>) -> (bool, u64) {
         if before.0 >= self.disk.base.index && self.disk.term_at(before.0) != Some(before.1) {
+            // As in openraft, the entry that differs is removed at once.
+            if before.0 <= self.disk.last() {
+                assert!(before.0 > self.committed, "the model takes back entry {}, which is committed", before.0);
+                self.disk.truncate(before.0 - 1);
+                self.write();
+            }
             return (false, self.disk.last().min(before.0.saturating_sub(1)));
         }
         let mut index = before.0;
@@ -657,10 +701,7 @@ impl<C> Raft<C> {
         if wrote {
             self.write();
         }
-        if let Some(committed) = committed {
-            self.committed = self.committed.max(committed.min(index));
-            self.apply();
-        }
+        self.matched = self.matched.max(index);
         (true, index)
     }
 
@@ -705,171 +746,5 @@ impl<C> Raft<C> {
         let rest = (index + 1..=self.disk.last()).filter_map(|index| self.disk.entry(index).cloned()).collect();
         (self.disk.base, self.disk.log) = (Snapshot { index, term, state: Rc::new(state), members }, rest);
         self.write();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::caught::caught;
-
-    /// Sender, receiver, message.
-    type Sent = (usize, usize, Envelope<u64>);
-
-    /// Messages, syncs and crashes in random order: committed entries persist in the same order on all servers, and reads see them. Returns
-    /// the numbers of entries and reads.
-    fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
-        let mut reads = 0;
-        let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut chance = move || {
-            // Xorshift.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 11) as f64 / (1_u64 << 53) as f64
-        };
-        // With some seeds there is a fourth server, which is a voter at times.
-        let count = if seed.is_multiple_of(4) { 4 } else { 3 };
-        let mut now = Duration::ZERO;
-        let mut servers: Vec<Raft<u64>> =
-            (0..count).map(|id| Raft::new(id, Image::default(), now, chance()).with(flaw)).collect();
-        let mut stores = vec![Vec::<(u64, u64)>::new(); count];
-        let mut letters: Vec<Sent> = Vec::new();
-        // Messages that take as long as an election.
-        let mut late: VecDeque<(u64, Sent)> = VecDeque::new();
-        let mut syncs: Vec<(usize, u64)> = Vec::new();
-        let (mut log, mut leaders) = (BTreeMap::new(), BTreeMap::new());
-        let mut asked = BTreeMap::new();
-        for step in 0..6000_u64 {
-            // The server that bootstrapped the cluster may have died before any other heard of it.
-            if servers.iter().all(|server| server.members().voters.is_empty()) {
-                servers[0].found(now, (0..3).collect());
-            }
-            let calm = step > 5000;
-            // For two seconds at a time, one server is cut off and receives only delayed messages. No writes are proposed there, nor shortly before.
-            let away = if calm { count } else { (step / 1000 % 4) as usize };
-            now += Duration::from_millis(2);
-            let at = (chance() * count as f64) as usize;
-            match (chance() * 100.0) as u32 {
-                0 if !calm => {
-                    let disk = servers[at].crash(chance());
-                    stores[at] = decode(&disk.base.state);
-                    servers[at] = Raft::new(at, disk, now, chance()).with(flaw);
-                    syncs.retain(|(of, _)| *of != at);
-                }
-                1..10 if at != away && step % 1000 < 800 => drop(servers[at].propose(now, Rc::new(step))),
-                10..14 => {
-                    let acknowledged = log.keys().next_back().copied().unwrap_or(0_u64);
-                    if servers[at].read(now, step) {
-                        asked.insert((at, step), acknowledged);
-                    }
-                }
-                14 if servers[at].kept() > 20 => {
-                    let state = encode(&stores[at]);
-                    servers[at].shorten(state);
-                }
-                15..18 if count > 3 && step % 1000 < 800 => {
-                    for server in servers.iter_mut().filter(|server| server.id() != away) {
-                        let mut members = server.members().clone();
-                        if members.learners.remove(&3) {
-                            members.voters.insert(3);
-                        } else {
-                            members.voters.remove(&3);
-                            members.learners.insert(3);
-                        }
-                        server.change(now, members);
-                    }
-                }
-                _ => {}
-            }
-            (0..count).for_each(|id| servers[id].tick(now, chance()));
-            while late.front().is_some_and(|(at, _)| *at <= step) {
-                if let Some((_, (from, to, letter))) = late.pop_front() {
-                    servers[to].handle(now, from, letter, chance());
-                }
-            }
-            for _ in 0..(chance() * 8.0) as usize {
-                if !letters.is_empty() {
-                    let place = if calm { 0 } else { (chance() * letters.len() as f64) as usize };
-                    let (from, to, letter) = letters.remove(place);
-                    if from == away || to == away {
-                        continue;
-                    }
-                    if !calm && chance() < 0.05 {
-                        late.push_back((step + 700, (from, to, letter)));
-                        continue;
-                    }
-                    if !calm && chance() < 0.1 {
-                        letters.push((from, to, letter.clone()));
-                    }
-                    if calm || chance() > 0.1 {
-                        servers[to].handle(now, from, letter, chance());
-                    }
-                }
-            }
-            if !syncs.is_empty() && chance() < 0.8 {
-                let (at, write) = syncs.remove(0);
-                servers[at].synced(write);
-            }
-            for id in 0..count {
-                if servers[id].leads() {
-                    assert_eq!(*leaders.entry(servers[id].term()).or_insert(id), id, "seed {seed}: two lead");
-                }
-                for effect in servers[id].effects() {
-                    match effect {
-                        Effect::Send(to, letter) => letters.push((id, to, letter)),
-                        Effect::Sync(write) => syncs.push((id, write)),
-                        Effect::Apply(index, entry) => {
-                            let is = (entry.term, entry.command.as_deref().copied());
-                            assert_eq!(*log.entry(index).or_insert(is), is, "seed {seed}: entry {index}");
-                            assert_eq!(stores[id].last().map_or(0, |last| last.0) + 1, index, "seed {seed}");
-                            stores[id].push((index, is.1.unwrap_or_default()));
-                        }
-                        Effect::Restore(snapshot) => stores[id] = decode(&snapshot.state),
-                        Effect::Readable(number) => {
-                            let has = stores[id].last().map_or(0, |last| last.0);
-                            assert!(has >= asked[&(id, number)], "seed {seed}: a read at {id} sees {has}");
-                            reads += 1;
-                        }
-                        Effect::Heard { .. } => {}
-                    }
-                }
-            }
-            // Drop the oldest messages beyond about a second's worth.
-            let excess = letters.len().saturating_sub(200);
-            letters.drain(..excess);
-        }
-        let last = log.keys().next_back().copied().unwrap_or(0);
-        let has: Vec<usize> = stores.iter().map(Vec::len).collect();
-        assert!(
-            has.iter().all(|has| *has as u64 + 5 >= last && last > 5),
-            "seed {seed}: of {last} entries they have {has:?}"
-        );
-        (last, reads)
-    }
-
-    #[test]
-    fn the_model_keeps_what_it_acknowledged() {
-        let ran: Vec<(u64, u64)> = (1..20).map(|seed| run(seed, None)).collect();
-        let (commits, reads): (u64, u64) = ran.iter().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
-        assert!(commits > 0 && reads > 0, "{commits} entries, {reads} reads");
-    }
-
-    #[test]
-    fn each_flaw_of_the_model_is_found() {
-        for flaw in Flaw::ALL {
-            let found = (1..1000).find_map(|seed| Some((seed, caught(|| run(seed, Some(flaw))).err()?)));
-            let (seed, why) = found.unwrap_or_else(|| panic!("{flaw:?} is not found by 1000 seeds"));
-            println!("{flaw:?} is found by seed {seed}: {why}");
-        }
-    }
-
-    fn encode(store: &[(u64, u64)]) -> Vec<u8> {
-        store.iter().flat_map(|(index, value)| [index.to_le_bytes(), value.to_le_bytes()].concat()).collect()
-    }
-
-    fn decode(state: &[u8]) -> Vec<(u64, u64)> {
-        let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap());
-        state.chunks(16).map(|pair| (number(&pair[..8]), number(&pair[8..]))).collect()
     }
 }

@@ -1,0 +1,234 @@
+//! Records what the real servers do, step by step, in the terms of the [model](super::model).
+//!
+//! A step has a server's state before and after one request, so each server gets one request at a time, and none on a stream. openraft
+//! orders leaders by term and then by ID, and may have several in a term: each is a term of the model. Its first index is 0, the model's 1.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::raft as wire;
+use causeway_proto::raft::append_reply::Outcome;
+use http_body_util::{BodyExt as _, Full};
+use openraft::EntryPayload;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::disk::Log;
+use crate::access::frame::message;
+use crate::consensus::driver::Consensus;
+use crate::consensus::types::{LogId, log_id_out, vote_out};
+
+/// More than any Raft ID in a simulation.
+const IDS: u64 = 1000;
+
+/// Index and term of an entry; `(0, 0)`: none.
+pub(super) type Position = (u64, u64);
+
+/// What a server has on its disk, synced or not.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct State {
+    pub(super) term: u64,
+    /// The last purged entry, and the terms of those after it.
+    pub(super) base: Position,
+    pub(super) terms: Vec<u64>,
+    pub(super) committed: u64,
+}
+
+/// What a server can know from earlier requests: how far its log matches that of the leader it follows, and the highest commit index.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Known {
+    pub(super) matched: u64,
+    pub(super) told: u64,
+}
+
+/// A request to a server, and its response.
+#[derive(Debug, Clone)]
+pub(super) enum Exchange {
+    Append {
+        before: Position,
+        terms: Vec<u64>,
+        committed: u64,
+        outcome: Outcome,
+    },
+    /// A vote that was granted. openraft also refuses votes during a leader's lease, which to the model is a lost message.
+    Vote {
+        last: Position,
+    },
+}
+
+/// Something that a server did.
+#[derive(Debug, Clone)]
+pub(super) enum Step {
+    /// It answered the leader or candidate of this term. `is_synced`: whether its disk had everything by then.
+    Answered { before: State, known: Known, term: u64, exchange: Exchange, after: State, is_synced: bool },
+    /// It leads, with the votes of at most these others.
+    Elected { id: u64, voters: BTreeSet<u64>, granted: BTreeSet<u64> },
+    /// As leader, it committed an entry of its term when servers had synced at most up to these indexes.
+    Committed { id: u64, voters: BTreeSet<u64>, index: u64, synced: BTreeMap<u64, u64> },
+}
+
+#[derive(Default)]
+struct Recorded {
+    steps: Vec<Step>,
+    servers: BTreeMap<u64, (Log, Arc<Consensus>)>,
+    /// By term: who voted, and up to which index each follower has acknowledged the log.
+    granted: BTreeMap<u64, BTreeSet<u64>>,
+    acknowledged: BTreeMap<u64, BTreeMap<u64, u64>>,
+    /// By server, the highest commit index that it can know of.
+    told: BTreeMap<u64, u64>,
+    /// By term, the last commit index that was looked at.
+    committed: BTreeMap<u64, u64>,
+}
+
+/// Records the steps of all servers of a cluster.
+#[derive(Clone, Default)]
+pub(super) struct Recorder(Arc<Mutex<Recorded>>);
+
+fn term(leader: Option<wire::LeaderId>) -> u64 {
+    leader.map_or(0, |leader| leader.term * IDS + leader.node)
+}
+
+fn position(id: Option<wire::LogId>) -> Position {
+    id.map_or((0, 0), |id| (id.index + 1, term(id.leader)))
+}
+
+fn position_of(id: Option<LogId>) -> Position {
+    position(id.as_ref().map(log_id_out))
+}
+
+fn state(log: &Log) -> State {
+    let positions = log.positions();
+    State {
+        term: term(positions.vote.and_then(|vote| vote_out(&vote).leader)),
+        base: position_of(positions.purged),
+        terms: log.entries(0, u64::MAX).iter().map(|entry| position_of(Some(entry.log_id)).1).collect(),
+        committed: position_of(positions.committed).0,
+    }
+}
+
+async fn whole(body: Body) -> Result<(Bytes, Option<http::HeaderMap>), TransportError> {
+    let all = body.collect().await.map_err(|status| TransportError::in_flight(status.message()))?;
+    let trailers = all.trailers().cloned();
+    Ok((all.to_bytes(), trailers))
+}
+
+impl Recorder {
+    fn recorded(&self) -> MutexGuard<'_, Recorded> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the recording.
+    pub(super) fn take(&self) -> Vec<Step> {
+        std::mem::take(&mut *self.recorded()).steps
+    }
+
+    /// Puts the recorder in front of a server's door.
+    pub(super) fn door(&self, log: &Log, consensus: &Arc<Consensus>, door: Door) -> Door {
+        let id = consensus.id();
+        self.recorded().servers.insert(id, (log.clone(), Arc::clone(consensus)));
+        let server = Arc::new(tokio::sync::Mutex::new((self.clone(), log.clone(), door)));
+        Door::from_fn(move |request: Request| {
+            let server = Arc::clone(&server);
+            async move {
+                if request.uri().path().ends_with("/Appends") {
+                    return Ok(Status::unimplemented("one request at a time").into_http());
+                }
+                let (head, body) = request.into_parts();
+                let (asked, _) = whole(body).await?;
+                let (recorder, log, door) = &*server.lock().await;
+                let (path, before) = (head.uri.path().to_owned(), state(log));
+                let (head, body) =
+                    door.call(Request::from_parts(head, Body::new(Full::new(asked.clone())))).await?.into_parts();
+                let (answer, trailers) = whole(body).await?;
+                // Without a message, the server has refused the call.
+                if !answer.is_empty() {
+                    recorder.recorded().answered((id, log), before, &path, (&asked, &answer));
+                }
+                let body = Full::new(answer).with_trailers(std::future::ready(trailers.map(Ok)));
+                Ok(Response::from_parts(head, Body::new(body)))
+            }
+        })
+    }
+}
+
+impl Recorded {
+    fn answered(&mut self, (id, log): (u64, &Log), before: State, path: &str, (asked, answer): (&Bytes, &Bytes)) {
+        let matched = self.acknowledged.get(&before.term).and_then(|of| of.get(&id)).copied().unwrap_or_default();
+        let known = Known { matched, told: self.told.get(&id).copied().unwrap_or_default() };
+        let (term, exchange) = if path.ends_with("/Append") {
+            let (asked, answer): (wire::AppendRequest, wire::AppendReply) =
+                (message(asked).unwrap(), message(answer).unwrap());
+            let (term, before) = (term(asked.vote.and_then(|vote| vote.leader)), position(asked.prev));
+            let terms: Vec<u64> = asked.entries.iter().map(|entry| position(entry.log_id).1).collect();
+            self.told.insert(id, known.told.max(position(asked.commit).0));
+            // Before this response counts: the leader has not seen it.
+            self.look_at_leader(term);
+            if answer.outcome() == Outcome::Success {
+                let acknowledged = self.acknowledged.entry(term).or_default().entry(id).or_default();
+                *acknowledged = (before.0 + terms.len() as u64).max(*acknowledged);
+                // A leader may commit this just before it is deposed, and write that down only later.
+                let told = self.told.entry(term % IDS).or_default();
+                *told = (*acknowledged).max(*told);
+            }
+            (term, Exchange::Append { before, terms, committed: position(asked.commit).0, outcome: answer.outcome() })
+        } else if path.ends_with("/Vote") {
+            let (asked, answer): (wire::VoteRequest, wire::VoteReply) =
+                (message(asked).unwrap(), message(answer).unwrap());
+            if asked.pre_vote || !answer.granted {
+                return;
+            }
+            let term = term(asked.vote.and_then(|vote| vote.leader));
+            self.granted.entry(term).or_default().insert(id);
+            (term, Exchange::Vote { last: position(asked.last_log) })
+        } else {
+            return;
+        };
+        let after = state(log);
+        // What the server did by itself meanwhile would mix with the step: it led, stood for election, or purged its log.
+        let is_own = |term: u64| term % IDS == id;
+        let entries = |state: &State| state.terms.iter().filter(|term| **term == before.term).count();
+        let led = is_own(before.term) && (entries(&after) > entries(&before) || after.committed > before.committed);
+        if !led && (after.term == before.term || !is_own(after.term)) && after.base == before.base {
+            self.steps.push(Step::Answered {
+                before,
+                known,
+                term,
+                exchange,
+                after,
+                is_synced: log.unsynced() == (0, false),
+            });
+        }
+    }
+
+    /// Records the election of this term's leader and its last commit, if it still leads.
+    fn look_at_leader(&mut self, term: u64) {
+        let id = term % IDS;
+        let Some((log, consensus)) = self.servers.get(&id) else { return };
+        let leader = state(log);
+        let in_log = log.entries(0, u64::MAX).into_iter().rev().find_map(|entry| match entry.payload {
+            EntryPayload::Membership(membership) => Some((Some(entry.log_id), membership)),
+            _ => None,
+        });
+        let purged = consensus.membership();
+        let (since, membership) = in_log.unwrap_or_else(|| (*purged.log_id(), purged.membership().clone()));
+        let (since, (index, of)) = (position_of(since), position_of(log.positions().committed));
+        if leader.term != term {
+            return;
+        }
+        let seen = self.committed.insert(term, index);
+        let mut synced = self.acknowledged.get(&term).cloned().unwrap_or_default();
+        synced.insert(id, leader.base.0 + leader.terms.len() as u64 - log.unsynced().0);
+        // The model changes one voter at a time. A joint quorum is one in each half; a leader of the model is a voter.
+        for voters in membership.get_joint_config().iter().filter(|voters| voters.contains(&id)) {
+            if seen.is_none() && since.1 < term {
+                let granted = self.granted.get(&term).cloned().unwrap_or_default();
+                self.steps.push(Step::Elected { id, voters: voters.clone(), granted });
+            }
+            if seen != Some(index) && of == term && since.0 <= index {
+                self.steps.push(Step::Committed { id, voters: voters.clone(), index, synced: synced.clone() });
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! An agent's choice of the datacenter that answers for a service: the product's rules and state machine, fed with its views, and judged by
+//! what the datacenters had registered at the index of each view.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use causeway_agent::failover::machine::{Availability, Candidate, Machine};
+use causeway_agent::failover::{self, Definitions, is_suitable};
+use causeway_proto::config::{Entry, Failover as Rule, Import, Imports, ServiceResolver};
+
+use crate::follower::Follower;
+use crate::route::Route;
+use crate::site::{AGENT, SERVICE, Site};
+use crate::trace::Trace;
+use crate::world::World;
+
+const HYSTERESIS: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub(crate) struct Failover {
+    own: usize,
+    /// The datacenters that it may take answers from, and whether it prefers them in this order instead of by distance.
+    imported: Vec<usize>,
+    is_listed: bool,
+    definitions: Definitions,
+    /// Which start of the agent has this machine.
+    life: u64,
+    machine: Machine,
+    /// The datacenter that answers.
+    chosen: usize,
+    /// Since when each datacenter has had a healthy instance in a current view.
+    healthy_since: BTreeMap<usize, Duration>,
+    trace: Trace,
+}
+
+impl Failover {
+    /// The agent of a datacenter. The seed decides between the nearest datacenter and a list, and whether one is not imported.
+    pub(crate) fn new(seed: u64, own: usize, sites: usize, trace: Trace) -> Self {
+        let others: Vec<usize> = (1..sites).map(|n| (own + n) % sites).collect();
+        let imported = others[usize::from(seed % 7 == 3)..].to_vec();
+        let is_listed = seed % 4 >= 2;
+        let names = |sites: &[usize]| sites.iter().map(|site| format!("dc{site}")).collect::<Vec<_>>();
+        let rules = names(&imported).into_iter().map(|from| Import { from, services: vec![SERVICE.into()] }).collect();
+        let resolver = ServiceResolver {
+            failover: Some(Rule { datacenters: names(&others), nearest: !is_listed }),
+            hysteresis: format!("{}ms", HYSTERESIS.as_millis()),
+            ..ServiceResolver::default()
+        };
+        let entry = Entry {
+            kind: "service-resolver".into(),
+            name: SERVICE.into(),
+            resolver: Some(resolver),
+            ..Entry::default()
+        };
+        let definitions = Definitions::of(&[entry], Some(Imports { rules }));
+        let (machine, healthy_since) = Default::default();
+        Self { own, imported, is_listed, definitions, life: 0, machine, chosen: own, healthy_since, trace }
+    }
+
+    /// Decides again, as the driver does. `views`: the agent's, by datacenter.
+    pub(crate) fn step(
+        &mut self,
+        (start, now): (Instant, Duration),
+        views: &[Follower],
+        sites: &[Site],
+        wan: &mut World,
+    ) {
+        if !sites[self.own].runs(AGENT) {
+            return;
+        }
+        if self.life != sites[self.own].life(AGENT) {
+            (self.life, self.chosen) = (sites[self.own].life(AGENT), self.own);
+            (self.machine, self.healthy_since) = Default::default();
+        }
+        let known = |site: usize| {
+            let rtt = Route::find(self.own, (site, AGENT), sites, wan, 0.0).map(|route| 2 * route.delay(wan));
+            let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
+            failover::Site { datacenter: sites[site].name().into(), rtt_us, linked: rtt.is_some() }
+        };
+        let known: Vec<failover::Site> = (0..sites.len()).map(known).collect();
+        let number = |name: &str| sites.iter().position(|site| site.name() == name).expect("a known datacenter");
+        let fit = |site: usize, linked: bool| {
+            let view = views[site].seen();
+            let mut instances = view.value.iter().flat_map(|value| value.instances.iter());
+            Availability::of(instances.any(|it| is_suitable(it, &[], false)), view.up && linked, site == self.own)
+        };
+        let rule = self.definitions.find(SERVICE).expect("the service fails over");
+        let others = rule.candidates(&known, sites[self.own].name(), |from| self.definitions.takes(from, SERVICE));
+        let others = others.into_iter().map(|(name, cost, linked)| Candidate {
+            fit: fit(number(&name), linked),
+            site: Some(name),
+            cost,
+        });
+        let own = Candidate { site: None, fit: fit(self.own, true), cost: 0 };
+        let candidates: Vec<Candidate> = std::iter::once(own).chain(others).collect();
+        self.machine.step(start + now, rule.hysteresis, rule.is_measured(), &candidates);
+        let chosen = self.machine.current().map_or(self.own, |name| number(name));
+        let before = std::mem::replace(&mut self.chosen, chosen);
+        if before != chosen {
+            self.trace.event(now, format_args!("dc{}: dc{chosen} answers for {SERVICE}", self.own));
+        }
+        let had_one =
+            |site: usize| views[site].seen().value.is_some() && sites[site].is_healthy_at(views[site].seen().index);
+        let is_current = |site: usize| site == self.own || views[site].seen().up && known[site].linked;
+        let healthy = self.usable().filter(|site| had_one(*site) && is_current(*site));
+        self.healthy_since =
+            healthy.map(|site| (site, self.healthy_since.get(&site).copied().unwrap_or(now))).collect();
+        self.judge(now, before, had_one(chosen));
+    }
+
+    /// In the order of the list.
+    fn usable(&self) -> impl Iterator<Item = usize> {
+        std::iter::once(self.own).chain(self.imported.iter().copied())
+    }
+
+    /// `before`: the choice until now. `had_one`: whether the view of the chosen datacenter, current or not, is of a healthy instance.
+    fn judge(&self, now: Duration, before: usize, had_one: bool) {
+        let (own, chosen) = (self.own, self.chosen);
+        let healthy_for = |site: usize| self.healthy_since.get(&site).map(|since| now - *since);
+        let mut preferred =
+            self.usable().take_while(|site| *site != chosen).filter(|site| self.is_listed || *site == own);
+        let wrong = if !self.usable().any(|site| site == chosen) {
+            "which is not imported"
+        } else if chosen != own && !had_one {
+            "which has no healthy instance"
+        } else if healthy_for(chosen).is_none() && !self.healthy_since.is_empty() {
+            "though another is known to be healthy"
+        } else if chosen != before && healthy_for(before).is_some() && healthy_for(chosen) < Some(HYSTERESIS) {
+            "before it was healthy for long enough"
+        } else if preferred.any(|site| healthy_for(site) >= Some(HYSTERESIS)) {
+            "though a preferred one is healthy again"
+        } else {
+            return;
+        };
+        panic!("dc{own} answers for {SERVICE} from dc{chosen}, {wrong}");
+    }
+
+    /// Why the answer does not come from where it should by what is registered now.
+    pub(crate) fn unsettled(&self, sites: &[Site], wan: &World) -> Option<String> {
+        let members = self.usable().filter(|site| !wan.removed.contains(site));
+        let healthy: Vec<usize> = members.filter(|site| sites[*site].is_healthy_at(u64::MAX)).collect();
+        let is_right = if healthy.contains(&self.own) {
+            self.chosen == self.own
+        } else {
+            healthy.is_empty() || healthy.contains(&self.chosen) || wan.removed.contains(&self.own)
+        };
+        (!is_right).then(|| format!("dc{} answers from dc{}, and {healthy:?} are healthy", self.own, self.chosen))
+    }
+}

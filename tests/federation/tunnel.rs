@@ -1,0 +1,181 @@
+//! Connections of a program to one in another datacenter, one after the other: the product's two ends of a flow, over the links of the
+//! simulated gateways. A flow resumes on any path; no fault lasts until an agent would give it up.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use causeway_agent::reach::flow::{FIRST_WINDOW, Flow};
+use causeway_agent::reach::frame::{Decoder, Frame};
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use crate::route::Route;
+use crate::site::{AGENT, Site};
+use crate::trace::Trace;
+use crate::world::World;
+
+/// Most bytes that a program writes: usually, and at times, so that windows fill.
+const LENGTH: u64 = 1500;
+const BULK: u64 = 4 * FIRST_WINDOW;
+/// It takes about this many steps for them.
+const STEPS: u64 = 20;
+/// A path that passes nothing for this long is given up.
+const SILENCE: Duration = Duration::from_secs(3);
+
+/// The byte that a program sends at this offset.
+fn pattern(offset: u64) -> u8 {
+    (offset.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
+}
+
+/// A program, and its agent's end of the flow.
+struct End {
+    site: usize,
+    /// Which start of the agent has it.
+    life: u64,
+    flow: Flow,
+    length: u64,
+    written: u64,
+    read: u64,
+    /// Bytes on their way to it, with the time at which they were sent.
+    coming: VecDeque<(Duration, Bytes)>,
+    decoder: Decoder,
+}
+
+impl End {
+    fn new(site: usize, sites: &[Site], rng: &mut StdRng) -> Self {
+        let most = if rng.random_bool(0.02) { BULK } else { LENGTH };
+        let (life, flow, length) = (sites[site].life(AGENT), Flow::new(FIRST_WINDOW), rng.random_range(0..most));
+        Self { site, life, flow, length, written: 0, read: 0, coming: VecDeque::new(), decoder: Decoder::default() }
+    }
+
+    /// Takes the frames that were sent before this time. The last of them may arrive in part.
+    fn receive(&mut self, before: Duration, rng: &mut StdRng) {
+        while let Some((_, waiting)) = self.coming.front_mut().filter(|(sent, _)| *sent <= before) {
+            let size = if rng.random_bool(0.2) { rng.random_range(0..=waiting.len()) } else { waiting.len() };
+            let (mut bytes, is_all) = (waiting.split_to(size), waiting.is_empty());
+            while let Some(frame) = self.decoder.next(&mut bytes).expect("an end reads what the other one sends") {
+                self.flow.receive(frame).unwrap_or_else(|why| panic!("a connection at dc{}: {why}", self.site));
+            }
+            if !is_all {
+                return;
+            }
+            self.coming.pop_front();
+        }
+    }
+
+    /// The program writes a piece, and reads what has arrived. Returns the frames to send.
+    fn run(&mut self, rng: &mut StdRng) -> Bytes {
+        let size = rng
+            .random_range(1..=1 + 2 * self.length / STEPS)
+            .min(self.length - self.written)
+            .min(self.flow.room() as u64);
+        self.flow.push((self.written..self.written + size).map(pattern).collect());
+        self.written += size;
+        if self.written == self.length {
+            self.flow.finish();
+        }
+        let before = self.read;
+        for byte in self.flow.inbox().flatten() {
+            let (site, offset) = (self.site, self.read);
+            assert_eq!(*byte, pattern(offset), "a program in dc{site} reads another byte than was written at {offset}");
+            self.read += 1;
+        }
+        self.flow.consume((self.read - before) as usize);
+        let mut frames = BytesMut::new();
+        self.flow.fill(&mut frames, usize::MAX, true);
+        frames.freeze()
+    }
+}
+
+/// See the module.
+pub(crate) struct Tunnel {
+    between: [usize; 2],
+    ends: Option<[End; 2]>,
+    /// The path, and when it last passed data both ways.
+    route: Option<(Route, Duration)>,
+    /// When the last connection ended that was carried whole.
+    carried: Duration,
+    trace: Trace,
+}
+
+impl Tunnel {
+    /// Connections from the agent of the first datacenter to that of the second.
+    pub(crate) fn new(between: [usize; 2], trace: Trace) -> Self {
+        Self { between, ends: None, route: None, carried: Duration::ZERO, trace }
+    }
+
+    /// Advances by one step.
+    pub(crate) fn step(&mut self, now: Duration, sites: &[Site], wan: &mut World) {
+        if self.ends.iter().flatten().any(|end| end.life != sites[end.site].life(AGENT)) {
+            // The flow was lost with an agent's memory.
+            (self.ends, self.route) = (None, None);
+        }
+        if self.route.as_ref().is_some_and(|(route, heard)| !route.is_whole(sites, wan) || now > *heard + SILENCE) {
+            self.trace.event(now, format_args!("a connection between {:?} loses its path", self.between));
+            self.route = None;
+            for end in self.ends.iter_mut().flatten() {
+                end.flow.disconnected();
+                (end.coming, end.decoder) = Default::default();
+            }
+        }
+        if self.route.is_none() {
+            self.connect(now, sites, wan);
+        }
+        let Some(ends) = &mut self.ends else { return };
+        if let Some((route, heard)) = &mut self.route {
+            let passes = [route.passes_in(sites, wan), route.passes_out(sites, wan)];
+            for (end, _) in ends.iter_mut().zip(passes).filter(|(_, passes)| *passes) {
+                end.receive(now.saturating_sub(route.delay(wan)), &mut wan.rng);
+            }
+            if passes == [true; 2] {
+                *heard = now;
+            }
+        }
+        for i in (0..2).filter(|i| sites[self.between[*i]].runs(AGENT)) {
+            let frames = ends[i].run(&mut wan.rng);
+            if !frames.is_empty() {
+                ends[1 - i].coming.push_back((now, frames));
+            }
+        }
+        if ends.iter().all(|end| end.flow.is_over()) {
+            let (read, written) = ([ends[0].read, ends[1].read], [ends[1].length, ends[0].length]);
+            assert_eq!(read, written, "a connection between {:?} ends without all that was written", self.between);
+            (self.ends, self.route, self.carried) = (None, None, now);
+        }
+    }
+
+    /// Resumes the flow, or opens the next one, if there is a path.
+    fn connect(&mut self, now: Duration, sites: &[Site], wan: &mut World) {
+        let chance = wan.rng.random();
+        let route = Route::find(self.between[0], (self.between[1], AGENT), sites, wan, chance);
+        let Some(route) = route.filter(|route| route.passes_out(sites, wan) && route.passes_in(sites, wan)) else {
+            return;
+        };
+        self.route = Some((route, now));
+        let positions = match &mut self.ends {
+            // An end that is done forgets the flow, though its last acknowledgement may be lost.
+            Some(ends) if ends.iter().any(|end| end.flow.is_over()) => {
+                for end in ends.iter_mut().filter(|end| !end.flow.is_over()) {
+                    assert!(end.flow.forgotten(), "a connection at dc{} is reset after its regular end", end.site);
+                }
+                return;
+            }
+            Some(ends) => ends.each_mut().map(|end| end.flow.position()),
+            None => {
+                let [near, far] = self.ends.insert(self.between.map(|site| End::new(site, sites, &mut wan.rng)));
+                far.flow.connected(near.flow.open()).expect("a flow opens");
+                return near.flow.receive(Frame::Ack(far.flow.position())).expect("a flow is accepted");
+            }
+        };
+        for (end, other) in self.ends.iter_mut().flatten().zip(positions.into_iter().rev()) {
+            end.flow.connected(other).unwrap_or_else(|why| panic!("a connection at dc{} resumes: {why}", end.site));
+        }
+    }
+
+    /// Why connections do not work again yet; `healed`: when the faults ended.
+    pub(crate) fn unsettled(&self, healed: Duration, wan: &World) -> Option<String> {
+        let are_members = self.between.iter().all(|site| !wan.removed.contains(site));
+        (are_members && self.carried < healed).then(|| format!("no connection between {:?} has ended", self.between))
+    }
+}
