@@ -115,6 +115,18 @@ async fn echo(listener: TcpListener) {
     }
 }
 
+/// Waits until the listeners are as `holds` wants them.
+#[track_caller]
+fn until<'a>(reach: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
+    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + PATIENCE);
+    async move {
+        while !holds().await {
+            assert!(Instant::now() < deadline, "{caller}: {:?}", reach.list());
+            sleep(PAUSE).await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -186,8 +198,9 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     };
     let ((), received) = timeout(PATIENCE, async { tokio::join!(write, read) }).await.unwrap();
     assert!(received == sent, "every byte, once and in order");
-    let listed = reach.list();
-    let counts = &listed[0].counts;
+    // Bytes are counted after they were written to the program, which may have read them by then.
+    until(&reach, async || reach.list()[0].counts.received >= 3_000_000).await;
+    let counts = reach.list().remove(0).counts;
     assert_eq!((counts.open, counts.total, counts.refused), (1, 1, 0));
     assert_eq!((counts.sent, counts.received), (3_000_000, 3_000_000));
 
@@ -235,32 +248,24 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let one_more = async { TcpStream::connect((at, port)).await?.read_u8().await };
     let end = timeout(PATIENCE, one_more).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
-    while !reach.list().iter().any(|of| of.counts.error.as_ref().is_some_and(|why| why.contains("reached its limit"))) {
-        assert!(std::time::Instant::now() < deadline, "{:?}", reach.list());
-        sleep(PAUSE).await;
-    }
+    let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|why| why.contains("reached its limit"));
+    until(&reach, async || reach.list().iter().any(is_limited)).await;
     drop((member, other));
 
     // A local service that is about to start finds its port free.
     drop(further);
     local.lock().unwrap().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
-    while !reach.list().iter().any(|of| of.failed.iter().any(|(_, why)| why.contains("is left to a service"))) {
-        assert!(std::time::Instant::now() < deadline, "{:?}", reach.list());
-        sleep(PAUSE).await;
-    }
-    while TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_err() {
-        assert!(std::time::Instant::now() < deadline, "{:?}", reach.list());
-        sleep(PAUSE).await;
-    }
+    let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, why)| why.contains("is left to a service"));
+    until(&reach, async || reach.list().iter().any(is_left)).await;
+    until(&reach, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
 
     servers.exported.store(false, Ordering::SeqCst);
     let end = timeout(PATIENCE, socket.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
-    while reach.look("dc2", Kind::Service, "db") != Some(Addressing::Direct) {
-        assert!(std::time::Instant::now() < deadline, "{:?}", reach.list());
-        sleep(PAUSE).await;
-    }
-    assert!(TcpStream::connect((at, port)).await.is_err(), "refused at once");
+    until(&reach, async || reach.look("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
+    // The listener's own task closes it, which may be after the name has its real address again.
+    let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    until(&reach, async || TcpStream::connect((at, port)).await.is_err_and(is_refused)).await;
     stop.cancel();
 }
 
