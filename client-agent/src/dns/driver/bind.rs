@@ -24,19 +24,21 @@ pub(super) fn both(addr: SocketAddr, workers: usize) -> Result<(TcpListener, Vec
         let at = listener.local_addr().map_err(failed("TCP"))?;
         // First binds without sharing, so that another process on the port is detected.
         match udp(at, false) {
-            Ok(probe) if workers == 1 || !cfg!(target_os = "linux") => {
-                return Ok((listener, vec![AnswerSocket::new(probe).map_err(failed("UDP"))?]));
-            }
-            Ok(probe) => drop(probe),
-            Err(error) if tries > 0 && error.kind() == io::ErrorKind::AddrInUse => continue,
+            Ok(first) => return Ok((listener, shared(first, workers).map_err(failed("UDP"))?)),
+            Err(error) if tries > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
             Err(error) => return Err(failed("UDP")(error)),
         }
-        let sockets = (0..workers)
-            .map(|_| udp(at, true).and_then(AnswerSocket::new))
-            .collect::<io::Result<Vec<_>>>()
-            .map_err(failed("UDP"))?;
-        return Ok((listener, sockets));
     }
+}
+
+/// `first` and further sockets on its port. It stays bound meanwhile, so that nobody else can take the port.
+fn shared(first: std::net::UdpSocket, workers: usize) -> io::Result<Vec<AnswerSocket>> {
+    let at = first.local_addr()?;
+    let further = if cfg!(target_os = "linux") { workers.saturating_sub(1) } else { 0 };
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(&first).set_reuse_port(further > 0)?;
+    let all = std::iter::once(Ok(first)).chain((0..further).map(|_| udp(at, true)));
+    all.map(|socket| AnswerSocket::new(socket?)).collect()
 }
 
 pub(super) fn tcp(addr: SocketAddr) -> io::Result<TcpListener> {
