@@ -111,7 +111,10 @@ mod tests {
         };
         let (outcome, ()) = tokio::join!(run(&address, None, ""), server);
         assert_eq!(outcome, Outcome::critical("HTTP2 ping failed: the answer is not HTTP/2"));
-        drop(listener);
+        // Bound without listening. A closed listener may live on in a child of another test.
+        let refuses = tokio::net::TcpSocket::new_v4().unwrap();
+        refuses.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = refuses.local_addr().unwrap().to_string();
         let outcome = run(&address, None, "").await;
         assert_eq!(outcome.output, format!("HTTP2 ping failed: dial tcp {address}: connect: connection refused"));
     }

@@ -36,11 +36,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("systemctl");
         // Prints the name of the unit as its state, and fails unless it is `active`, as systemctl does.
-        std::fs::write(
-            &program,
-            "#!/bin/sh\ntest \"$1 $2\" = 'is-active --' || exit 9\necho \"$3\"\ntest \"$3\" = active || exit 3\n",
-        )
-        .unwrap();
+        let text =
+            "#!/bin/sh\ntest \"$1 $2\" = 'is-active --' || exit 9\necho \"$3\"\ntest \"$3\" = active || exit 3\n";
+        // Written by another process: a child of another test would inherit the open file, and make it busy.
+        let mut write = std::process::Command::new("sh");
+        assert!(write.args(["-c", r#"printf %s "$0" >"$1""#, text]).arg(&program).status().unwrap().success());
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         for (unit, status) in [
             ("active", Status::Passing),

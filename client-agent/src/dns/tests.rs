@@ -359,9 +359,14 @@ async fn changes_reach_ready_answers() {
 
 /// Starts a recursor that answers SERVFAIL or (`good`) an address. `cut`: its responses over UDP are truncated.
 async fn recursor(good: bool, cut: bool) -> super::Recursor {
-    let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = tcp.local_addr().unwrap();
-    let udp = UdpSocket::bind(at).await.unwrap();
+    // A port that is free for TCP may be in use for UDP.
+    let (tcp, udp, at) = loop {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = tcp.local_addr().unwrap();
+        if let Ok(udp) = UdpSocket::bind(at).await {
+            break (tcp, udp, at);
+        }
+    };
     let reply = move |bytes: &[u8], udp: bool| {
         let mut message = Message::from_vec(bytes).unwrap().into_response();
         if !good {
@@ -557,11 +562,15 @@ fn shape(bytes: &[u8]) -> (Vec<String>, Vec<String>, String) {
     (sorted(&message.answers), sorted(&message.additionals), header)
 }
 
+/// The same in each run, unless `SEED` chooses another.
+fn seed() -> u64 {
+    std::env::var("SEED").map_or(0, |seed| seed.parse().expect("SEED is a number"))
+}
+
 /// Cached responses equal new ones: the same records if all fit, the same number if not.
 #[tokio::test]
 async fn ready_made_equals_made_anew() {
-    let seed: u64 = rand::random();
-    println!("seed {seed}");
+    let seed = seed();
     let mut rng = SmallRng::seed_from_u64(seed);
     let fake = Fake::new();
     for service in 0..12 {
@@ -638,8 +647,7 @@ async fn ready_made_equals_made_anew() {
 /// Random changes to packets never cause a panic, a response to a response, or an invalid response.
 #[tokio::test]
 async fn noise() {
-    let seed: u64 = rand::random();
-    println!("seed {seed}");
+    let seed = seed();
     let mut rng = SmallRng::seed_from_u64(seed);
     let s = stage(config());
     ask(s.at, "web.service.consul.", RecordType::A, None).await;

@@ -222,23 +222,33 @@ async fn a_restart_finds_the_others_by_its_file() {
     let b = Node::start(with_file.clone()).await;
     assert_eq!(b.join(&a).await, Ok(1));
     b.kill().await;
-    let known = file::load(&path).unwrap();
-    assert_eq!(known.peers, [(a.addr().parse().unwrap(), "a".to_owned())]);
+    // A node that stops does not wait long for a slow disk.
+    let saved = async |after: u64, peers: &[(SocketAddr, String)]| {
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        loop {
+            match file::load(&path) {
+                Ok(saved) if saved.generation > after && saved.peers == peers => return saved.generation,
+                other => assert!(tokio::time::Instant::now() < deadline, "{other:?}"),
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let known = [(a.addr().parse().unwrap(), "a".to_owned())];
+    let first = saved(0, &known).await;
     let b = Node::start(with_file.clone()).await;
     b.sees("a", MemberStatus::Alive).await;
     a.sees_that("b", |m| m.is_alive() && m.addr.port() == b.gossip.port()).await;
     // A node that left does not rejoin by itself,
     b.gossip.leave().await;
     b.kill().await;
-    let left = file::load(&path).unwrap();
-    assert!(left.peers.is_empty() && left.generation > known.generation);
+    let second = saved(first, &[]).await;
     // unless it is configured to.
     with_file.rejoin_after_leave = true;
     let b = Node::start(with_file.clone()).await;
     assert_eq!(b.join(&a).await, Ok(1));
     b.gossip.leave().await;
     b.kill().await;
-    assert_eq!(file::load(&path).unwrap().peers, known.peers);
+    saved(second, &known).await;
     let b = Node::start(with_file).await;
     b.sees("a", MemberStatus::Alive).await;
     b.kill().await;
