@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::rogue::Rogue;
+use crate::rogue::{Rogue, both_transports};
 use crate::support::*;
 use crate::wan::Wan;
 use causeway_certs::authority::Authority;
@@ -198,16 +198,6 @@ fn issued_by(authority: &Authority, ago: Duration) -> Issued {
     authority.issue(&subject, 1, SystemTime::now() - ago).unwrap()
 }
 
-/// TCP and UDP sockets on one port.
-async fn port() -> (TcpListener, UdpSocket) {
-    loop {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        if let Ok(socket) = UdpSocket::bind(listener.local_addr().unwrap()).await {
-            return (listener, socket);
-        }
-    }
-}
-
 /// Covers the certificate of the running gateway itself, and the one of a gateway that it dials.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_certificate_is_named_at_both_ends() {
@@ -232,7 +222,7 @@ async fn an_expired_certificate_is_named_at_both_ends() {
     let mut tls = versions.unwrap().with_no_client_auth().with_single_cert(chain, key).unwrap();
     tls.alpn_protocols = [&b"causeway-wan/1"[..], b"causeway-wan-tcp/1"].map(<[u8]>::to_vec).to_vec();
     let tls = Arc::new(tls);
-    let (listener, socket) = port().await;
+    let (listener, socket) = both_transports("127.0.0.1:0").await;
     let at = listener.local_addr().unwrap();
     let quic = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(Arc::clone(&tls)).unwrap()));
     let runtime = Arc::new(quinn::TokioRuntime);

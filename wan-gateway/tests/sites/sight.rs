@@ -138,12 +138,17 @@ async fn connections_are_traced_on_demand() {
     until("a trace of what was dialled", || traces(&here).1 > 2000).await;
     one.gateway().set_qlog(None);
     // A dial that lost its race leaves a short trace.
-    let files = std::fs::read_dir(&here).unwrap().map(|e| std::fs::read_to_string(e.unwrap().path()).unwrap());
-    let text = files.max_by_key(String::len).unwrap();
+    let mut text = String::new();
+    until("a trace whose last record is written", || {
+        let files = std::fs::read_dir(&here).unwrap().map(|e| std::fs::read_to_string(e.unwrap().path()).unwrap());
+        text = files.max_by_key(String::len).unwrap();
+        text.ends_with('\n') && text.contains("recovery:metrics_updated")
+    })
+    .await;
     let mut records = text.split_terminator('\n');
     let first = records.next().unwrap();
     assert!(first.starts_with("\u{1e}{") && first.contains("\"qlog_version\""), "{first}");
-    assert!(records.clone().count() > 5 && text.contains("recovery:metrics_updated"), "{text}");
+    assert!(records.clone().count() > 5, "{text}");
     assert!(records.all(|r| r.starts_with("\u{1e}{") && r.ends_with('}')), "{text}");
     assert!(!text.contains("causeway.kv"), "no payload in traces");
 }

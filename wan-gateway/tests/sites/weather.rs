@@ -27,7 +27,7 @@ async fn s4_udp_that_dies_fails_no_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s5_bursts_of_loss_disconnect_nobody() {
-    let (_federation, wan, one, two) = pair().await;
+    let (_federation, wan, one, two) = pair_over_quic().await;
     wan.delay(ms(150), Duration::ZERO);
     pass(ms(1500)).await;
     let links = wan.handshakes();

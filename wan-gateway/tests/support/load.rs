@@ -129,6 +129,13 @@ pub async fn pair() -> (Federation, Wan, Site, Site) {
     (federation, wan, one, two)
 }
 
+/// As [`pair`], for tests that count handshakes: on a busy machine TCP may win, and QUIC is then dialled again seconds later.
+pub async fn pair_over_quic() -> (Federation, Wan, Site, Site) {
+    let (federation, wan, one, two) = pair().await;
+    until("a link over QUIC", || one.path("dc2") == "quic").await;
+    (federation, wan, one, two)
+}
+
 /// dc1 and dc2 have a single link, for tests that count calls: with a standby link, an unanswered call is sent over both.
 pub async fn one_link() -> (Federation, Wan, Site, Site) {
     let (federation, wan, one, two) = through(|wan| wan.block_tcp(true)).await;

@@ -97,9 +97,8 @@ pub struct Silent {
 
 impl Silent {
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
+        let (listener, socket) = both_transports("0.0.0.0:0").await;
         let port = listener.local_addr().unwrap().port();
-        let socket = UdpSocket::bind(("0.0.0.0", port)).await.unwrap();
         let (quic, tcp) = (Arc::<Mutex<BTreeSet<Vec<u8>>>>::default(), Arc::<AtomicUsize>::default());
         let (ids, opened) = (Arc::clone(&quic), Arc::clone(&tcp));
         let packets = tokio::spawn(async move {
@@ -131,5 +130,15 @@ impl Silent {
 impl Drop for Silent {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// TCP and UDP sockets on one port of this address, whose port is 0. A port that is free for TCP may be in use for UDP.
+pub async fn both_transports(any_port: &str) -> (TcpListener, UdpSocket) {
+    loop {
+        let listener = TcpListener::bind(any_port).await.unwrap();
+        if let Ok(socket) = UdpSocket::bind(listener.local_addr().unwrap()).await {
+            return (listener, socket);
+        }
     }
 }

@@ -20,7 +20,7 @@ pub async fn pass(time: Duration) {
 
 /// The NAT in front of dc1 loses its mapping repeatedly. The link survives.
 pub async fn nat_forgets(times: usize) -> Figures {
-    let (_federation, wan, one, two) = pair().await;
+    let (_federation, wan, one, two) = pair_over_quic().await;
     let links = wan.handshakes();
     let load = Load::start(both(&one, &two), ms(20));
     for _ in 0..times {
@@ -90,7 +90,7 @@ pub async fn udp_dies() -> (Figures, Duration) {
 
 /// Satellite link with a round trip of 1 s and 7 % loss each way. The link survives.
 pub async fn satellite(time: Duration) -> Figures {
-    let (_federation, wan, one, two) = pair().await;
+    let (_federation, wan, one, two) = pair_over_quic().await;
     wan.delay(ms(500), Duration::ZERO);
     wan.loss(70);
     pass(ms(3000)).await;
