@@ -143,15 +143,16 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     assert_eq!(touched(&first), ended, "the watch of before has ended");
     wait("metrics without it", SOON, || if members(&node)? { Err("still there".into()) } else { Ok(()) });
     // A separate reload, since the server may notice a closed connection only after it has accepted the next one. One connection is held,
-    // so that the next exceeds the limit.
+    // so that the next exceeds the limit: a new one each time, since it may itself be refused for that reason.
     node.write_config(&config(&node, &with("limits", json!({"http_max_conns_per_client": 1}))));
     node.put("/v1/agent/reload", "").ok().unwrap();
-    let held = std::net::TcpStream::connect(("127.0.0.1", node.http)).unwrap();
-    wait("the bound on connections", SOON, || match node.get("/v1/agent/self").code {
-        429 => Ok(()),
-        code => Err(code.to_string()),
+    wait("the bound on connections", SOON, || {
+        let _held = std::net::TcpStream::connect(("127.0.0.1", node.http)).unwrap();
+        match node.get("/v1/agent/self").code {
+            429 => Ok(()),
+            code => Err(code.to_string()),
+        }
     });
-    drop(held);
     let warned = "restart to apply changes of these keys keys=telemetry.prometheus_retention_time";
     assert!(node.log().contains(warned), "what is not taken up is said");
 }

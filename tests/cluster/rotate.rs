@@ -310,7 +310,10 @@ fn a_gateway_that_holds_up_the_rotation_says_so_at_once() {
             text => Err(format!("{text}\n{}", second.log())),
         });
     }
-    assert!(second.log().contains("put the new key into dc2/ca-key.pem"), "{}", second.log());
+    wait("a line in its log", SOON, || match second.log() {
+        log if log.contains("put the new key into dc2/ca-key.pem") => Ok(()),
+        log => Err(log),
+    });
 
     // As the messages say.
     fs::copy(&new, &copy).unwrap();

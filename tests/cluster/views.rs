@@ -80,7 +80,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         c["gateway"]["peers"] = json!([wan.addr.to_string()]);
     });
     for node in &mut federation.nodes {
-        node.start_quietly();
+        node.launch(if node.name == "dc2-gateway" { "debug" } else { "warn" });
     }
     federation.settle();
     let (here, there) = (federation.agent("dc1"), federation.node("dc2-server-1"));
@@ -106,13 +106,13 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
 
     // A change is pushed to a view and to a blocking query, even while nothing from dc1 reaches dc2.
     let index = here.get(WEB).ok().unwrap().index();
-    let calls = || metric(federation.node("dc2-gateway"), "causeway_gateway_calls_in_total{datacenter=\"dc1\"}");
-    let before = calls().unwrap();
+    // Other calls cross the link as well, so this one is recognised by its trace.
+    let trace = "0af7651916cd43dd8448eb211c80319c";
+    let (path, parent) = (format!("{WEB}&index={index}&wait=10m"), format!("00-{trace}-b7ad6b7169203331-01"));
     std::thread::scope(|scope| {
-        let blocked = scope.spawn(|| here.get(&format!("{WEB}&index={index}&wait=10m")));
-        wait("the blocking query at dc2", SOON, || match calls() {
-            Some(now) if now > before => Ok(()),
-            other => Err(format!("{other:?}")),
+        let blocked = scope.spawn(|| http::request_with(here.http, "GET", &path, &[("traceparent", &parent)], b""));
+        wait("the blocking query at dc2", SOON, || {
+            if federation.node("dc2-gateway").log().contains(trace) { Ok(()) } else { Err("no such line".into()) }
         });
         wan.hush(Some(Way::Back));
         register(there, 1);
