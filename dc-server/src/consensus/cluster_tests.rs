@@ -303,6 +303,8 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
     let Member { consensus, gate, dir } = b;
     consensus.stop().await;
     drop((consensus, gate));
+    // On a busy machine it may have asked before it stopped.
+    a.gate.seen.send_modify(|seen| seen.candidates.clear());
     let b = lan.open(2, dir, 1).await;
     // Nobody reaches it, so it hears of no leader, but it reaches everyone.
     lan.0.lock().unwrap().remove(&address(2));
@@ -338,6 +340,20 @@ async fn leadership_is_handed_to_a_server_that_answers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
     let [leader, stays, leaves] = Lan::default().cluster(SLOWLY).await;
+    let voters = voters_after_half_a_removal(&leader, &stays, leaves.consensus.id()).await;
+    assert_eq!(voters, [leader.consensus.id(), stays.consensus.id()].into());
+}
+
+/// The server that was to be removed may have been elected since. It must not remove itself without handing over.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn half_a_removal_of_the_leader_is_taken_back() {
+    let all = Lan::default().cluster(SLOWLY).await;
+    let voters = voters_after_half_a_removal(&all[0], &all[1], all[0].consensus.id()).await;
+    assert_eq!(voters, all.iter().map(|member| member.consensus.id()).collect());
+}
+
+/// Gives up the removal of a voter while `stays` holds it up, and lets the leader's rules mend that.
+async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u64) -> BTreeSet<u64> {
     let (consensus, mut metrics) = (&leader.consensus, leader.consensus.metrics());
     stays.gate.hold(false);
     let mut joint = async |wanted: bool| {
@@ -346,7 +362,7 @@ async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
         }
     };
     tokio::select! {
-        done = change(consensus, Change::Remove(leaves.consensus.id())) => panic!("without a quorum: {done:?}"),
+        done = change(consensus, Change::Remove(leaves)) => panic!("without a quorum: {done:?}"),
         () = soon("a joint configuration", joint(true)) => {}
     }
     stays.gate.let_all_go();
@@ -358,8 +374,8 @@ async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
     assert_eq!(next(now + SOON), Some(Change::Finish));
     change(consensus, Change::Finish).await.unwrap();
     soon("a uniform configuration", joint(false)).await;
-    assert_eq!(configuration(consensus).voters, [consensus.id(), stays.consensus.id()].into());
     assert_eq!(next(now + SOON), None);
+    configuration(consensus).voters
 }
 
 /// A check made before the level rises would admit a server that cannot read the log.

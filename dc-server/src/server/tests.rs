@@ -633,6 +633,7 @@ async fn one_directory_serves_one_process() {
     assert!(error.to_string().contains("another process uses this data directory"), "{error}");
     let world2 = world();
     site.kill(0).await;
+    site.wait_unlocked(0).await;
     let other = ServerConfig { node_uuid: uuid(5), ..config };
     let error = Server::start(other, world2).await.err().unwrap();
     assert!(error.to_string().contains("node-id"), "{error}");
