@@ -19,6 +19,8 @@ pub struct Samples {
 
 /// Offset of the port of the first `web` instance from its agent's HTTP port, if that is free: the README names it.
 const WEB: u16 = 200;
+/// Timeout of a registration. The agent itself waits up to 5 s for the catalog before it answers.
+const REGISTER: Duration = Duration::from_secs(30);
 
 /// Starts the listeners, which run as long as the runtime, and registers them.
 pub async fn register(layout: &Layout) -> Result<Samples, String> {
@@ -44,7 +46,7 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             let body =
                 json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
             let path = "/v1/agent/service/register?replace-existing-checks=true";
-            let answer = ask(site.agent().http, "PUT", path, body.to_string(), Duration::from_secs(5)).await?;
+            let answer = ask(site.agent().http, "PUT", path, body.to_string(), REGISTER).await?;
             if answer.code != 200 {
                 return Err(format!("sample {id} in {}: {}", site.name, String::from_utf8_lossy(&answer.body)));
             }
