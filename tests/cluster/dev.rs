@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
-use crate::harness::{Dir, SOON, causeway, dns, free_ports, http, signal, wait};
+use crate::harness::{Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait};
 use hickory_proto::rr::{RData, RecordType};
 
 struct Dev {
@@ -78,8 +78,8 @@ impl Drop for Dev {
 #[test]
 fn dev_starts_answers_ends_and_finds_its_state_again() {
     let dir = Dir::new("dev");
-    // Each datacenter takes the next port.
-    let (http_port, dns_port, base) = (free_ports(2), free_ports(2), free_ports(80));
+    // Each datacenter takes the next port, and its first `web` one that is 200 above that of HTTP.
+    let (http_port, dns_port, base) = (free_ports_with_others_at(2, 200), free_ports(2), free_ports(80));
     let mut dev = Dev::start(&dir, http_port, dns_port, base, "2");
     for words in ["leader elected", "members joined", "linked with 1 other datacenter", "sample services registered"] {
         dev.expect(words);
@@ -126,6 +126,11 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     if let Ok(said) = Command::new("curl").args(line.split_whitespace().skip(1)).output() {
         assert!(said.stdout.ends_with(b"of dc2\n"), "{line}: {said:?}");
     }
+    // The printed commands need no `causeway` on the PATH.
+    let line = dev.expect(" kv put ");
+    let said = Command::new("/bin/sh").args(["-c", &line]).env("PATH", "/nonexist").output().unwrap();
+    assert!(said.status.success(), "{line}: {said:?}");
+    assert_eq!(http::request(http_port, "GET", "/v1/kv/greeting?dc=dc2&raw", b"").text(), "hello");
     assert_eq!(http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(), "true");
     http::request(http_port + 1, "PUT", "/v1/agent/service/maintenance/web-1?enable=true&reason=test", b"")
         .ok()

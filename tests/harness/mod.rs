@@ -147,6 +147,22 @@ pub fn free_ports(count: u16) -> u16 {
     }
 }
 
+/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`BLOCK`], are not handed out either.
+pub fn free_ports_with_others_at(count: u16, distance: u16) -> u16 {
+    loop {
+        let first = free_ports(count);
+        let mut ports = PORTS.lock().unwrap();
+        match TcpListener::bind((Ipv4Addr::LOCALHOST, first - first % BLOCK + distance)) {
+            Ok(held) => ports.held.push(held),
+            Err(_) => {
+                ports.next_block();
+                continue;
+            }
+        }
+        return first;
+    }
+}
+
 /// Role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {

@@ -2,6 +2,7 @@
 
 mod agent_api;
 mod health;
+mod hints;
 mod layout;
 mod processes;
 mod progress;

@@ -6,6 +6,7 @@ use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use super::agent_api::get;
+use super::hints;
 use super::layout::{Layout, Node};
 use super::progress::say;
 use crate::command::cli::{Input, columns, print_out};
@@ -91,7 +92,6 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
     for node in layout.nodes() {
         running.push(start(node)?);
     }
-    let dcs = layout.names();
     say(began, "dev", &format!("{} processes started: per datacenter 3 servers, 1 gateway, 1 agent", running.len()));
 
     let mut interrupt = Box::pin(interrupted());
@@ -109,7 +109,7 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
     let samples = super::samples::register(&layout).await?;
     let count = samples.count;
     say(began, "dev", &format!("{count} sample services registered in each: web (2 instances), db, cache"));
-    print_hints(&layout, &running, &dcs, samples.web);
+    print_hints(&layout, &running, samples.web);
 
     let mut watchers = tokio::task::JoinSet::new();
     if !setup.quiet {
@@ -211,17 +211,8 @@ async fn come_up(layout: &Layout, running: &mut [Running], began: Instant) -> Re
     Ok(())
 }
 
-fn print_hints(layout: &Layout, running: &[Running], dcs: &[String], web: u16) {
-    let last = dcs.last().unwrap_or(&dcs[0]);
-    let first = layout.sites[0].agent();
-    let other = dcs.get(1).unwrap_or(&dcs[0]);
-    let mut text = format!(
-        "\nSee it: http://127.0.0.1:{http}/ui/\n\nTry:\n  dig @127.0.0.1 -p {dns} web.service.{other}.consul SRV\n  dig @127.0.0.1 -p {dns} web.service.consul +short\n  curl http://$(dig @127.0.0.1 -p {dns} web.service.{last}.consul +short):{web}    (by way of the gateways)\n  kdig @127.0.0.1 -p {tls} +tls web.service.consul    (or +quic; over HTTPS: -p {https} +https)\n  curl --doh-insecure --doh-url https://127.0.0.1:{https}/dns-query http://web.service.{last}.consul:{web}\n  curl 'http://127.0.0.1:{http}/v1/health/service/web?dc={other}&passing&pretty'\n  causeway members -http-addr 127.0.0.1:{http}; causeway members -wan -http-addr 127.0.0.1:{http}\n  causeway kv put -http-addr 127.0.0.1:{http} -datacenter {other} greeting hello\n  causeway maint -http-addr 127.0.0.1:{http} -service web-1 -enable    (and see the answers change)\n\n",
-        dns = first.dns,
-        tls = first.dns_tls,
-        https = first.dns_https,
-        http = first.http,
-    );
+fn print_hints(layout: &Layout, running: &[Running], web: u16) {
+    let mut text = hints::examples(layout, web);
     let mut rows = vec![["Process", "PID", "HTTP", "DNS", "Log"].map(str::to_owned).to_vec()];
     for r in running {
         let pid = r.child.id().map(|p| p.to_string()).unwrap_or_default();
@@ -245,9 +236,10 @@ fn report_ends(running: &mut [Running], began: Instant) {
                 began,
                 &r.node.datacenter,
                 &format!(
-                    "{} ended ({status}); start it again: causeway agent -config-file {}",
+                    "{} ended ({status}); start it again: {} agent -config-file {}",
                     r.node.name,
-                    r.node.config_path().display()
+                    hints::program(),
+                    hints::quoted(&r.node.config_path())
                 ),
             );
         }
