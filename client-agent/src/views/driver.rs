@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "reads the clock, draws chances and owns the stream tasks")]
 
 mod follow;
+pub(super) mod outage;
 mod written;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::follow::{Subject, keep};
+use self::outage::Outages;
 use super::expiring_cache::ExpiringCache;
 use super::reverse::{Catalog, Owners, Reverse};
 use super::saved::driver::{SAVE_EVERY, SavedFile};
@@ -76,6 +78,7 @@ struct Inner {
     names: Table<NamesView>,
     failures: Mutex<ExpiringCache<ViewError>>,
     absences: Mutex<ExpiringCache<u64>>,
+    outages: Outages,
     reverse: Reverse,
     /// Copies of views of other datacenters.
     saved: SavedFile,
@@ -137,6 +140,7 @@ impl Views {
             names: Table::new(most.min(1024)),
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
+            outages: Outages::default(),
             reverse: Reverse::default(),
             saved: SavedFile::default(),
             absent_version: Arc::new(ViewVersion::new(started)),

@@ -18,6 +18,7 @@ use tracing::Instrument;
 use super::super::table::Slot;
 use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
 use super::super::{MAX_MESSAGE, ViewError};
+use super::outage::Outage;
 use super::{Inner, Topic, copy, fact_key, key, lock};
 
 /// How long the absence of a name is cached.
@@ -61,13 +62,14 @@ pub(super) async fn keep<C: Topic>(
     let mut attempt = 0_u32;
     let born = Instant::now();
     let mut heard = born;
+    let mut outage: Option<Arc<Outage>> = None;
     loop {
         // Only the first stream belongs to the trace of that lookup.
         let trace = trace.take().unwrap_or_else(|| Trace::begin(rand::random(), rand::random())).child(rand::random());
         let (id, own) = (trace.id(), trace.span());
         let span =
             tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
-        let follow = follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut heard);
+        let follow = follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut heard, &mut outage);
         let end = tokio::select! {
             biased;
             () = slot.cancel.cancelled() => {
@@ -98,6 +100,10 @@ pub(super) async fn keep<C: Topic>(
             }
             End::Broken(error) => (error, false),
         };
+        let is_outage = dc != inner.datacenter && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
+        if let Some(outage) = outage.take_if(|_| !is_outage) {
+            outage.answered();
+        }
         if machine.broken(error.reason()) == Effect::Publish {
             tracing::debug!(datacenter = dc, topic = spelled, %error, "view stream failed; serving its last content");
             slot.publish(machine.state());
@@ -117,15 +123,18 @@ pub(super) async fn keep<C: Topic>(
             return;
         }
         attempt = attempt.saturating_add(1);
-        tokio::select! {
-            biased;
-            () = slot.cancel.cancelled() => {}
-            () = sleep(backoff(attempt, rand::random())) => {}
+        let pause = backoff(attempt, rand::random());
+        // A view without content does not queue, since a lookup waits for it.
+        if is_outage && machine.is_whole() {
+            let outage = outage.get_or_insert_with(|| inner.outages.of(&dc));
+            slot.cancel.run_until_cancelled(outage.wait(pause, rand::random())).await;
+        } else {
+            slot.cancel.run_until_cancelled(sleep(pause)).await;
         }
     }
 }
 
-/// Follows one stream to its end.
+/// Follows one stream to its end. `outage`: the one that this view waited for, which a stream ends.
 #[allow(clippy::too_many_arguments, reason = "the state of one stream, which lives in its task")]
 async fn follow<C: Topic>(
     inner: &Inner,
@@ -136,6 +145,7 @@ async fn follow<C: Topic>(
     machine: &mut Machine<C>,
     attempt: &mut u32,
     heard: &mut Instant,
+    outage: &mut Option<Arc<Outage>>,
 ) -> End {
     let is_remote = dc != inner.datacenter;
     let meta = Meta {
@@ -162,6 +172,9 @@ async fn follow<C: Topic>(
         }
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
+            if let Some(outage) = outage.take() {
+                outage.answered();
+            }
             let age = meta::last_known(response.metadata().as_ref()).unwrap_or_default();
             machine.opened(clock::now(), age, AnswerMeta::of(&response).last_contact);
             response.into_inner()

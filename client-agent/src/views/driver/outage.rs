@@ -1,0 +1,108 @@
+//! Paces the retries of all views of a datacenter that does not answer, so that an outage costs the same for one view as for thousands.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::lock;
+
+/// Minimum time between two retries, of whichever views.
+pub(in super::super) const PACE: Duration = Duration::from_millis(200);
+/// Mean time between the subscriptions of views that waited, once the datacenter answers.
+const SPREAD: Duration = Duration::from_micros(500);
+
+/// The outages that views wait for, by datacenter.
+#[derive(Default)]
+pub(super) struct Outages(Mutex<HashMap<String, Weak<Outage>>>);
+
+impl Outages {
+    /// The outage of a datacenter. It lasts as long as a view holds it.
+    pub(super) fn of(&self, dc: &str) -> Arc<Outage> {
+        let mut outages = lock(&self.0);
+        if let Some(outage) = outages.get(dc).and_then(Weak::upgrade) {
+            return outage;
+        }
+        outages.retain(|_, outage| outage.strong_count() > 0);
+        let outage = Arc::new(Outage { next_retry: Instant::now().into(), answered: watch::Sender::new(0) });
+        outages.insert(dc.to_owned(), Arc::downgrade(&outage));
+        outage
+    }
+}
+
+/// The views that wait for one datacenter.
+pub(super) struct Outage {
+    /// The lock is fair, so views take turns: one that fails for a reason of its own does not hold up the others.
+    next_retry: tokio::sync::Mutex<Instant>,
+    /// Number of views that waited at the last answer.
+    answered: watch::Sender<u32>,
+}
+
+impl Outage {
+    /// Waits for a view's own `pause`, and then for its turn or for another view's answer. `chance` is in 0..=1.
+    pub(super) async fn wait(&self, pause: Duration, chance: f64) {
+        let mut answered = self.answered.subscribe();
+        sleep(pause).await;
+        let turn = async {
+            let mut next_retry = self.next_retry.lock().await;
+            sleep_until(*next_retry).await;
+            *next_retry = Instant::now() + PACE;
+        };
+        tokio::select! {
+            biased;
+            // The sender is part of `self`, so this does not fail.
+            _ = answered.changed() => {}
+            () = turn => return,
+        }
+        let waiting = *answered.borrow();
+        sleep((SPREAD * waiting).mul_f64(chance)).await;
+    }
+
+    /// A retry got a stream, or a refusal that is not about the outage: every view that waits has to ask for itself.
+    pub(super) fn answered(&self) {
+        self.answered.send_replace(u32::try_from(self.answered.receiver_count()).unwrap_or(u32::MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    /// When each of 100 views of these datacenters in turn may retry.
+    async fn retries(outages: &Outages, datacenters: &[&str], pause: Duration) -> Vec<Duration> {
+        // A view holds its outage while it retries.
+        let _held: Vec<_> = datacenters.iter().map(|dc| outages.of(dc)).collect();
+        let began = Instant::now();
+        let retry = async |(n, dc): (u8, &&str)| {
+            outages.of(dc).wait(pause, f64::from(n) / 100.0).await;
+            began.elapsed()
+        };
+        let mut times = join_all((0..100).zip(datacenters.iter().cycle()).map(retry)).await;
+        times.sort();
+        times
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_datacenter_is_asked_at_its_own_pace() {
+        let outages = Outages::default();
+        let times = retries(&outages, &["dc2", "dc3"], Duration::ZERO).await;
+        assert_eq!(times, (0..100).map(|n| PACE * (n / 2)).collect::<Vec<_>>());
+        let _other = outages.of("dc4");
+        assert_eq!(lock(&outages.0).len(), 1, "outages that no view waits for are forgotten");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_spreads_those_who_wait_and_shortens_no_pause() {
+        let (outages, pause) = (Outages::default(), Duration::from_secs(1));
+        let answer = async {
+            sleep(pause / 2).await;
+            outages.of("dc2").answered();
+        };
+        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], pause), answer);
+        assert_eq!((times[0], times[50], times[98]), (pause, pause + SPREAD * 50, pause + SPREAD * 98));
+    }
+}
