@@ -61,10 +61,6 @@ const UNSEEN: &[(&str, &str)] = &[
     ("wan-gateway/src/transport/", "connections between datacenters: their ends see a network that is simulated"),
     ("dials-without-end", "more datacenters than are dialled at a time"),
     ("handshakes-without-end", "gateways that lie"),
-    (
-        "late-answer",
-        "a cut leader that gets one write and then none; the model has the same fault as `FLAW=LateAnswer`",
-    ),
     ("news-without-end", "replicated keys"),
     ("views-for-show", "more than one service, and a count of the views"),
     ("word-of-others", "gateways that lie"),

@@ -43,7 +43,7 @@ fn leader(members: &[Option<Member>], asked: usize) -> Option<usize> {
 async fn act(client: usize, n: u64, at: usize, members: &[Option<Member>], history: &History) {
     let Some(member) = members[at].clone() else { return };
     let key = key(between(0, KEYS));
-    match between(0, 10) {
+    match between(if history.is_written(at) { 0 } else { 5 }, 10) {
         0..4 => write(member, key, format!("{client}/{n}"), at, history).await,
         4 => write(member, format!("once/{client}/{n}"), String::new(), at, history).await,
         kind => read(member, key, kind < 7, at, history).await,

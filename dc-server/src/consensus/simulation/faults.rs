@@ -24,6 +24,8 @@ pub(super) enum What {
     CutOff,
     /// Its messages do not arrive at one of the others.
     Unheard(usize),
+    /// Clients only read from it, so that its log stays as it is.
+    Unwritten,
     Paused,
     /// As `Paused`, and its clock stops.
     Suspended,
@@ -67,6 +69,9 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             faults.push(fault(at, lasts, What::Deaf));
             at += Duration::from_millis(rng.random_range(1..10));
             faults.push(fault(at, lasts + apart, What::Mute));
+            if rng.random_bool(0.5) {
+                faults.push(fault(at, lasts + apart, What::Unwritten));
+            }
         } else {
             // Some last so long that connections are closed and a server counts as dead.
             let longest = if rng.random_bool(0.1) { 15_000 } else { 3_000 };

@@ -1,6 +1,6 @@
 //! Records the responses to the simulated clients, and checks the invariants that follow from them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -27,6 +27,8 @@ pub(super) struct History {
 #[derive(Default)]
 struct Events {
     members: Vec<Option<Member>>,
+    /// Servers that clients only read from.
+    unwritten: BTreeSet<usize>,
     /// Newest index of each key that any client has seen.
     known: BTreeMap<String, u64>,
     /// Acknowledged indexes with the time of their acknowledgement.
@@ -61,6 +63,20 @@ impl History {
 
     pub(super) fn members(&self) -> Vec<Option<Member>> {
         self.events().members.clone()
+    }
+
+    /// Sets whether clients write to a server.
+    pub(super) fn set_written(&self, server: usize, written: bool) {
+        let unwritten = &mut self.events().unwritten;
+        if written {
+            unwritten.remove(&server)
+        } else {
+            unwritten.insert(server)
+        };
+    }
+
+    pub(super) fn is_written(&self, server: usize) -> bool {
+        !self.events().unwritten.contains(&server)
     }
 
     pub(super) fn note(&self, text: impl fmt::Display) {
