@@ -15,6 +15,8 @@ pub mod view;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fake;
 #[cfg(test)]
+mod outage_tests;
+#[cfg(test)]
 mod tests;
 
 pub use driver::{Limits, Lookup, Views};

@@ -9,19 +9,18 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{ServiceHealthChange, TopicKind};
 use tokio_util::sync::CancellationToken;
 
-use super::driver::outage::PACE;
 use super::fake::{Fake, instance};
 use super::saved::driver::SavedFile;
 use super::{Limits, Lookup, ViewError, Views};
 use crate::PATIENCE;
 
-struct Stage {
-    fake: Fake,
-    views: Views,
+pub(super) struct Stage {
+    pub(super) fake: Fake,
+    pub(super) views: Views,
     stop: CancellationToken,
 }
 
-fn stage() -> Stage {
+pub(super) fn stage() -> Stage {
     let (fake, stop) = (Fake::new(), CancellationToken::new());
     fake.put("dc1", instance("n1", "10.0.0.1", "w1", "web", 80));
     fake.put("dc2", instance("n2", "10.2.0.1", "w1", "Web", 80));
@@ -29,11 +28,11 @@ fn stage() -> Stage {
     Stage { fake, views, stop }
 }
 
-fn soon() -> Instant {
+pub(super) fn soon() -> Instant {
     Instant::now() + PATIENCE
 }
 
-async fn until(what: &str, mut met: impl FnMut() -> bool) {
+pub(super) async fn until(what: &str, mut met: impl FnMut() -> bool) {
     let deadline = soon();
     while !met() {
         assert!(Instant::now() < deadline, "{what}");
@@ -127,37 +126,6 @@ async fn a_broken_stream_leaves_the_old_content_and_comes_back() {
     assert!(fresh.age.is_some_and(|a| a < PATIENCE));
     s.fake.refuse("dc1", None);
     until("the stream is up again", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if l.up)).await;
-}
-
-/// There are so many that they would not all have their turn before the deadline.
-#[tokio::test]
-async fn views_of_an_unreachable_datacenter_share_their_retries_and_its_return() {
-    let s = stage();
-    let names: Vec<String> = (0..2 * PATIENCE.as_millis() / PACE.as_millis()).map(|n| format!("s{n}")).collect();
-    for name in &names {
-        s.fake.put("dc2", instance("n2", "10.2.0.1", name, name, 80));
-    }
-    for name in &names {
-        s.views.service(Some("dc2"), name, soon()).await.unwrap();
-    }
-    let all_are = |down| {
-        names.iter().all(|name| matches!(s.views.look_service("dc2", name), Lookup::Warm(live) if live.down == down))
-    };
-    let asked = || s.fake.streams.load(Ordering::SeqCst);
-    s.fake.refuse("dc2", Some(Reason::Unreachable));
-    until("all know why", || all_are(Some(Reason::Unreachable))).await;
-    let (began, before) = (Instant::now(), asked());
-    until("they retry", || asked() >= before + 4).await;
-    // The list of names may not have known why, and one retry may have been under way.
-    let most = 3 + began.elapsed().as_millis() / PACE.as_millis();
-    assert!((asked() - before) as u128 <= most, "{} retries in {:?}", asked() - before, began.elapsed());
-    s.fake.refuse("dc2", None);
-    until("all are back", || all_are(None)).await;
-
-    s.fake.refuse("dc2", Some(Reason::Unreachable));
-    until("all know why again", || all_are(Some(Reason::Unreachable))).await;
-    s.fake.world.lock().unwrap().removed = true;
-    until("all learn of its removal", || s.views.is_empty()).await;
 }
 
 /// Names of a removed datacenter disappear at once, unlike those of an unreachable one.

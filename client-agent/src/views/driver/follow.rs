@@ -69,6 +69,9 @@ pub(super) async fn keep<C: Topic>(
         let (id, own) = (trace.id(), trace.span());
         let span =
             tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
+        let began = clock::now();
+        let age_then = |machine: &Machine<C>| machine.replaceable(began).unwrap_or_default();
+        let age_before = age_then(&machine);
         let follow = follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut heard, &mut outage);
         let end = tokio::select! {
             biased;
@@ -101,7 +104,9 @@ pub(super) async fn keep<C: Topic>(
             End::Broken(error) => (error, false),
         };
         let is_outage = dc != inner.datacenter && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
-        if let Some(outage) = outage.take_if(|_| !is_outage) {
+        // If a gateway had a newer copy of this view, it may have those of the others. The same copy again is no news.
+        let is_newer = age_before.saturating_sub(age_then(&machine)) > BEHIND;
+        if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
             outage.answered();
         }
         if machine.broken(error.reason()) == Effect::Publish {
@@ -134,7 +139,7 @@ pub(super) async fn keep<C: Topic>(
     }
 }
 
-/// Follows one stream to its end. `outage`: the one that this view waited for, which a stream ends.
+/// Follows one stream to its end. `outage`: the one that this view waited for, which current content ends.
 #[allow(clippy::too_many_arguments, reason = "the state of one stream, which lives in its task")]
 async fn follow<C: Topic>(
     inner: &Inner,
@@ -172,10 +177,10 @@ async fn follow<C: Topic>(
         }
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
-            if let Some(outage) = outage.take() {
+            let age = meta::last_known(response.metadata().as_ref()).unwrap_or_default();
+            if let Some(outage) = outage.take_if(|_| age.is_zero()) {
                 outage.answered();
             }
-            let age = meta::last_known(response.metadata().as_ref()).unwrap_or_default();
             machine.opened(clock::now(), age, AnswerMeta::of(&response).last_contact);
             response.into_inner()
         }

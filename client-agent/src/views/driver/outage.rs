@@ -60,7 +60,7 @@ impl Outage {
         sleep((SPREAD * waiting).mul_f64(chance)).await;
     }
 
-    /// A retry got a stream, or a refusal that is not about the outage: every view that waits has to ask for itself.
+    /// A retry got newer content, or a refusal that is not about the outage: every view that waits has to ask for itself.
     pub(super) fn answered(&self) {
         self.answered.send_replace(u32::try_from(self.answered.receiver_count()).unwrap_or(u32::MAX));
     }
