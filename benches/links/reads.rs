@@ -17,6 +17,8 @@ pub struct ReadResult {
     pub took: Duration,
     /// Whether the response has the service.
     pub good: bool,
+    /// Whether it says over HTTP that its content is old.
+    pub is_old: bool,
     /// A summary of the response.
     pub said: String,
 }
@@ -47,7 +49,7 @@ pub fn by_http(port: u16, path: &str) -> ReadResult {
         (None, Some(reason)) => format!("{said}, {reason}"),
         (None, None) => said,
     };
-    ReadResult { took, good, said }
+    ReadResult { took, good, is_old: answer.header("x-causeway-reason").is_some(), said }
 }
 
 /// Reads a service over DNS.
@@ -58,9 +60,9 @@ pub fn by_dns(port: u16, name: &str) -> ReadResult {
     match reply {
         Ok(reply) => {
             let n = reply.answers.len();
-            ReadResult { took, good: n > 0, said: format!("{:?}, {n} addresses", reply.code) }
+            ReadResult { took, good: n > 0, is_old: false, said: format!("{:?}, {n} addresses", reply.code) }
         }
-        Err(e) => ReadResult { took, good: false, said: unanswered(took, &e) },
+        Err(e) => ReadResult { took, good: false, is_old: false, said: unanswered(took, &e) },
     }
 }
 

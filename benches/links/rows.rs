@@ -269,16 +269,18 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     show_three(table, kind, "known dead", &seen, ["5", "local speed, age shown", "local speed"]);
     let reads = Duration::from_secs(5);
     let long = (begun.elapsed() + reads).as_secs();
-    let healed = heal(subject, reads);
+    let [healed, copy] = heal(subject, reads);
     let figure =
         Figure { number: 21, name: "healed after it was known dead, first good answer", unit: "s", goal: "0.5" };
     table.add(figure, kind, healed, &format!("cut for {long} s"));
+    let figure = Figure { number: 21, name: "the same: a read that may be stale is current", unit: "s", goal: "–" };
+    table.add(figure, kind, copy, "");
     settle(subject, "any");
 
     let long = std::env::var("LONG_CUT").ok().and_then(|s| s.parse().ok());
     for seconds in [Some(5), long].into_iter().flatten() {
         subject.pair.cut(true);
-        let healed = heal(subject, Duration::from_secs(seconds));
+        let [healed, _] = heal(subject, Duration::from_secs(seconds));
         let name = format!("healed after {seconds} s, first good answer");
         table.add(Figure { number: 21, name: &name, unit: "s", goal: "0.5" }, kind, healed, "");
         settle(subject, "any");
@@ -286,8 +288,9 @@ pub fn cut(subject: &Subject, table: &mut Table) {
     subject.await_links();
 }
 
-/// Reads ten times per second, ends the partition after this time, and returns the seconds until the first successful response.
-fn heal(subject: &Subject, after: Duration) -> f64 {
+/// Reads ten times per second, ends the partition after this time, and returns the seconds until the first successful response,
+/// and until a read that may be stale is current as well.
+fn heal(subject: &Subject, after: Duration) -> [f64; 2] {
     let (http, _) = ports(subject);
     let stop = AtomicBool::new(false);
     let first = Mutex::new(None::<(Instant, Duration)>);
@@ -313,7 +316,11 @@ fn heal(subject: &Subject, after: Duration) -> f64 {
         }
         println!("  {} healed: first good answer after, of a read that took: {took:?}", subject.kind().name());
         stop.store(true, Ordering::SeqCst);
-        took.map_or(f64::NAN, |(took, _)| took.as_secs_f64())
+        wait("a current copy", SOON, || match subject.within("dc1", || by_http(http, &stale("any"))) {
+            seen if seen.good && !seen.is_old => Ok(()),
+            seen => Err(seen.said),
+        });
+        [took.map_or(f64::NAN, |(took, _)| took.as_secs_f64()), healed.elapsed().as_secs_f64()]
     })
 }
 

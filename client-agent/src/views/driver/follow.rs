@@ -18,7 +18,7 @@ use tracing::Instrument;
 use super::super::table::Slot;
 use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
 use super::super::{MAX_MESSAGE, ViewError};
-use super::outage::Outage;
+use super::outage::{Outage, PACE};
 use super::{Inner, Topic, copy, fact_key, key, lock};
 
 /// How long the absence of a name is cached.
@@ -59,7 +59,7 @@ pub(super) async fn keep<C: Topic>(
     let Subject { dc, key, spelled } = subject;
     let saved = (dc != inner.datacenter).then(|| inner.saved.recall(C::KIND, &key, inner.stale_limit())).flatten();
     let mut machine = saved.map_or_else(Machine::<C>::new, |(event, heard)| Machine::restored(event, heard));
-    let mut attempt = 0_u32;
+    let (mut attempt, mut unanswered) = (0_u32, 0_u32);
     let born = Instant::now();
     let mut heard = born;
     let mut outage: Option<Arc<Outage>> = None;
@@ -127,8 +127,14 @@ pub(super) async fn keep<C: Topic>(
             slot.fail(error);
             return;
         }
-        attempt = attempt.saturating_add(1);
-        let pause = backoff(attempt, rand::random());
+        let pause = if outage.is_some() {
+            // The turns limit the cost of these retries: a long pause, now or after the next stream, would only delay the return.
+            unanswered = unanswered.saturating_add(1);
+            backoff(unanswered, rand::random()).min(PACE / 2)
+        } else {
+            (attempt, unanswered) = (attempt.saturating_add(1), 0);
+            backoff(attempt, rand::random())
+        };
         // A view without content does not queue, since a lookup waits for it.
         if is_outage && machine.is_whole() {
             let outage = outage.get_or_insert_with(|| inner.outages.of(&dc));

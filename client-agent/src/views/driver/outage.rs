@@ -4,13 +4,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use causeway_proto::backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::lock;
 
-/// Minimum time between two retries, of whichever views.
-pub(in super::super) const PACE: Duration = Duration::from_millis(200);
+/// Time between two retries, of whichever views: at first, and at the longest. Chance shortens it by up to a half.
+const FIRST_PACE: Duration = Duration::from_millis(100);
+pub(in super::super) const PACE: Duration = Duration::from_secs(1);
 /// Mean time between the subscriptions of views that waited, once the datacenter answers.
 const SPREAD: Duration = Duration::from_micros(500);
 
@@ -26,16 +28,24 @@ impl Outages {
             return outage;
         }
         outages.retain(|_, outage| outage.strong_count() > 0);
-        let outage = Arc::new(Outage { next_retry: Instant::now().into(), answered: watch::Sender::new(0) });
+        let outage = Arc::new(Outage {
+            turns: Turns { taken: 0, next: Instant::now() }.into(),
+            answered: watch::Sender::new(0),
+        });
         outages.insert(dc.to_owned(), Arc::downgrade(&outage));
         outage
     }
 }
 
+struct Turns {
+    taken: u32,
+    next: Instant,
+}
+
 /// The views that wait for one datacenter.
 pub(super) struct Outage {
     /// The lock is fair, so views take turns: one that fails for a reason of its own does not hold up the others.
-    next_retry: tokio::sync::Mutex<Instant>,
+    turns: tokio::sync::Mutex<Turns>,
     /// Number of views that waited at the last answer.
     answered: watch::Sender<u32>,
 }
@@ -46,9 +56,10 @@ impl Outage {
         let mut answered = self.answered.subscribe();
         sleep(pause).await;
         let turn = async {
-            let mut next_retry = self.next_retry.lock().await;
-            sleep_until(*next_retry).await;
-            *next_retry = Instant::now() + PACE;
+            let mut turns = self.turns.lock().await;
+            sleep_until(turns.next).await;
+            turns.taken = turns.taken.saturating_add(1);
+            turns.next = Instant::now() + backoff::pause(FIRST_PACE, PACE, turns.taken, chance);
         };
         tokio::select! {
             biased;
@@ -73,12 +84,12 @@ mod tests {
     use super::*;
 
     /// When each of 100 views of these datacenters in turn may retry.
-    async fn retries(outages: &Outages, datacenters: &[&str], pause: Duration) -> Vec<Duration> {
+    async fn retries(outages: &Outages, datacenters: &[&str], pause: Duration, chance: fn(u8) -> f64) -> Vec<Duration> {
         // A view holds its outage while it retries.
         let _held: Vec<_> = datacenters.iter().map(|dc| outages.of(dc)).collect();
         let began = Instant::now();
         let retry = async |(n, dc): (u8, &&str)| {
-            outages.of(dc).wait(pause, f64::from(n) / 100.0).await;
+            outages.of(dc).wait(pause, chance(n)).await;
             began.elapsed()
         };
         let mut times = join_all((0..100).zip(datacenters.iter().cycle()).map(retry)).await;
@@ -89,8 +100,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_datacenter_is_asked_at_its_own_pace() {
         let outages = Outages::default();
-        let times = retries(&outages, &["dc2", "dc3"], Duration::ZERO).await;
-        assert_eq!(times, (0..100).map(|n| PACE * (n / 2)).collect::<Vec<_>>());
+        let times = retries(&outages, &["dc2", "dc3"], Duration::ZERO, |_| 1.0).await;
+        let of_one = [0, 100, 300, 700].into_iter().chain((1500..).step_by(1000)).map(Duration::from_millis);
+        assert_eq!(times, of_one.flat_map(|time| [time; 2]).take(100).collect::<Vec<_>>());
         let _other = outages.of("dc4");
         assert_eq!(lock(&outages.0).len(), 1, "outages that no view waits for are forgotten");
     }
@@ -102,7 +114,7 @@ mod tests {
             sleep(pause / 2).await;
             outages.of("dc2").answered();
         };
-        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], pause), answer);
+        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], pause, |n| f64::from(n) / 100.0), answer);
         assert_eq!((times[0], times[50], times[98]), (pause, pause + SPREAD * 50, pause + SPREAD * 98));
     }
 }
