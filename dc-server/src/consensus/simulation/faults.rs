@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::lan::RETRANSMIT;
 use super::{FOUNDERS, SLOTS};
 
 /// The target of a fault.
@@ -69,9 +70,15 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             faults.push(fault(at, lasts, What::Deaf));
             at += Duration::from_millis(rng.random_range(1..10));
             faults.push(fault(at, lasts + apart, What::Mute));
-            if rng.random_bool(0.5) {
-                faults.push(fault(at, lasts + apart, What::Unwritten));
+        } else if rng.random_bool(0.1) {
+            // The last entries of a leader reach its followers, and their responses reach it only after it was replaced.
+            // It hears again just before their third retransmission, so that they may overtake the news of its successor.
+            let lasts = 7 * RETRANSMIT;
+            for (what, lasts) in [(What::Deaf, lasts), (What::Unwritten, 2 * lasts), (What::Mute, 2 * lasts)] {
+                faults.push(Fault { at, lasts, whom: Whom::Leader, what });
+                at += Duration::from_millis(rng.random_range(3..10));
             }
+            at += lasts;
         } else {
             // Some last so long that connections are closed and a server counts as dead.
             let longest = if rng.random_bool(0.1) { 15_000 } else { 3_000 };

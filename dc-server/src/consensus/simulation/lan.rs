@@ -21,7 +21,7 @@ use super::runtime::{Process, between};
 const IN_FLIGHT: usize = 64;
 
 /// First retransmission timeout (Linux: `TCP_RTO_MIN`); it doubles each time.
-const RETRANSMIT: Duration = Duration::from_millis(200);
+pub(super) const RETRANSMIT: Duration = Duration::from_millis(200);
 /// Timeout after which the servers close a connection that does not answer pings.
 const SILENCE: Duration = Duration::from_secs(3);
 
