@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::Instant;
 
 use super::cluster::Member;
@@ -35,8 +36,6 @@ struct Events {
     acknowledged: Vec<(Instant, u64)>,
     /// Keys that are written only once, with their index.
     written: Vec<(u64, String)>,
-    /// The leader of each term.
-    leaders: BTreeMap<u64, u64>,
     /// Indexes of the keys in the store, by its last applied entry.
     states: BTreeMap<u64, Vec<u64>>,
     violation: Option<String>,
@@ -169,7 +168,8 @@ impl History {
     pub(super) fn judge(&self) {
         for (i, member) in self.members().iter().enumerate() {
             let Some(member) = member else { continue };
-            let wrong = self.judge_age(member).or_else(|| self.judge_term(member)).or_else(|| self.judge_store(member));
+            let wrong =
+                self.judge_age(member).or_else(|| Self::judge_term(member)).or_else(|| self.judge_store(member));
             if let Some(why) = wrong {
                 self.violate(format!("server {i} {why}"));
             }
@@ -195,12 +195,14 @@ impl History {
         })
     }
 
-    /// Each term has one leader.
-    fn judge_term(&self, member: &Member) -> Option<String> {
+    /// openraft orders leaders by term and then by ID, so a term may have several. Leases still take an applied entry of the current term
+    /// for the leader's own: a candidate's term is above those of all its entries.
+    fn judge_term(member: &Member) -> Option<String> {
         let Leadership::Here(term) = member.consensus.leadership() else { return None };
-        let own = member.consensus.id();
-        let leader = *self.events().leaders.entry(term).or_insert(own);
-        (leader != own).then(|| format!("leads in term {term}, as {leader} did"))
+        let metrics = member.consensus.metrics().borrow_watched().clone();
+        let applied = metrics.last_applied.map(|id| id.leader_id).filter(|leader| leader.term == term);
+        let other = applied.into_iter().chain([metrics.vote.leader_id]).find(|of| of.node_id != member.consensus.id());
+        other.map(|other| format!("leads in term {term} with a vote or an entry of {other}"))
     }
 
     /// Servers at the same entry have the same data, and none lacks an acknowledged write up to its last entry.

@@ -7,7 +7,7 @@
 //! - no read returns less than what was acknowledged before it began,
 //! - a follower that reports its staleness knows every write acknowledged before that,
 //! - no server lacks an acknowledged write up to its last entry, and servers at the same entry have the same data,
-//! - each term has one leader.
+//! - the entries of its term that a leader has applied are its own.
 //!
 //! Soon after the last fault all servers vote, and no others, and all have every acknowledged write.
 //!
