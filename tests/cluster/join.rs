@@ -282,6 +282,12 @@ fn a_site_joins_with_one_command() {
     federation.node_mut("dc1-gateway").start();
     federation.node("dc1-gateway").serves("");
     gone(&federation);
+    // The time of issue in certificates has a resolution of one second.
+    let issued = fs::metadata(joined.join("gateway.pem")).unwrap().modified().unwrap();
+    wait("certificates to be from before", SOON, || match issued.elapsed() {
+        Ok(age) if age.as_millis() > 1100 => Ok(()),
+        age => Err(format!("{age:?}")),
+    });
     let undone = run(&["federation", "remove", "-undo", "dc2", &addr1]);
     assert!(
         undone.status.success() && said(&undone).contains("token create -renew -datacenter dc2"),

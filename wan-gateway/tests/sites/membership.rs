@@ -67,6 +67,7 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
     let b = federation.site("b").dials(&[a.gateway.local_addr()]).with(|c| c.data_dir = Some(kept)).start().await;
     let peers = [a.gateway.local_addr(), b.addr(), second.gateway.local_addr()];
     let c = federation.site("c").outbound_only().dials(&peers).start().await;
+    let made = SystemTime::now();
     for (name, gateway) in [("a", &a.gateway), ("a2", &second.gateway), ("b", b.gateway())] {
         becomes(name, gateway, "c", Some(SiteState::Linked)).await;
     }
@@ -96,6 +97,8 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
         b
     };
     let b = again(b).await;
+    // The time of issue in certificates has a resolution of one second.
+    until("certificates to be from before", || made.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     // Readmission for all datacenters needs the key, and old certificates stay refused.
     assert!(second.gateway.readmit("c".into(), Readmission::NewCertificates).await.is_err());
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
