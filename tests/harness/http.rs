@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -47,20 +48,39 @@ pub fn request(port: u16, method: &str, path: &str, body: &[u8]) -> Answer {
 
 /// As [`request`], with headers.
 pub fn request_with(port: u16, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-    exchange(port, method, path, headers, body).unwrap_or_else(|e| Answer {
-        code: 0,
-        headers: Vec::new(),
-        body: e.into_bytes(),
-    })
+    request_at(([127, 0, 0, 1], port).into(), |stream| stream, method, path, headers, body)
 }
 
-fn exchange(port: u16, method: &str, path: &str, more: &[(&str, &str)], body: &[u8]) -> Result<Answer, String> {
+/// As [`request_with`], to any local address. `wrap` may add TLS to the connection.
+pub fn request_at<S: Read + Write>(
+    address: SocketAddr,
+    wrap: impl FnOnce(TcpStream) -> S,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
+    let timeout = if path.contains("wait=") { LONGEST_BLOCKING_QUERY } else { SOON };
+    let connected = TcpStream::connect_timeout(&address, SOON).and_then(|stream| {
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(stream)
+    });
+    let answer =
+        connected.map_err(|e| e.to_string()).and_then(|stream| exchange(wrap(stream), method, path, headers, body));
+    answer.unwrap_or_else(|e| Answer { code: 0, headers: Vec::new(), body: e.into_bytes() })
+}
+
+/// A blocking query waits for at most ten minutes, plus a sixteenth of jitter.
+const LONGEST_BLOCKING_QUERY: Duration = Duration::from_secs(11 * 60);
+
+fn exchange(
+    mut stream: impl Read + Write,
+    method: &str,
+    path: &str,
+    more: &[(&str, &str)],
+    body: &[u8],
+) -> Result<Answer, String> {
     let io = |e: std::io::Error| e.to_string();
-    let addr = SocketAddr::from(([127, 0, 0, 1], port));
-    let mut stream = TcpStream::connect_timeout(&addr, SOON).map_err(io)?;
-    // A blocking query may take as long as its `wait`: at most ten minutes, and a sixteenth of jitter.
-    let patience = if path.contains("wait=") { 6 * SOON } else { SOON };
-    stream.set_read_timeout(Some(patience)).map_err(io)?;
     let more: String = more.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n{more}\r\n",
@@ -89,7 +109,7 @@ fn exchange(port: u16, method: &str, path: &str, more: &[(&str, &str)], body: &[
 }
 
 /// Reads a response until the connection ends or, for servers that keep it open (chromedriver does), until its Content-Length.
-fn read_answer(stream: &mut TcpStream, bytes: &mut Vec<u8>) -> std::io::Result<()> {
+fn read_answer(stream: &mut impl Read, bytes: &mut Vec<u8>) -> std::io::Result<()> {
     let mut part = [0; 16 * 1024];
     let mut end = None;
     while end.is_none_or(|end| bytes.len() < end) {

@@ -6,10 +6,11 @@
 
 pub mod dns;
 pub mod http;
+pub mod ready;
 pub mod target;
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +30,14 @@ pub fn causeway() -> &'static str {
     OTHER.as_deref().unwrap_or(env!("CARGO_BIN_EXE_causeway"))
 }
 
-/// Deadline for every wait: catches hangs, does not measure speed.
-pub const SOON: Duration = Duration::from_secs(300);
+/// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
+pub const SOON: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
+    None => 300,
+    Some(text) => match u64::from_str_radix(text, 10) {
+        Ok(seconds) => seconds,
+        Err(_) => panic!("WAIT_SECONDS must be a number of seconds"),
+    },
+});
 
 /// Polls `probe` until it returns a value; panics after `within` with the last error. The polling interval grows with the time waited, to leave
 /// the processor to the processes under test.
@@ -241,11 +248,14 @@ impl Node {
         self.launch("warn");
     }
 
-    /// Starts the agent with this log level.
+    /// Starts the agent with this log level, and waits until it listens or has exited.
     pub fn launch(&mut self, level: &str) {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new(causeway())));
         command.args(["agent", "-log-level", level]).env("CAUSEWAY_END_WITH_STDIN", "1").stdin(Stdio::piped());
+        let notice = ready::Notice::request(&mut command);
         self.spawn(command);
+        let listens = || self.program.is_some() && TcpStream::connect((Ipv4Addr::LOCALHOST, self.http)).is_ok();
+        notice.wait(&self.name, self.child.as_mut().unwrap(), listens);
     }
 
     /// Starts the real Consul with the same configuration file, and its update check switched off.

@@ -27,6 +27,13 @@ pub fn lacking() -> Option<&'static str> {
     LACKING.as_deref()
 }
 
+/// Fails a test that was asked for on a machine where the lab cannot run.
+pub fn require() {
+    if let Some(reason) = lacking() {
+        panic!("this test needs root, ip and nft: {reason}");
+    }
+}
+
 /// Tries what the lab needs and removes it again.
 fn look() -> Option<String> {
     sweep();
@@ -191,7 +198,7 @@ pub fn cable(a: &Space, dev_a: &str, addr_a: &str, b: &Space, dev_b: &str, addr_
 
 /// Symmetric NAT (a random port for each flow) and a firewall that allows outbound UDP and TCP to port 443 and the replies. `other` counts
 /// what it drops; tests fill the chain `faults`.
-const NAT: &str = r#"
+pub const NAT: &str = r#"
 table ip nat {
     chain post {
         type nat hook postrouting priority 100
