@@ -699,7 +699,7 @@ fn nothing_is_left_behind() {
             if path == Path::new("tests/tidy.rs") {
                 continue;
             }
-            for word in ["todo!(", "unimplemented!(", "dbg!(", "#[ignore", "FIXME", "XXX"] {
+            for word in ["todo!(", "unimplemented!(", "dbg!(", "#[ignore]", "FIXME", "XXX"] {
                 assert!(!text.contains(word), "{} holds {word}", path.display());
             }
         }

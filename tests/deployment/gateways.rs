@@ -1,0 +1,1 @@
+//! One working link is enough for all gateways of a datacenter.

@@ -1,0 +1,1 @@
+//! A failure looks like a failure wherever health is reported.

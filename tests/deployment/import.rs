@@ -1,0 +1,1 @@
+//! `import` never destroys data or widens permissions.

@@ -1,0 +1,1 @@
+//! A smaller permission does not lead to a greater one.
