@@ -56,8 +56,8 @@ fn kept(keep: TokenCopy<'_>, mut token: Token, ours: Option<&Token>) -> Option<T
     Some(token)
 }
 
-/// Changes that make the copies equal to the primary's items. `ours`: all items here, as written; local tokens stay. Deletions
-/// come first, to free names.
+/// Changes that make the copies equal to the primary's items. `ours`: all items here, as written; local tokens stay.
+/// [`super::copy_plan::CopyPlan`] orders them.
 pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item]) -> (Vec<Ref>, Vec<Item>) {
     let key = |item: &Item| {
         let of = acl_reference(item);

@@ -8,6 +8,7 @@
 pub mod authorize;
 pub mod clock;
 pub mod copies;
+pub mod copy_plan;
 pub mod credential;
 pub mod driver;
 pub mod outbound;

@@ -15,6 +15,7 @@ use causeway_proto::uuid::random as uuid_v4;
 use tonic::Status;
 
 use super::super::copies::{TokenCopy, are_as_before, changes};
+use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
 use super::{Acls, KEEP_EVERY, ReplicationStatus, lock, now_ms, now_ns, term};
@@ -31,13 +32,15 @@ const GRACE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// Items in one log entry.
 const BATCH: usize = 256;
+/// Number of refused single writes after which a round ends.
+const MAX_REFUSALS: usize = 16;
 
 /// Result of comparing the replica with the primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Comparison {
     /// The primary's index.
     pub(super) index: u64,
-    /// What the replica omits as long as an earlier release may run here; empty: nothing.
+    /// What the replica omits, and what an operator can do about it; empty: nothing.
     pub(super) lacks: String,
     inputs: ComparisonInputs,
 }
@@ -221,29 +224,27 @@ impl Acls {
             let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \"write\" in the primary datacenter";
             return Err(Reason::Denied.status(text));
         }
-        let ours = || {
-            let state = self.0.store.state();
-            (state.acl_index(Kind::Unspecified), state.acl_items().filter(is_copied).collect::<Vec<_>>())
-        };
         let keep = if derived && heard == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
-        let (own_index, items) = ours();
+        let plan = || {
+            let state = self.0.store.state();
+            let ours: Vec<Item> = state.acl_items().filter(is_copied).collect();
+            let (delete, set) = changes(primary, keep, &ours, &reply.items);
+            (state.acl_index(Kind::Unspecified), CopyPlan::new(&state, delete, set))
+        };
+        let term = seat.as_ref().map_or(0, |seat| seat.term);
+        let (own_index, left) = self.write_copies(primary, term, plan, propose).await;
         inputs.own = own_index;
-        let (delete, set) = changes(primary, keep, &items, &reply.items);
-        let count = delete.len() + set.len();
-        let first = (!delete.is_empty()).then(|| Change { delete, copied: true, ..Change::default() });
-        let pieces = set.chunks(BATCH).map(|set| Change { set: set.to_vec(), copied: true, ..Change::default() });
-        for change in first.into_iter().chain(pieces) {
-            let change = Change { term: seat.as_ref().map_or(0, |seat| seat.term), ..change };
-            propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+        if !left.is_empty() {
+            return Err(Reason::Internal.status(format!(
+                "the servers of {own} did not write {}; the leader's log has the reason, and it tries again",
+                left.describe_writes()
+            )));
         }
-        if count > 0 {
-            tracing::info!(primary, count, "replicated tokens, policies and roles");
-            let (own_index, items) = ours();
-            inputs.own = own_index;
-            let (delete, set) = changes(primary, keep, &items, &reply.items);
-            if delete.len() + set.len() > 0 {
-                return Err(Reason::Internal.status("cannot write all that was replicated"));
-            }
+        if let Some(tokens) = left.describe_conflicts() {
+            let lacks = format!(
+                "everything is replicated except tokens whose accessor ID or secret a local token of {own} has: {tokens}; delete one token of each pair"
+            );
+            return Ok(Comparison { index: at, lacks, inputs });
         }
         // Reported as an error, so that this datacenter cannot become the primary: the omitted parts would be lost everywhere.
         if lacking > 0 {
@@ -263,6 +264,50 @@ impl Acls {
             tracing::info!(before = primary, term = seat.term, "this datacenter became the primary");
         }
         Ok(Comparison { index: at, lacks: String::new(), inputs })
+    }
+
+    /// Writes the differences to the log. `plan` computes them from the current state, and also returns the index of its tables. Returns
+    /// its result after the last write.
+    async fn write_copies<F: Future<Output = ()>>(
+        &self,
+        primary: &str,
+        term: u64,
+        plan: impl Fn() -> (u64, CopyPlan),
+        propose: &impl Fn(Command) -> F,
+    ) -> (u64, CopyPlan) {
+        let write = |change: Change| {
+            propose(Command { call: None, command: Some(command::Command::Acl(Change { term, ..change })) })
+        };
+        let table_index = || self.0.store.state().acl_index(Kind::Unspecified);
+
+        let (index, wanted) = plan();
+        if wanted.is_empty() {
+            return (index, wanted);
+        }
+        for change in wanted.batches(BATCH) {
+            write(change).await;
+        }
+
+        // A batch is refused as a whole, also if only one of its items is at fault.
+        let (mut index, mut left) = plan();
+        if !left.is_empty() {
+            let mut refusals = 0;
+            for change in left.single_writes() {
+                let before = table_index();
+                write(change).await;
+                refusals += usize::from(table_index() == before);
+                if refusals == MAX_REFUSALS {
+                    break;
+                }
+            }
+            (index, left) = plan();
+        }
+
+        let count = wanted.len().saturating_sub(left.len());
+        if count > 0 {
+            tracing::info!(primary, count, "replicated tokens, policies and roles");
+        }
+        (index, left)
     }
 
     /// The current dependencies of a comparison.
