@@ -1,111 +1,74 @@
 //! Federation over Linux network namespaces: datacenters behind two symmetric NATs each, with firewalls that allow only outbound UDP and
 //! TCP to port 443, and 40 ms of delay to the hub. No read may fail, whatever the network does. Durations are printed beside their targets
-//! and not asserted. Needs root, `ip` and `nft`; prints a notice where it skips.
+//! and not asserted. Needs root, `ip` and `nft`.
+#![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[cfg(target_os = "linux")]
 mod consul_site;
-#[cfg(target_os = "linux")]
 mod harness;
-#[cfg(target_os = "linux")]
 mod lab;
-#[cfg(target_os = "linux")]
 mod outage;
-#[cfg(target_os = "linux")]
 mod private;
-#[cfg(target_os = "linux")]
 mod roaming;
-#[cfg(target_os = "linux")]
 mod segments;
-#[cfg(target_os = "linux")]
 mod sources;
 
-/// Bypasses output capture, so that a skipped test is visible.
-fn skip(why: &str) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "SKIP namespaces: {why} (they need Linux, root, ip and nft)");
-}
-
-#[cfg(not(target_os = "linux"))]
 #[test]
-fn sites_behind_two_nats_each() {
-    skip("this is not Linux");
-}
-
-#[cfg(target_os = "linux")]
-#[test]
+#[ignore = "needs root"]
 fn dns_answers_from_the_address_that_was_asked() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::sources::run(),
-    }
+    lab::require();
+    sources::run();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs Consul and root"]
 fn datacenter_of_consul_behind_two_nats() {
-    match (crate::lab::lacking(), std::env::var("CONSUL_BIN")) {
-        (Some(why), _) => skip(why),
-        (None, Err(_)) => skip("CONSUL_BIN names no Consul 1.8.7"),
-        (None, Ok(consul)) => crate::consul_site::run(&consul),
-    }
+    lab::require();
+    consul_site::run(&harness::consul());
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn a_private_address_of_another_datacenter_is_named() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::private::run(),
-    }
+    lab::require();
+    private::run();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn private_addresses_that_nobody_needs_are_no_fault() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::private::run_unneeded(),
-    }
+    lab::require();
+    private::run_unneeded();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn connections_outlive_their_path() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::outage::run(),
-    }
+    lab::require();
+    outage::run();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn a_site_in_two_halls() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::segments::run(),
-    }
+    lab::require();
+    segments::run();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn machines_without_a_default_route_whose_addresses_change() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => crate::roaming::run(),
-    }
+    lab::require();
+    roaming::run();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs root"]
 fn sites_behind_two_nats_each() {
-    match crate::lab::lacking() {
-        Some(why) => skip(why),
-        None => suite::run(),
-    }
+    lab::require();
+    suite::run();
 }
 
-#[cfg(target_os = "linux")]
 mod suite {
     use std::fs;
     use std::io::{Read, Write};

@@ -706,6 +706,40 @@ fn nothing_is_left_behind() {
     }
 }
 
+/// The scripts in `.ci` select ignored tests by their reasons, so a test with another reason would never run.
+#[test]
+fn ignored_tests_say_what_they_need_and_none_skips() {
+    const NEEDS: [&str; 10] = [
+        "root",
+        "a browser",
+        "Node",
+        "IPv6",
+        "openssl",
+        "Consul",
+        "clients",
+        "an earlier release",
+        "release 0.1.0",
+        "release 0.2.0",
+    ];
+    for folder in ["src", "proto", "certs", "dc-server", "client-agent", "wan-gateway", "tests"] {
+        for (path, text) in sources(folder).into_iter().filter(|(path, _)| path != Path::new("tests/tidy.rs")) {
+            for line in text.lines().map(str::trim) {
+                let says_it_skips = line.contains("println!(") && line.to_lowercase().contains("(\"skip");
+                assert!(!says_it_skips, "{}: use #[ignore = \"needs ...\"] instead of {line}", path.display());
+
+                let Some(reason) = line.strip_prefix("#[ignore = \"").and_then(|rest| rest.strip_suffix("\"]")) else {
+                    continue;
+                };
+                let is_known = match reason.strip_prefix("needs ") {
+                    Some(needs) => needs.split(" and ").all(|need| NEEDS.contains(&need)),
+                    None => reason.starts_with("fails until ") || reason.starts_with("on request: "),
+                };
+                assert!(is_known, "{}: no script runs a test that {reason}; known needs: {NEEDS:?}", path.display());
+            }
+        }
+    }
+}
+
 /// Invalid input from users, peers or disks must cause an error, not a panic.
 #[test]
 fn the_product_unwraps_nothing() {

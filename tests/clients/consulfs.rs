@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::harness::{SOON, wait};
 use crate::subject::Subject;
-use crate::tools::{Daemon, need, output, skip};
+use crate::tools::{Daemon, missing, need, output};
 
 /// Unmounts on drop.
 struct Mount<'a> {
@@ -29,11 +29,12 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn keys_are_files() {
     let brings = "apt-get install fuse3, and Debian 11's package consulfs, unpacked into CLIENTS_DIR/bullseye";
-    let Some([consulfs, fusermount]) = need("consulfs", ["consulfs", "fusermount"], brings) else { return };
+    let [consulfs, fusermount] = need("consulfs", ["consulfs", "fusermount"], brings);
     if fs::OpenOptions::new().read(true).write(true).open("/dev/fuse").is_err() {
-        return skip("consulfs", "/dev/fuse cannot be opened: it needs the kernel's FUSE");
+        missing("consulfs", "/dev/fuse cannot be opened: it needs the kernel's FUSE");
     }
     let subject = Subject::start("consulfs");
     let agent = subject.node("agent");

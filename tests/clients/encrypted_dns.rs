@@ -79,9 +79,10 @@ fn stage(name: &str) -> Stage {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn kdig_and_curl_over_tls_https_and_quic() {
     let brings = "apt-get install knot-dnsutils curl";
-    let Some([kdig, curl]) = need("kdig", ["kdig", "curl"], brings) else { return };
+    let [kdig, curl] = need("kdig", ["kdig", "curl"], brings);
     let s = stage("kdig");
     let (_, commands) = PAGE.split_once("```sh\n").unwrap();
     let (mut asked, ca) = (0, s.ca.display().to_string());
@@ -128,9 +129,10 @@ fn addresses(kdig: &Path, port: u16, name: &str) -> String {
 
 /// A resolver with strict QNAME minimisation (RFC 9156), which treats NXDOMAIN as valid for all names below.
 #[test]
+#[ignore = "needs clients"]
 fn unbound_finds_names_label_by_label() {
     let brings = "apt-get install unbound knot-dnsutils";
-    let Some([program, kdig]) = need("unbound", ["unbound", "kdig"], brings) else { return };
+    let [program, kdig] = need("unbound", ["unbound", "kdig"], brings);
     let s = stage("labels");
     let part = format!(
         "server:\n  domain-insecure: \"consul\"\n  do-not-query-localhost: no\n  qname-minimisation: yes\n  \

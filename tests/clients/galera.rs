@@ -12,8 +12,8 @@ use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
 
 use crate::harness::{Federation, Node, causeway, wait};
-use crate::lab::{Space, Walled, lacking};
-use crate::tools::{Daemon, need, run, skip};
+use crate::lab::{Space, Walled, require};
+use crate::tools::{Daemon, missing, need, run};
 
 /// For a start of MariaDB with a full state transfer, on a busy machine.
 const LONG: Duration = Duration::from_secs(240);
@@ -243,17 +243,13 @@ wsrep_sst_method=rsync
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn galera_runs_over_three_datacenters() {
-    if std::env::var_os("GALERA").is_none() {
-        return skip("Galera", "takes minutes; GALERA=1 asks for it");
-    }
     let brings = "apt-get install mariadb-server galera-4 rsync bind9";
     let programs = ["mariadbd", "mariadb", "mariadb-install-db", "named", "rsync"];
-    let Some([mariadbd, client, install, named, _rsync]) = need("Galera", programs, brings) else { return };
-    let Some(provider) = provider() else { return skip("Galera", &format!("no libgalera_smm.so; {brings}")) };
-    if let Some(why) = lacking() {
-        return skip("Galera", &format!("needs root, ip and nft ({why})"));
-    }
+    let [mariadbd, client, install, named, _rsync] = need("Galera", programs, brings);
+    let Some(provider) = provider() else { missing("Galera", &format!("no libgalera_smm.so; {brings}")) };
+    require();
     let mut world = prepare([mariadbd, client, install, named]);
     for number in 1..=SITES {
         for other in 1..=SITES {

@@ -71,8 +71,9 @@ fn register(agent: &Node, id: &str, address: &str, port: u16) {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn srv_records_fill_a_server_template() {
-    let Some([haproxy]) = need("haproxy", ["haproxy"], "apt-get install haproxy") else { return };
+    let [haproxy] = need("haproxy", ["haproxy"], "apt-get install haproxy");
     let subject = Subject::start("haproxy");
     let agent = subject.node("agent");
     let dir = subject.federation.dir.0.join("haproxy");

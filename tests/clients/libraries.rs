@@ -24,11 +24,9 @@ fn drive(client: &str, interpreter: &Path, script_name: &str, env: &[(&str, &Pat
 
 /// Consul's current Go library, on which its own tools and most others are built.
 #[test]
+#[ignore = "needs clients"]
 fn consuls_go_library() {
-    let Some([program]) = tools::need("consul/api", ["go-consul"], "go build in tests/clients/scripts/go_consul")
-    else {
-        return;
-    };
+    let [program] = tools::need("consul/api", ["go-consul"], "go build in tests/clients/scripts/go_consul");
     let subject = Subject::start("go-consul");
     let agent = subject.node("agent");
     let mut command = Command::new(program);
@@ -45,29 +43,32 @@ fn python_package(python: &Path, package: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn debians_python3_consul() {
     let python = Path::new("/usr/bin/python3");
     match python.is_file().then(|| python_package(python, "python-consul")).flatten() {
-        None => tools::skip("python3-consul", "apt-get install python3-consul, or .ci/clients"),
+        None => tools::missing("python3-consul", "apt-get install python3-consul, or .ci/clients"),
         Some(_) => drive("python3-consul", python, "python_consul.py", &[], 8),
     }
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn py_consul_of_pypi() {
     let python = tools::clients_dir().join("venv/bin/python");
     match python.is_file().then(|| python_package(&python, "py-consul")).flatten() {
-        None => tools::skip("py-consul", "pip install py-consul into CLIENTS_DIR/venv, or .ci/clients"),
+        None => tools::missing("py-consul", "pip install py-consul into CLIENTS_DIR/venv, or .ci/clients"),
         Some(_) => drive("py-consul", &python, "python_consul.py", &[], 9),
     }
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn consul_of_npm() {
-    let Some([node]) = tools::need("npm consul", ["node"], "apt-get install nodejs") else { return };
+    let [node] = tools::need("npm consul", ["node"], "apt-get install nodejs");
     let modules = tools::clients_dir().join("npm/node_modules");
     if !modules.join("consul").is_dir() {
-        return tools::skip("npm consul", "npm install consul in CLIENTS_DIR/npm, or .ci/clients");
+        tools::missing("npm consul", "npm install consul in CLIENTS_DIR/npm, or .ci/clients");
     }
     drive("npm-consul", &node, "npm_consul.js", &[("NODE_PATH", &modules)], 5);
 }

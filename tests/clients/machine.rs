@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::tools::skip;
+use crate::tools::missing;
 
 /// Its init process; all others end with it. `$1`: folder for its writes.
 const INIT: &str = r#"
@@ -40,8 +40,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// `None`, with a notice, if the system does not allow it.
-    pub fn start(client: &str, dir: &Path) -> Option<Self> {
+    pub fn start(client: &str, dir: &Path) -> Self {
         let root = dir.join("machine");
         fs::create_dir_all(&root).unwrap();
         let started = Command::new("unshare")
@@ -52,24 +51,17 @@ impl Machine {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn();
-        let mut init = match started {
-            Ok(init) => init,
-            Err(error) => {
-                skip(client, &format!("no machine of its own: unshare: {error}"));
-                return None;
-            }
-        };
+        let mut init = started.unwrap_or_else(|error| missing(client, &format!("unshare: {error}")));
         let mut pid = String::new();
         let _ = init.stdout.take().map(|out| BufReader::new(out).read_line(&mut pid));
         let machine = Self { init, pid: pid.trim().to_owned() };
-        if machine.pid.is_empty() { machine.failed(client) } else { Some(machine) }
+        if machine.pid.is_empty() { machine.failed(client) } else { machine }
     }
 
-    fn failed(mut self, client: &str) -> Option<Self> {
+    fn failed(mut self, client: &str) -> ! {
         let mut why = String::new();
         let _ = self.init.stderr.take().map(|mut err| err.read_to_string(&mut why));
-        skip(client, &format!("no machine of its own, which needs root: {}", why.trim()));
-        None
+        missing(client, &format!("a machine of its own needs root: {}", why.trim()))
     }
 
     /// A command inside the machine.

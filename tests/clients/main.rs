@@ -1,8 +1,8 @@
 //! Unmodified clients of Consul, driven against our executable. The tests check the effects in the client, not just its exit code.
 //! `SUBJECT=/path/to/consul` runs them against Consul, which validates the scripts.
 //!
-//! Missing clients are skipped with a notice that says how to install them. `.ci/clients` installs all (`CLIENTS=1 .ci/run` calls it);
-//! those without a system package go to `target/clients` or `CLIENTS_DIR`.
+//! Tests that need a client are ignored; `.ci/nightly clients` installs all clients and runs them.
+//! Those without a system package go to `target/clients` or `CLIENTS_DIR`.
 
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]

@@ -144,9 +144,10 @@ fn recursion(program: &Path, subject: &Subject, recursor: u16, large: bool) {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn dnsmasq_before_and_behind() {
     let brings = "apt-get install dnsmasq-base bind9-dnsutils";
-    let Some([dnsmasq, program]) = need("dnsmasq", ["dnsmasq", "dig"], brings) else { return };
+    let [dnsmasq, program] = need("dnsmasq", ["dnsmasq", "dig"], brings);
     let subject = Subject::start("dnsmasq");
     services(&subject);
     let (port, agent) = (free_port(), subject.node("agent").dns);
@@ -161,9 +162,10 @@ fn dnsmasq_before_and_behind() {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn bind_before_and_behind() {
     let brings = "apt-get install bind9 bind9-dnsutils";
-    let Some([named, program]) = need("BIND", ["named", "dig"], brings) else { return };
+    let [named, program] = need("BIND", ["named", "dig"], brings);
     let subject = Subject::start("bind");
     services(&subject);
     let dir = subject.federation.dir.0.join("bind");

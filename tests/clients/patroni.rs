@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::harness::{Node, SOON, free_port, wait};
 use crate::subject::Subject;
-use crate::tools::{Daemon, need, output, skip};
+use crate::tools::{Daemon, missing, need, output};
 
 /// A machine with Patroni and its PostgreSQL.
 struct Machine<'a> {
@@ -150,15 +150,16 @@ pub fn user(dir: &Path) -> Option<Option<(u32, u32)>> {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn postgresql_fails_over() {
     let brings = "apt-get install patroni postgresql";
-    let Some(programs) = need("Patroni", ["patroni", "pg_controldata", "psql"], brings) else { return };
+    let programs = need("Patroni", ["patroni", "pg_controldata", "psql"], brings);
     let subject = Subject::start("patroni");
     let agent = subject.node("agent");
     let dir = subject.federation.dir.0.join("pg");
     fs::create_dir_all(&dir).unwrap();
     let Some(user) = user(&dir) else {
-        return skip("Patroni", "running as root, and there is no user postgres to run PostgreSQL as");
+        missing("Patroni", "running as root, and there is no user postgres to run PostgreSQL as");
     };
     let mut first = Machine::new("pg1", agent, &dir, &programs, user);
     let mut second = Machine::new("pg2", agent, &dir, &programs, user);

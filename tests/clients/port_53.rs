@@ -9,7 +9,7 @@ use crate::harness::{Dir, SOON, causeway, wait};
 use crate::machine::Machine;
 use crate::nameservers::DigOutput;
 use crate::recursor;
-use crate::tools::{Daemon, find, need, output, skip};
+use crate::tools::{Daemon, find, missing, need, output};
 
 /// One section of the page.
 struct Resolver {
@@ -134,11 +134,11 @@ fn agent(machine: &Machine, dir: &Path) -> Daemon {
     Daemon::start(command, &dir.join("agent.log"))
 }
 
-/// A resolver's program; `None`, with a notice, if it is missing.
-fn program(resolver: &Resolver) -> Option<PathBuf> {
-    let [program] = need(resolver.section, [resolver.program], resolver.brings)?;
+/// A resolver's program.
+fn program(resolver: &Resolver) -> PathBuf {
+    let [program] = need(resolver.section, [resolver.program], resolver.brings);
     if resolver.section != "BIND over TLS" {
-        return Some(program);
+        return program;
     }
     let speaks_tls = |named: &PathBuf| {
         let version = output(named, ["-v"]);
@@ -146,19 +146,15 @@ fn program(resolver: &Resolver) -> Option<PathBuf> {
         minor.is_some_and(|minor| minor >= 20)
     };
     let found = find("named-tls").into_iter().chain([program]).find(speaks_tls);
-    if found.is_none() {
-        skip(resolver.section, "no BIND 9.20 or later; .ci/clients unpacks one");
-    }
-    found
+    found.unwrap_or_else(|| missing(resolver.section, "no BIND 9.20 or later; .ci/clients unpacks one"))
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn resolvers_forward_as_the_page_says() {
-    if need("port 53", ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux").is_none() {
-        return;
-    }
+    need("port 53", ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux");
     let dir = Dir::new("port-53");
-    let Some(machine) = Machine::start("port 53", &dir.0) else { return };
+    let machine = Machine::start("port 53", &dir.0);
     machine.within(|| recursor::start("192.0.2.53:5300"));
     let agent = agent(&machine, &dir.0);
     let dig = |words: &str| DigOutput::of(machine.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' ')));
@@ -170,7 +166,7 @@ fn resolvers_forward_as_the_page_says() {
     };
     hears("@127.0.0.1 -p 8600 web.service.consul A", "NOERROR", &["A 10.6.0.1"], &agent);
     for resolver in &RESOLVERS {
-        let Some(program) = program(resolver) else { continue };
+        let program = program(resolver);
         wait("port 53 to be free", SOON, || match machine.run("ss -Hlntu sport = :53") {
             none if none.is_empty() => Ok(()),
             some => Err(some),
@@ -214,10 +210,10 @@ struct Container {
 }
 
 impl Container {
-    fn start(name: &str) -> Option<Self> {
-        need(name, ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux")?;
+    fn start(name: &str) -> Self {
+        need(name, ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux");
         let dir = Dir::new("container");
-        let machine = Machine::start(name, &dir.0)?;
+        let machine = Machine::start(name, &dir.0);
         machine.run(
             "ip netns add container
             ip link add bridge type veth peer name eth0 netns container
@@ -239,7 +235,7 @@ impl Container {
         let mut command = machine.command(causeway());
         command.args(["agent", "-config-dir", "/etc/causeway"]);
         let agent = Daemon::start(command, &dir.0.join("agent.log"));
-        Some(Self { machine, agent, dir })
+        Self { machine, agent, dir }
     }
 
     /// A command inside the container.
@@ -262,9 +258,10 @@ impl Container {
 
 /// BIND with strict QNAME minimisation, by a static-stub zone and by delegation: it queries each label, and its name servers.
 #[test]
+#[ignore = "needs clients"]
 fn bind_finds_names_label_by_label() {
-    let Some([named]) = need("BIND", ["named"], "apt-get install bind9") else { return };
-    let Some(container) = Container::start("BIND") else { return };
+    let [named] = need("BIND", ["named"], "apt-get install bind9");
+    let container = Container::start("BIND");
     container.hears("@10.9.0.1 web.service.consul A", "NOERROR", &["A 10.6.0.1"]);
     container.machine.write(
         "/etc/bind/named.conf",

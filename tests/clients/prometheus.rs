@@ -32,9 +32,10 @@ fn become_so(port: u16, job: &str, wanted: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn targets_are_what_is_registered() {
     let brings = "Debian 11's: its package prometheus, unpacked into CLIENTS_DIR/bullseye";
-    let Some([prometheus]) = need("prometheus", ["prometheus"], brings) else { return };
+    let [prometheus] = need("prometheus", ["prometheus"], brings);
     let subject = Subject::start("prometheus");
     let agent = subject.node("agent");
     let dir = subject.federation.dir.0.join("prometheus");

@@ -12,14 +12,12 @@ use serde_json::json;
 
 use crate::harness::{Federation, Part, SOON, causeway, free_port, wait};
 use crate::patroni::user;
-use crate::tools::{Daemon, need, output, run, skip};
+use crate::tools::{Daemon, missing, need, output, run};
 
 #[test]
+#[ignore = "needs clients"]
 fn psql_connects_to_another_datacenter() {
-    let Some([initdb, postgres, psql]) = need("psql", ["initdb", "postgres", "psql"], "apt-get install postgresql")
-    else {
-        return;
-    };
+    let [initdb, postgres, psql] = need("psql", ["initdb", "postgres", "psql"], "apt-get install postgresql");
     let mut federation = Federation::prepare("psql", 2, 1);
     let exports = json!([{"to": "dc1", "services": ["db"], "operations": ["connect"]}]);
     federation.configure(|node| match node.part {
@@ -29,7 +27,7 @@ fn psql_connects_to_another_datacenter() {
     let dir = federation.dir.0.join("pg");
     fs::create_dir_all(&dir).unwrap();
     let Some(user) = user(&dir) else {
-        return skip("psql", "running as root, and there is no user postgres to run PostgreSQL as");
+        missing("psql", "running as root, and there is no user postgres to run PostgreSQL as");
     };
     let as_user = |program: &Path, args: &[&str]| {
         let mut command = Command::new(program);

@@ -18,8 +18,9 @@ fn register(agent: &Node, id: &str, port: u16, tags: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn fabio_routes_by_tags() {
-    let Some([fabio]) = need("fabio", ["fabio"], "go install github.com/fabiolb/fabio") else { return };
+    let [fabio] = need("fabio", ["fabio"], "go install github.com/fabiolb/fabio");
     let subject = Subject::start("fabio");
     let agent = subject.node("agent");
     let (proxy, ui) = (free_port(), free_port());

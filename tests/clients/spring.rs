@@ -13,11 +13,12 @@ use crate::tools::{self, Daemon, need};
 const START: Duration = Duration::from_secs(600);
 
 #[test]
+#[ignore = "needs clients"]
 fn an_application_registers_itself_and_follows_its_settings() {
-    let Some([java]) = need("Spring Cloud Consul", ["java"], "apt-get install default-jdk maven") else { return };
+    let [java] = need("Spring Cloud Consul", ["java"], "apt-get install default-jdk maven");
     let jar = tools::clients_dir().join("spring/shop.jar");
     if !jar.is_file() {
-        return tools::skip("Spring Cloud Consul", "mvn package in tests/clients/scripts/spring, or .ci/clients");
+        tools::missing("Spring Cloud Consul", "mvn package in tests/clients/scripts/spring, or .ci/clients");
     }
     let subject = Subject::start("spring");
     let agent = subject.node("agent");

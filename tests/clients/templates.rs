@@ -30,12 +30,9 @@ fn becomes(file: &Path, wanted: &str) {
 const TEMPLATE: &str = r#"{{ range service "live.shop" }}{{ .Address }}:{{ .Port }} {{ end }}{{ keyOrDefault "app/color" "none" }} {{ range ls "app" }}{{ .Key }}{{ end }}"#;
 
 #[test]
+#[ignore = "needs clients"]
 fn a_template_follows_services_and_keys() {
-    let Some([program]) =
-        need("consul-template", ["consul-template"], "go install github.com/hashicorp/consul-template")
-    else {
-        return;
-    };
+    let [program] = need("consul-template", ["consul-template"], "go install github.com/hashicorp/consul-template");
     let subject = Subject::start("consul-template");
     let agent = subject.node("agent");
     let dir = &subject.federation.dir.0;
@@ -57,8 +54,9 @@ fn a_template_follows_services_and_keys() {
 }
 
 #[test]
+#[ignore = "needs clients"]
 fn a_program_is_started_anew_with_changed_keys() {
-    let Some([program]) = need("envconsul", ["envconsul"], "go install github.com/hashicorp/envconsul") else { return };
+    let [program] = need("envconsul", ["envconsul"], "go install github.com/hashicorp/envconsul");
     let subject = Subject::start("envconsul");
     let agent = subject.node("agent");
     let dir = &subject.federation.dir.0;

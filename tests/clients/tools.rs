@@ -2,7 +2,6 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,9 +11,9 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::harness::wait;
 
-/// Bypasses output capture, so that a skipped test is visible.
-pub fn skip(client: &str, why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIP {client}: {why}");
+/// Fails a test that was asked for, since something that it needs is missing.
+pub fn missing(client: &str, what: &str) -> ! {
+    panic!("the test of {client} cannot run: {what}");
 }
 
 /// Folder in which `.ci/clients` installs programs without a system package.
@@ -36,15 +35,11 @@ pub fn find(program: &str) -> Option<PathBuf> {
     places.into_iter().map(|place| place.join(program)).find(|file| file.is_file())
 }
 
-/// Paths of these programs; `None`, with a notice on how to install them, if one is missing.
-pub fn need<const N: usize>(client: &str, programs: [&str; N], brings: &str) -> Option<[PathBuf; N]> {
-    let found = programs.map(find);
-    let missing: Vec<&str> = programs.iter().zip(&found).filter(|(_, f)| f.is_none()).map(|(p, _)| *p).collect();
-    if !missing.is_empty() {
-        skip(client, &format!("no {}; {brings}, or .ci/clients", missing.join(", ")));
-        return None;
-    }
-    Some(found.map(Option::unwrap_or_default))
+/// Paths of these programs. If one is missing, the test fails and says how to install it.
+pub fn need<const N: usize>(client: &str, programs: [&str; N], brings: &str) -> [PathBuf; N] {
+    programs.map(|program| {
+        find(program).unwrap_or_else(|| missing(client, &format!("no {program}; {brings}, or .ci/clients")))
+    })
 }
 
 /// A background process, killed on drop with its children.

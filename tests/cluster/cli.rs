@@ -34,24 +34,25 @@ fn named_consul(dir: &Path) -> PathBuf {
     link
 }
 
-fn oracle() -> Option<PathBuf> {
-    let named = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
-    if named.is_none() {
-        println!("SKIPPED: CONSUL_BIN names no Consul 1.8.7 to compare with; only what we know of it is looked at");
-    }
-    named
+#[test]
+fn commands_say_what_consuls_say() {
+    commands_say(None);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn consuls_commands_say_what_ours_say() {
+    commands_say(Some(crate::harness::consul().into()));
 }
 
 /// Each row: arguments, exit code, and a part of the output (stdout and stderr together).
-#[test]
-fn commands_say_what_consuls_say() {
+fn commands_say(real: Option<PathBuf>) {
     let mut federation = Federation::prepare("cli", 1, 1);
     // `-near` needs coordinates, which are reported every 15 s by default.
     federation.configure(|_| json!({"sync_coordinate_interval_min": "1s"}));
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let ours = named_consul(&federation.dir.0);
-    let real = oracle();
     let http = federation.agent("dc1").http;
     let server = format!("127.0.0.1:{}", federation.node("dc1-server-1").serf);
     let bad = federation.dir.0.join("bad.json");

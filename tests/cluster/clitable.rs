@@ -40,11 +40,9 @@ fn flags(out: &Output) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs Consul"]
 fn no_flag_of_consuls_is_missing() {
-    let Some(real) = std::env::var_os("CONSUL_BIN").map(PathBuf::from) else {
-        println!("SKIPPED: CONSUL_BIN names no Consul 1.8.7 to compare with");
-        return;
-    };
+    let real = PathBuf::from(crate::harness::consul());
     let ours = Path::new(causeway());
     let mut wrong = Vec::new();
     for command in COMMANDS.split('|') {

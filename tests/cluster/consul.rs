@@ -106,9 +106,7 @@ fn datacenter_behind_its_http_api_is_a_member() {
 }
 
 #[test]
+#[ignore = "needs Consul"]
 fn datacenter_of_consul_is_a_member() {
-    match std::env::var("CONSUL_BIN") {
-        Ok(consul) => is_a_member("consul-member-real", Some(&consul)),
-        Err(_) => println!("SKIPPED: CONSUL_BIN names no Consul 1.8.7 to take into a federation"),
-    }
+    is_a_member("consul-member-real", Some(&crate::harness::consul()));
 }

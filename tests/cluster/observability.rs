@@ -402,11 +402,9 @@ fn shown(port: u16) -> Result<String, String> {
 
 /// Replaced certificate files of a server and a gateway are loaded within 15 s, while calls between the datacenters continue.
 #[test]
+#[ignore = "needs openssl"]
 fn renewed_certificates_are_taken_up_without_a_restart() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        println!("SKIPPED: there is no openssl to ask with");
-        return;
-    }
+    Command::new("openssl").arg("version").output().expect("this test needs openssl");
     let federation = Federation::start("renewed", 2, 1);
     let certs = federation.dir.0.join("certs");
     let agent = federation.agent("dc1");

@@ -189,11 +189,9 @@ impl Agent {
 }
 
 #[test]
+#[ignore = "needs Consul"]
 fn consuls_command_line_says_the_same_of_both_agents() {
-    let Some(real) = std::env::var_os("CONSUL_BIN").map(PathBuf::from) else {
-        println!("SKIPPED: CONSUL_BIN names no Consul 1.8.7 whose command line could be tried on our agent");
-        return;
-    };
+    let real = PathBuf::from(crate::harness::consul());
     let dir = Dir::new("realcli");
     let ours = PathBuf::from(causeway());
     let on_ours = Agent::start(&ours, dir.0.join("ours"), &json!({}));

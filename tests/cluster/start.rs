@@ -348,6 +348,16 @@ fn flags_work_with_one_dash_and_two_and_errors_help() {
 /// Typical files for Consul 1.8, which `consul validate` of 1.8.7 accepts.
 #[test]
 fn a_directory_of_consul_starts_without_an_edit() {
+    start_on_consuls_directory(None);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn consul_accepts_the_directory_that_we_start_on() {
+    start_on_consuls_directory(Some(crate::harness::consul()));
+}
+
+fn start_on_consuls_directory(consul: Option<String>) {
     let dir = Dir::new("consul-d");
     let etc = dir.0.join("consul.d");
     fs::create_dir_all(&etc).unwrap();
@@ -402,7 +412,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
     file("empty.hcl", "# nothing\n".to_owned());
     file("README.txt", "not read".to_owned());
 
-    if let Some(consul) = std::env::var_os("CONSUL_BIN") {
+    if let Some(consul) = consul {
         let out = Command::new(consul).arg("validate").arg(&etc).output().unwrap();
         assert!(out.status.success(), "{out:?}");
     }

@@ -1,5 +1,5 @@
-//! `lock`, `exec`, `debug` and shell completion. If `CONSUL_BIN` is set, Consul's commands and ours run in all combinations, since they
-//! must use the same keys.
+//! `lock`, `exec`, `debug` and shell completion. Consul's commands and ours also run in all combinations, since they must use the
+//! same keys.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -8,16 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Dir, Federation, Node, SOON, causeway, wait};
-
-/// Our executable and, if available, Consul's.
-fn binaries() -> Vec<PathBuf> {
-    let real = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
-    if real.is_none() {
-        println!("SKIPPED in part: CONSUL_BIN names no Consul 1.8.7; ours is tried alone");
-    }
-    [PathBuf::from(causeway())].into_iter().chain(real).collect()
-}
+use crate::harness::{Dir, Federation, Node, SOON, causeway, consul, wait};
 
 fn command(binary: &Path, http: u16, args: &[&str]) -> Command {
     let mut command = Command::new(binary);
@@ -83,11 +74,20 @@ fn holder(binary: &Path, http: u16, flag: &str, key: &str) -> Child {
 
 #[test]
 fn locks_exclude_each_other() {
+    locks_of(&[causeway().into()]);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn our_locks_and_consuls_exclude_each_other() {
+    locks_of(&[causeway().into(), consul().into()]);
+}
+
+fn locks_of(all: &[PathBuf]) {
     let federation = Federation::start("lock", 1, 1);
     let agent = federation.agent("dc1");
-    let all = binaries();
-    for first in &all {
-        for second in &all {
+    for first in all {
+        for second in all {
             for slots in [1, 2] {
                 let flag = format!("-n={slots}");
                 let mut held: Vec<Child> = (0..slots).map(|_| holder(first, agent.http, &flag, "locks/one")).collect();
@@ -171,6 +171,16 @@ fn exec(binary: &Path, http: u16, line: impl Fn(u32) -> Vec<String>, stdin: &str
 
 #[test]
 fn commands_run_on_the_nodes_that_allow_it() {
+    commands_of(vec![causeway().into()]);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn consuls_exec_runs_commands_on_our_nodes() {
+    commands_of(vec![consul().into()]);
+}
+
+fn commands_of(binaries: Vec<PathBuf>) {
     let mut federation = Federation::prepare("exec", 1, 1);
     // The servers keep the default: off.
     federation.configure(|node| match node.name.as_str() {
@@ -182,7 +192,7 @@ fn commands_run_on_the_nodes_that_allow_it() {
     }
     federation.settle();
     let agent = federation.agent("dc1");
-    for binary in binaries() {
+    for binary in binaries {
         let runs = |args: &[&str], stdin: &str, exit: i32, pieces: &[&str]| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
             exec(&binary, agent.http, |_| args.clone(), stdin, exit, pieces);

@@ -228,7 +228,7 @@ fn crash_alone() {
     let mut kept = BTreeMap::new();
     for round in 0..rounds {
         let name = format!("c{round}");
-        let full = site.has_shim() && round % 7 == 5;
+        let full = round % 7 == 5;
         let flipped = matches!(round % 7, 1 | 3 | 4);
         // Every second time all of the log is acknowledged, and nothing follows the damage that would reveal it.
         let calm = flipped && rng.random_range(0..2) == 0;
@@ -269,7 +269,7 @@ fn crash_alone() {
                     None => "a flipped bit where nothing was kept",
                 }
             }
-            6 if site.has_shim() => {
+            6 => {
                 site.turn(0, Knob::Error, READ_ONLY);
                 let refusal = start(&mut site, 0).expect("a start on a disk that cannot be written");
                 assert!(refusal.contains("Read-only file system") && refusal.contains("data"), "{refusal}");
@@ -324,7 +324,7 @@ fn crash_of_three() {
             0
         };
         let acknowledged = write_for_a_while(&site, &name, &mut rng, || {
-            if error != 0 && site.has_shim() {
+            if error != 0 {
                 site.turn(leader, Knob::Error, error);
                 // The others continue without it.
                 wait("a write without the leader's disk", SOON, || {

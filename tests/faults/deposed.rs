@@ -129,13 +129,12 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
 
 /// `LENGTH`: duration; `FAULTS`: a selection.
 #[test]
+#[ignore = "needs root"]
 fn deposed() {
+    crate::lab::require();
     let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text)).unwrap_or_default();
     let wanted = std::env::var("FAULTS").ok();
     let mut site = Site::prepare("deposed", 3, &json!({}));
-    if !site.can_cut() {
-        return;
-    }
     (0..3).for_each(|i| site.start(i));
     let faults = FAULTS.into_iter().filter(|fault| wanted.as_ref().is_none_or(|w| w.contains(&format!("{fault:?}"))));
     let faults: Vec<Fault> = faults.collect();

@@ -45,10 +45,7 @@ fn indexes(federation: &Federation, dc: &str) -> [u64; 3] {
 #[test]
 fn all_certificates_expire_at_once_and_come_back() {
     let mut federation = Federation::prepare("expiry", 2, 1);
-    let library = match shim(&federation.dir.0) {
-        Ok(library) => library,
-        Err(why) => return crate::skip("certificates that expire", &why),
-    };
+    let library = shim(&federation.dir.0).unwrap();
     let control = federation.dir.0.join("control");
     fs::write(&control, [0; 48]).unwrap();
     for node in &mut federation.nodes {

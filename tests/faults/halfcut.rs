@@ -21,9 +21,6 @@ fn term(site: &Site, i: usize) -> u64 {
 fn run(length: Duration) {
     // A busy machine may silence a leader for a second. One election is tolerated.
     let mut site = Site::prepare("halfcut", 3, &json!({"performance": {"raft_multiplier": 3}}));
-    if !site.can_cut() {
-        return;
-    }
     (0..3).for_each(|i| site.start(i));
     for deaf in [true, false] {
         let leader = site.settle(SOON);
@@ -81,7 +78,9 @@ fn run(length: Duration) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn half_cut() {
+    crate::lab::require();
     let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text));
     run(length.unwrap_or(Duration::from_secs(10)));
 }

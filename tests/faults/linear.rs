@@ -61,14 +61,10 @@ enum Fault {
 
 use Fault::*;
 
-fn possible(site: &Site) -> Vec<Fault> {
+fn possible() -> Vec<Fault> {
     let mut faults = vec![Kill, KillAll, Pause, KillFollower, PauseFollower, Transfer, Nothing];
-    if site.can_cut() {
-        faults.extend([Cut, Mute, Deaf, Partial, CutFollower]);
-    }
-    if site.has_shim() {
-        faults.extend([Full, Slow, Day, Monotonic]);
-    }
+    faults.extend([Cut, Mute, Deaf, Partial, CutFollower]);
+    faults.extend([Full, Slow, Day, Monotonic]);
     // Selects some.
     if let Ok(wanted) = std::env::var("FAULTS") {
         faults.retain(|fault| wanted.split(',').any(|name| name == format!("{fault:?}")));
@@ -248,7 +244,7 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         while began.elapsed() < length {
             let round = world.round.load(Ordering::SeqCst);
             if turn.is_empty() {
-                turn = possible(&site);
+                turn = possible();
             }
             let leader = site.leader().unwrap_or(0);
             let fault = turn.swap_remove(rng.random_range(0..turn.len()));
@@ -450,7 +446,9 @@ pub fn length(text: &str) -> Option<Duration> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn linear() {
+    crate::lab::require();
     let var = |name: &str| std::env::var(name).ok();
     let seed = var("SEED").and_then(|s| s.parse().ok()).unwrap_or_else(|| rand::random::<u32>().into());
     let servers = var("SERVERS").and_then(|s| s.parse().ok()).unwrap_or(3);

@@ -3,10 +3,10 @@
 //!
 //! ```text
 //! cargo test --test faults                                           short, as part of `cargo test`
-//! LENGTH=10m cargo test --test faults -- linear --nocapture          long; SEED=n, SERVERS=5, FAULTS=Pause,Cut
+//! LENGTH=10m cargo test --test faults -- linear --ignored --nocapture          long; SEED=n, SERVERS=5, FAULTS=Pause,Cut
 //! LENGTH=1000 cargo test --test faults -- crash --nocapture          so many rounds of crashes
-//! LENGTH=10m cargo test --test faults -- half_cut --nocapture        a follower that is cut off one way, for so long
-//! LENGTH=10m cargo test --test faults -- deposed --nocapture         leaders that come back late; FAULTS=HearsFirst,Cut,Pause
+//! LENGTH=10m cargo test --test faults -- half_cut --ignored --nocapture        a follower that is cut off one way, for so long
+//! LENGTH=10m cargo test --test faults -- deposed --ignored --nocapture         leaders that come back late; FAULTS=HearsFirst,Cut,Pause
 //! LOG_MB=400 cargo test --test faults -- long_log --nocapture        how soon a server starts on so much log; VALUE=4096
 //! tests/mutations/run.sh                                             known bugs are put back, each is to be found
 //! ```
@@ -40,10 +40,3 @@ mod linear;
 mod site;
 #[cfg(target_os = "linux")]
 mod start;
-
-/// Bypasses output capture, so that skipped tests are visible.
-#[cfg(target_os = "linux")]
-fn skip(what: &str, why: &str) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "SKIP faults: {what}: {why}");
-}

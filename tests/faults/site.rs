@@ -56,7 +56,6 @@ struct Net {
 pub struct Site {
     pub federation: Federation,
     net: Option<Net>,
-    shim: Option<PathBuf>,
     /// Number of starts of each server, shared with the clients.
     pub lives: Arc<Vec<AtomicUsize>>,
 }
@@ -112,17 +111,11 @@ impl Site {
     pub fn prepare(name: &str, servers: usize, more: &Value) -> Self {
         let mut federation = Federation::prepare(name, 1, servers);
         federation.nodes.retain(|n| n.part == Part::Server);
-        let shim = shim(&federation.dir.0).inspect_err(|why| crate::skip("disks and clocks", why)).ok();
+        let shim = shim(&federation.dir.0).unwrap();
         // In its own namespace, a dead server's ports cannot be taken.
-        let net = match lab::lacking() {
-            None => Some(Net::new(name, servers)),
-            Some(why) => {
-                crate::skip("servers that are cut off (needs root, ip and nft)", why);
-                None
-            }
-        };
+        let net = lab::lacking().is_none().then(|| Net::new(name, servers));
         let lives = Arc::new((0..servers).map(|_| AtomicUsize::new(0)).collect());
-        let site = Self { federation, net, shim, lives };
+        let site = Self { federation, net, lives };
         let serfs: Vec<String> =
             site.federation.nodes.iter().enumerate().map(|(i, n)| format!("{}:{}", site.ip(i), n.serf)).collect();
         site.federation.configure(|node| {
@@ -138,9 +131,7 @@ impl Site {
             config
         });
         let mut site = site;
-        let shim = site.shim.clone();
         for node in &mut site.federation.nodes {
-            let Some(shim) = &shim else { break };
             let control = node.dir.join("control");
             fs::write(&control, [0; 48]).unwrap();
             for (name, value) in [
@@ -160,14 +151,6 @@ impl Site {
 
     pub fn node(&self, i: usize) -> &Node {
         &self.federation.nodes[i]
-    }
-
-    pub fn can_cut(&self) -> bool {
-        self.net.is_some()
-    }
-
-    pub fn has_shim(&self) -> bool {
-        self.shim.is_some()
     }
 
     fn ip(&self, i: usize) -> String {
@@ -241,10 +224,8 @@ impl Site {
 
     pub fn turn(&self, i: usize, knob: Knob, value: i64) {
         use std::os::unix::fs::FileExt as _;
-        if self.shim.is_some() {
-            let file = fs::File::options().write(true).open(self.node(i).dir.join("control")).unwrap();
-            file.write_all_at(&value.to_ne_bytes(), knob as u64 * 8).unwrap();
-        }
+        let file = fs::File::options().write(true).open(self.node(i).dir.join("control")).unwrap();
+        file.write_all_at(&value.to_ne_bytes(), knob as u64 * 8).unwrap();
     }
 
     /// Adds to the value of a knob.

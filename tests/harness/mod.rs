@@ -30,6 +30,17 @@ pub fn causeway() -> &'static str {
     OTHER.as_deref().unwrap_or(env!("CARGO_BIN_EXE_causeway"))
 }
 
+/// Consul 1.8.7, for tests that are ignored with "needs Consul".
+pub fn consul() -> String {
+    std::env::var("CONSUL_BIN").expect("this test needs Consul 1.8.7: set CONSUL_BIN, or run `.ci/nightly consul`")
+}
+
+/// The executable of an earlier release, for tests that are ignored because they need one.
+pub fn earlier_release() -> PathBuf {
+    let named = std::env::var_os("CAUSEWAY_OLD");
+    named.expect("this test needs an earlier release: set CAUSEWAY_OLD, or run `.ci/nightly upgrades`").into()
+}
+
 /// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
 pub const SOON: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
     None => 300,
@@ -404,9 +415,12 @@ impl Federation {
         }
     }
 
-    /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in which no read may fail. The benchmarks
-    /// measure how long they wait. Call it before the start.
+    /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in which no read may fail. Call it
+    /// before the start. With `DEFAULT_TIMEOUTS=1` it changes nothing: `.ci/nightly timeouts` runs these tests so, one at a time.
     pub fn wait_for_servers(&self) {
+        if std::env::var_os("DEFAULT_TIMEOUTS").is_some() {
+            return;
+        }
         for node in &self.nodes {
             let mut config: Value = serde_json::from_slice(&fs::read(node.config_path()).unwrap()).unwrap();
             config["limits"]["rpc_client_timeout"] = json!("120s");

@@ -80,7 +80,7 @@ for line in "${asked[@]}"; do
   log=$here/target/mutations-$name.log
   says=$(sed -n 's/^it says: //p' "$here/tests/mutations/$name.patch")
   # shellcheck disable=SC2086  # several variables
-  env BROKEN="$name" $with "${tests[$where]}" --exact "$test" >"$log" 2>&1 </dev/null
+  env BROKEN="$name" $with "${tests[$where]}" --include-ignored --exact "$test" >"$log" 2>&1 </dev/null
   if grep -aq '^test result: FAILED. 0 passed; 1 failed' "$log" && grep -aqE "${says:-.}" "$log"; then
     said=$([[ $says ]] && grep -aEm1 "$says" "$log" || grep -aA1 -m1 'panicked at' "$log" | tail -n +2)
     echo "found  $name ($test${with:+ $with}): $(cut -c1-160 <<<"$said")"

@@ -17,8 +17,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// `None`: there is none on this machine, and that was said.
-    pub fn start() -> Option<Self> {
+    pub fn start() -> Self {
         let port = free_port();
         let driver = Command::new("chromedriver")
             .arg(format!("--port={port}"))
@@ -26,12 +25,7 @@ impl Browser {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        let Ok(driver) = driver else {
-            eprintln!(
-                "SKIPPED: the web interface in a browser: no chromedriver; apt-get install chromium chromium-driver"
-            );
-            return None;
-        };
+        let driver = driver.expect("this test needs a browser: apt-get install chromium chromium-driver");
         let mut browser = Self { driver, port, session: String::new() };
         let args = [
             "--headless=new",
@@ -51,7 +45,7 @@ impl Browser {
         }}});
         let session = wait("a session of the browser", SOON, || browser.ask("POST", "/session", &wanted));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
-        Some(browser)
+        browser
     }
 
     fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {

@@ -9,8 +9,9 @@ use super::harness::{Federation, Node, SOON, wait};
 use super::{address, register};
 
 #[test]
+#[ignore = "needs a browser"]
 fn buttons_do_what_they_say() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let mut federation = Federation::prepare("ui-buttons", 2, 1);
     let authority = federation.dir.0.join("certs/consul-agent-ca-key.pem");
     // Of the two gateways, this one may decide for all.

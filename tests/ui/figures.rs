@@ -71,7 +71,7 @@ struct Browsers(Child);
 
 impl Browsers {
     /// Opens many copies of the page that the browser shows at once, and returns when all are answered; `None`: there is no Node.
-    fn open(browser: &Browser, agent: &Node) -> Option<Self> {
+    fn open(browser: &Browser, agent: &Node) -> Self {
         // A page says what it wants whenever it is seen again.
         let wants = browser.run(
             "return new Promise((done) => { const post = MessagePort.prototype.postMessage; \
@@ -82,13 +82,12 @@ impl Browsers {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/browsers.mjs");
         let args = [script, &format!("http://127.0.0.1:{}", agent.http), &SIZE.pages.to_string(), &wants.to_string()];
         let child = Command::new("node").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let child = child.inspect_err(|_| eprintln!("SKIPPED: many browsers at once: no node; apt-get install nodejs"));
-        let mut browsers = Self(child.ok()?);
+        let mut browsers = Self(child.expect("this test needs Node: apt-get install nodejs"));
         wait("all pages to be answered", SOON, || {
             let come = browsers.come();
             if come["known"] == SIZE.pages { Ok(()) } else { Err(come.to_string()) }
         });
-        Some(browsers)
+        browsers
     }
 
     /// Milliseconds from the first request until the last answer, and until one thread had decoded them all; and how many were errors.
@@ -157,14 +156,8 @@ fn change_another(agent: &Node, n: usize) {
 }
 
 /// What open pages cost while something changes that none of them shows. `None`: there is no Node. `alone`: the agent's [`work`] without them.
-fn cost(
-    browser: &Browser,
-    agent: &Node,
-    alone: f64,
-    table: &mut Vec<(&str, String)>,
-    words: [&'static str; 3],
-) -> Option<u64> {
-    let mut browsers = Browsers::open(browser, agent)?;
+fn cost(browser: &Browser, agent: &Node, alone: f64, table: &mut Vec<(&str, String)>, words: [&'static str; 3]) -> u64 {
+    let mut browsers = Browsers::open(browser, agent);
     table.push((words[0], browsers.opened()));
     let bytes = |browsers: &mut Browsers| browsers.come()["bytes"].as_u64().unwrap();
     let before = bytes(&mut browsers);
@@ -173,7 +166,7 @@ fn cost(
     let each = (bytes(&mut browsers) - before) / (SIZE.pages * SIZE.changes) as u64;
     table.push((words[1], each.to_string()));
     table.push((words[2], format!("{more:.1}")));
-    Some(each)
+    each
 }
 
 /// Milliseconds from a write to its text on the screen, sorted.
@@ -225,7 +218,7 @@ fn paints(browser: &Browser, address: &str, shown: &str) -> String {
 
 /// The same services in the web interface of Consul 1.8.7: its [`paints`], and the main thread's work until they are listed, in ms.
 fn consuls(binary: &str) -> (String, f64) {
-    let browser = &Browser::start().unwrap();
+    let browser = &Browser::start();
     let dir = Dir::new("ui-consul");
     let mut node = Node::new("dc1-server-1", "dc1", Part::Server, &dir.0);
     let ports =
@@ -246,9 +239,10 @@ fn consuls(binary: &str) -> (String, f64) {
 }
 
 #[test]
+#[ignore = "needs a browser and Node"]
 fn figures_of_a_large_catalog() {
-    let Some(browser) = Browser::start() else { return };
-    let control = std::env::var_os("FIGURES").and_then(|_| Browser::start());
+    let browser = Browser::start();
+    let control = std::env::var_os("FIGURES").map(|_| Browser::start());
     let federation = Federation::start_quietly("ui-figures", 1, 1);
     let agent = federation.agent("dc1");
     fill(federation.node("dc1-server-1"));
@@ -280,9 +274,10 @@ fn figures_of_a_large_catalog() {
     assert!(drawn < 200, "{drawn} rows are drawn, far more than are seen");
     // The worst come first.
     browser.see("document.querySelector('.rows tbody tr:not([aria-hidden]) .sign').classList.contains('bad')");
-    if let Some(mut browsers) = Browsers::open(&browser, agent) {
-        table.push(("pages of all services opened at once, ms until all are answered", browsers.opened()));
-    }
+    table.push((
+        "pages of all services opened at once, ms until all are answered",
+        Browsers::open(&browser, agent).opened(),
+    ));
 
     let times = changes(&browser, agent);
     table.push(("a change on the screen, ms: median", format!("{:.0}", times[times.len() / 2])));
@@ -300,7 +295,7 @@ fn figures_of_a_large_catalog() {
     ];
     // Fifty checks fail, in a list of some 20 KB: of that, only what changed is sent.
     let bytes = cost(&browser, agent, alone, &mut table, words);
-    assert!(bytes.is_none_or(|bytes| bytes <= 4096), "{bytes:?} bytes to each page of what fails for one change");
+    assert!(bytes <= 4096, "{bytes} bytes to each page of what fails for one change");
     browser.go(&address(agent, "dc1/services/timed"));
     browser.see("document.querySelector('.instances')");
     let words = [
@@ -310,7 +305,7 @@ fn figures_of_a_large_catalog() {
     ];
     // However large the catalog is, it is not sent to who looks at one service.
     let bytes = cost(&browser, agent, alone, &mut table, words);
-    assert!(bytes.is_none_or(|bytes| bytes <= 2048), "{bytes:?} bytes to each page for a change that it does not show");
+    assert!(bytes <= 2048, "{bytes} bytes to each page for a change that it does not show");
 
     if let Ok(binary) = std::env::var("CONSUL_BIN") {
         drop(browser);
@@ -323,11 +318,9 @@ fn figures_of_a_large_catalog() {
 
 /// Times only: that the pages show these states is tested elsewhere.
 #[test]
+#[ignore = "on request: a benchmark"]
 fn figures_of_broken_links() {
-    if std::env::var_os("FIGURES").is_none() {
-        return;
-    }
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let (_runtime, wan, mut federation) = behind_a_network("ui-figures-links");
     let now = address(federation.agent("dc2"), "");
     let services = address(federation.agent("dc2"), "dc1/services");

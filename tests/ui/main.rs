@@ -1,5 +1,5 @@
-//! The web interface in a real browser, against a real federation. Where there is no browser it is skipped, and says so; `.ci/clients` brings
-//! one. What is decided without a page is tested by Node.
+//! The web interface in a real browser, against a real federation. `.ci/tools` installs the browser, and `.ci/run` runs these
+//! tests. What is decided without a page is tested by Node.
 
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
@@ -52,17 +52,18 @@ fn register(agent: &Node, definition: &Value) {
 }
 
 #[test]
+#[ignore = "needs Node"]
 fn modules_decide_rightly() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/client-agent/ui/tests");
-    match Command::new("node").arg("--test").arg(folder).output() {
-        Err(_) => eprintln!("SKIPPED: the modules of the web interface: no node; apt-get install nodejs"),
-        Ok(done) => assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stdout)),
-    }
+    let done =
+        Command::new("node").arg("--test").arg(folder).output().expect("this test needs Node: apt-get install nodejs");
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stdout));
 }
 
 #[test]
+#[ignore = "needs a browser"]
 fn pages_show_a_federation_and_change_it() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let mut federation = Federation::start("ui", 2, 1);
     {
         let agent = federation.agent("dc1");
@@ -358,6 +359,7 @@ fn an_outage_is_still_to_be_read_when_it_is_over(browser: &Browser, agent: &Node
 
 /// Who reads a name from afar, and who answers for it now.
 #[test]
+#[ignore = "needs a browser"]
 fn a_service_says_who_reads_it_and_who_answers_for_it() {
     let federation = Federation::start("ui-afar", 2, 1);
     let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
@@ -386,7 +388,7 @@ fn a_service_says_who_reads_it_and_who_answers_for_it() {
         let found = one.get("/v1/internal/elsewhere").json()?;
         if found == wanted { Ok(()) } else { Err(found.to_string()) }
     });
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     browser.go(&address(one, ""));
     browser.read("is answered by dc2");
     browser.go(&address(two, "dc2/services/web"));
@@ -418,6 +420,7 @@ const OF_CONSULS: [(&str, u16, &str); 14] = [
 /// `ui_config.dir`, with files that are no part of the project, as Consul's are: the page is filled in, its scripts run, and the API answers
 /// what such a page asks.
 #[test]
+#[ignore = "needs a browser"]
 fn another_web_interface_is_served_and_answered() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/theirs");
     let mut federation = Federation::prepare("ui-dir", 1, 1);
@@ -438,7 +441,7 @@ fn another_web_interface_is_served_and_answered() {
     let page = agent.get("/consul/dc1/services/web/instances");
     assert!(page.code == 200 && page.text().contains(r#"data-root="/consul/" data-acls="false""#), "{}", page.text());
     assert!(agent.get("/consul/assets/page.js").text().starts_with("// Draws"));
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     browser.go(&format!("http://127.0.0.1:{}/consul/dc1/services", agent.http));
     browser.read("dc1/services: consul, web; access control false; inline runs");
 }
@@ -448,8 +451,9 @@ const WRITING: &str = "[...document.querySelectorAll('main button, main .button'
     .filter(name => /Edit|Delete|rename|New key|Maintenance|Deregister|Add|Remove|Import|Run/.test(name))";
 
 #[test]
+#[ignore = "needs a browser"]
 fn buttons_are_there_for_who_may_use_them() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let mut federation = Federation::prepare("ui-acl", 1, 1);
     let root = "6a1253d2-1785-24fd-91c2-f8e78c745511";
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"master": root, "agent": root}});
@@ -552,8 +556,9 @@ fn reached(way: &str) -> String {
 
 /// UDP is blocked between two datacenters and allowed again. Then the gateway is restarted, and what it saw is still to be read.
 #[test]
+#[ignore = "needs a browser"]
 fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
-    let Some(browser) = Browser::start() else { return };
+    let browser = Browser::start();
     let (_runtime, wan, mut federation) = behind_a_network("ui-udp");
     let map = address(federation.agent("dc2"), "~datacenters");
     browser.go(&map);

@@ -115,10 +115,6 @@ fn tar(arguments: &[&str], archive: &Path, dir: &Path) {
     assert!(command.status().unwrap().success());
 }
 
-fn old() -> Option<PathBuf> {
-    std::env::var_os("CAUSEWAY_OLD").map(PathBuf::from)
-}
-
 #[test]
 fn data_of_the_first_release_opens_whole() {
     let mut federation = prepare("old-data", 1);
@@ -144,13 +140,12 @@ fn data_of_the_first_release_opens_whole() {
     is_whole(agent);
 }
 
-/// Creates the archive again if `CAUSEWAY_OLD_DATA` names a file. Only a new release needs this, since the data of a release never changes.
+/// Writes the archive of a release to the file that `CAUSEWAY_OLD_DATA` names. Only a new release needs this, since the data of a release never changes.
 #[test]
+#[ignore = "on request: writes the archive of a release"]
 fn data_of_a_release_is_kept() {
-    let (Some(program), Some(to)) = (old(), std::env::var_os("CAUSEWAY_OLD_DATA")) else {
-        println!("SKIPPED: CAUSEWAY_OLD and CAUSEWAY_OLD_DATA name no release and no archive for its data");
-        return;
-    };
+    let program = harness::earlier_release();
+    let to = std::env::var_os("CAUSEWAY_OLD_DATA").expect("CAUSEWAY_OLD_DATA must name the archive to write");
     let mut federation = prepare("make-old-data", 1);
     federation.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
     federation.nodes.iter_mut().for_each(Node::start);
@@ -271,11 +266,9 @@ fn linked(gateway: &Node) {
 /// Registrations without an agent are stored reduced until then, with a notice. Afterwards a server of the earlier release can no longer
 /// join.
 #[test]
+#[ignore = "needs release 0.1.0"]
 fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
-    let Some(program) = old() else {
-        println!("SKIPPED: CAUSEWAY_OLD names no executable of an earlier release");
-        return;
-    };
+    let program = harness::earlier_release();
     let mut federation = Federation::prepare("mixed", 1, 3);
     federation.node_mut("dc1-server-1").program = Some(program.clone());
     federation.nodes.iter_mut().for_each(Node::start);
@@ -319,11 +312,9 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
 }
 
 #[test]
+#[ignore = "needs an earlier release"]
 fn nodes_are_upgraded_one_by_one_and_back_under_load() {
-    let Some(program) = old() else {
-        println!("SKIPPED: CAUSEWAY_OLD names no executable of an earlier release");
-        return;
-    };
+    let program = harness::earlier_release();
     let mut federation = prepare("upgrade", 3);
     // dc1 has a second gateway, so that one can restart; dc2 has one server.
     federation.nodes.retain(|node| !matches!(node.name.as_str(), "dc2-server-2" | "dc2-server-3"));

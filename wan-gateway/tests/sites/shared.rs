@@ -1,7 +1,6 @@
 //! Gateways behind one address.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -10,12 +9,6 @@ use std::time::{Duration, Instant};
 
 use crate::support::*;
 use causeway_proto::member::{Member, MemberStatus, tag};
-
-/// Reports a skipped test directly to stderr, which the test harness does not capture.
-fn skip(what: &str) {
-    // The reader may have closed the pipe.
-    let _ = writeln!(std::io::stderr(), "SKIP {what}");
-}
 
 /// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises another one.
 fn member(name: &str, at: SocketAddr, advertised: SocketAddr) -> Member {
@@ -60,11 +53,10 @@ async fn a_gateway_that_moved_behind_a_shared_address_is_reached() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs IPv6"]
 async fn a_gateway_that_moved_behind_a_shared_ipv6_address_is_reached() {
     let any = "[::1]:0".parse().unwrap();
-    if let Err(error) = UdpSocket::bind::<SocketAddr>(any) {
-        return skip(&format!("gateways behind a shared IPv6 address: this machine has no IPv6 ({error})"));
-    }
+    UdpSocket::bind::<SocketAddr>(any).expect("this test needs IPv6");
     one_that_moved_behind_the_address_of_another_is_reached(any).await;
 }
 
@@ -204,20 +196,18 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
     assert_eq!(ask(&b.door(), GET, "a", "x").await.unwrap().0, "a");
 }
 
-/// Path of a system program. When it is missing, reports how to install it.
-fn program(name: &str, brings: &str) -> Option<PathBuf> {
+/// Path of a system program. If it is missing, the test fails and says how to install it.
+fn program(name: &str, brings: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found =
         std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|dir| dir.join(name)).find(|f| f.is_file());
-    if found.is_none() {
-        skip(&format!("gateways behind {name}: apt-get install {brings}, or .ci/clients"));
-    }
-    found
+    found.unwrap_or_else(|| panic!("this test needs {name}: apt-get install {brings}, or .ci/clients"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs clients"]
 async fn gateways_are_reached_behind_nginx() {
-    let Some(nginx) = program("nginx", "nginx libnginx-mod-stream") else { return };
+    let nginx = program("nginx", "nginx libnginx-mod-stream");
     each_is_reached_behind("nginx", "quic", |dir, stream| {
         let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
         let module = if module.exists() { format!("load_module {};\n", module.display()) } else { String::new() };
@@ -232,8 +222,9 @@ async fn gateways_are_reached_behind_nginx() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs clients"]
 async fn gateways_are_reached_behind_haproxy() {
-    let Some(haproxy) = program("haproxy", "haproxy") else { return };
+    let haproxy = program("haproxy", "haproxy");
     each_is_reached_behind("HAProxy", "tcp", |dir, config| {
         let file = dir.join("haproxy.cfg");
         std::fs::write(&file, config).unwrap();
