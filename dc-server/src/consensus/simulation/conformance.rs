@@ -122,7 +122,7 @@ fn kind(step: &Step) -> &'static str {
 #[test]
 fn the_model_takes_each_step_of_openraft() {
     let time = Duration::from_secs(number("SECONDS").unwrap_or(2));
-    let seeds = number("SEED").map_or(0..number("SEEDS").unwrap_or(2), |seed| seed..seed + 1);
+    let seeds = super::seeds();
     let (mut counts, mut tells_a_flaw) = (BTreeMap::<_, u64>::new(), false);
     for seed in seeds {
         let recorder = Recorder::default();

@@ -13,7 +13,7 @@
 //!
 //! Jumps of the wall clock are left out: Raft uses it only for the timestamps in the log.
 //!
-//! `SEED=7` runs one seed, `SEEDS=10000` that many, `SECONDS=60` for that long each. For a failing seed, the test prints the
+//! `SEED=7` runs one seed, `SEEDS=10000` that many from `SEED` on, `SECONDS=60` for that long each. For a failing seed, the test prints the
 //! smallest set of faults that still makes it fail.
 #![allow(clippy::disallowed_methods, reason = "reads SEED, SEEDS and SECONDS")]
 
@@ -115,13 +115,16 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// `SEEDS` seeds from `SEED` on. `SEED` alone selects one.
+fn seeds() -> std::ops::Range<u64> {
+    let (first, count) = number("SEED").map_or((0, 2), |seed| (seed, 1));
+    first..first + number("SEEDS").unwrap_or(count)
+}
+
 #[test]
 fn no_fault_makes_a_read_stale_or_loses_a_write() {
     let time = Duration::from_secs(number("SECONDS").unwrap_or(2));
-    let seeds = match number("SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("SEEDS").unwrap_or(2),
-    };
+    let seeds = seeds();
     let (mut writes, mut reads) = (0, 0);
     for seed in seeds.clone() {
         let faults = plan(seed, time);
