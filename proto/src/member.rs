@@ -1,7 +1,7 @@
 //! Members of a datacenter, as known from LAN gossip.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 /// Status of a member.
@@ -63,6 +63,9 @@ pub mod tag {
     pub const GATEWAY_LINKS: &str = "gw_links";
     /// `1`: the LAN RPC of the server or gateway uses TLS.
     pub const TLS: &str = "tls";
+    /// Comma-separated sockets on which the process listens: `address:port`, or a port alone for all addresses of its machine.
+    /// Connections of other datacenters never lead there. Releases up to 0.2.0 do not have this tag.
+    pub const LISTENERS: &str = "listeners";
     /// Raft ID of a server, decimal.
     pub const RAFT: &str = "raft_id";
     /// Highest feature level that a server supports; absent: 1.
@@ -135,10 +138,32 @@ impl Member {
         at.parse().ok().or_else(|| Some(SocketAddr::new(self.ip(), at.parse().ok()?)))
     }
 
+    /// Sockets on which the member listens. An unspecified address stands for all addresses of its machine. Of a member of an earlier
+    /// release only those of gossip, RPC and links are known.
+    pub fn listeners(&self) -> impl Iterator<Item = SocketAddr> {
+        let parse = |text: &str| -> Option<SocketAddr> {
+            text.parse().ok().or_else(|| Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), text.parse().ok()?)))
+        };
+        let advertised = [Some(self.addr), self.rpc_addr(), self.gateway_addr(), self.gateway_links()];
+        self.tag(tag::LISTENERS).split(',').filter_map(parse).chain(advertised.into_iter().flatten())
+    }
+
     /// Addresses that other datacenters dial to reach a gateway; empty: it only dials out.
     pub fn gateway_wan(&self) -> impl Iterator<Item = &str> {
         self.tag(tag::GATEWAY_WAN).split(',').filter(|address| !address.is_empty())
     }
+}
+
+/// The value of [`tag::LISTENERS`] for these sockets. If their addresses take more than `room` bytes, it names only the ports.
+pub fn listeners_tag(sockets: &[SocketAddr], room: usize) -> String {
+    let join = |has_addresses: bool| {
+        let text = |at: &SocketAddr| match has_addresses && !at.ip().is_unspecified() {
+            true => at.to_string(),
+            false => at.port().to_string(),
+        };
+        Vec::from_iter(sockets.iter().map(text).collect::<BTreeSet<_>>()).join(",")
+    };
+    Some(join(true)).filter(|text| text.len() <= room).unwrap_or_else(|| join(false))
 }
 
 /// All members, sorted by name; immutable, and replaced on each change.

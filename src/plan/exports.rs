@@ -3,7 +3,7 @@
 use causeway_proto::access::Secret;
 use causeway_proto::config::{Import, Imports};
 use causeway_proto::flow::CONNECT;
-use causeway_proto::name;
+use causeway_proto::{name, network};
 pub use causeway_server::access::exports::{Connect, Family, Policy, Rule};
 pub use causeway_server::replicate::keys::Job;
 use causeway_server::replicate::keys::loops::overlap;
@@ -22,6 +22,7 @@ const EXPORT_KEYS: &[&str] = &[
     "rate",
     "ports",
     "udp_ports",
+    "networks",
     "flows",
     "flows_per_client",
     "proxy_protocol",
@@ -43,7 +44,7 @@ pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
             policy.connect.extend(connect);
             Ok(())
         })?;
-        // An empty list denies all calls. Blocks that only allow connections do not restrict calls.
+        // An empty list denies all calls. Blocks that only allow connections leave calls open.
         if !rules.is_empty() || !connects {
             policy.rules.get_or_insert_default().extend(rules);
         }
@@ -105,11 +106,16 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     let ports = |key| -> Result<Vec<u16>, ConfigError> {
         Ok(reader.numbers(key, 1..=65_535)?.into_iter().filter_map(|port| u16::try_from(port).ok()).collect())
     };
+    let parse_network = |text: &String| {
+        network::parse(text)
+            .ok_or_else(|| reader.fail("networks", format!("holds {text:?}; write networks as 10.0.0.0/8")))
+    };
     let connections = Connect {
         site: site.clone(),
         services: services.clone(),
         ports: ports("ports")?,
         udp_ports: ports("udp_ports")?,
+        networks: reader.list("networks")?.iter().map(parse_network).collect::<Result<_, _>>()?,
         flows: u32::try_from(reader.number("flows", 1..=1_000_000)?).unwrap_or(0),
         flows_per_client: u32::try_from(reader.number("flows_per_client", 1..=1_000_000)?).unwrap_or(0),
         rate,
@@ -118,6 +124,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     let limits = [
         ("ports", !connections.ports.is_empty()),
         ("udp_ports", !connections.udp_ports.is_empty()),
+        ("networks", !connections.networks.is_empty()),
         ("flows", connections.flows > 0),
         ("flows_per_client", connections.flows_per_client > 0),
         ("proxy_protocol", connections.proxy_protocol),
@@ -283,6 +290,10 @@ mod tests {
         assert_eq!(galera.connect, [wanted]);
         let idle = read(r#"{"exports":{"to":"dc2","services":["db"],"ports":[4567]}}"#);
         assert!(idle.is_err_and(|e| e.contains("exports.ports") && e.contains("has no effect")));
+        let external = read(&alone.replace('}', " networks = [\"10.2.0.0/16\"]\n}")).unwrap();
+        assert_eq!(external.connect[0].networks, [network::parse("10.2.0.0/16").unwrap()]);
+        let host = read(&alone.replace('}', " networks = [\"10.2.0.7\"]\n}"));
+        assert!(host.is_err_and(|e| e.contains("exports.networks") && e.contains("write networks as")));
         let none = read(&alone.replace('}', " ports = [0]\n}"));
         assert!(none.is_err_and(|e| e.contains("it must be from 1 to 65535")));
     }

@@ -10,6 +10,7 @@ pub mod exports;
 mod gateway;
 mod gossip;
 mod identity;
+pub mod listeners;
 mod network;
 pub mod sockaddr;
 pub mod sources;

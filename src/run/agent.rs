@@ -139,6 +139,7 @@ pub(super) async fn start(
         views: views.clone(),
         servers: home.clone(),
         members: gossip.members(),
+        registered: reach::registered(&registry),
     };
     let services = Services::start(parts, stop.clone());
     services.offer_flows(

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use causeway_agent::gossip::{self, Event, Gossip, RetryJoin};
-use causeway_proto::member::{Members, tag};
+use causeway_proto::member::{Members, listeners_tag, tag};
 use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
@@ -79,6 +79,10 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<gossip::Config, ConfigError>
     Ok(config)
 }
 
+/// Size of all names and values of tags up to which they have room for the addresses of listeners. Gossip carries 512 bytes, and a
+/// server adds tags while it runs.
+const TAG_BYTES: usize = 360;
+
 fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     let mut tags = BTreeMap::new();
     let mut put = |name: &str, value: String| tags.insert(name.to_owned(), value);
@@ -116,6 +120,10 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     if plan.tls.is_some() {
         put(tag::TLS, "1".to_owned());
     }
+
+    let used: usize = tags.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let sockets: Vec<SocketAddr> = plan.listeners().iter().map(|listener| listener.addr).collect();
+    tags.insert(tag::LISTENERS.to_owned(), listeners_tag(&sockets, TAG_BYTES.saturating_sub(used)));
     tags
 }
 

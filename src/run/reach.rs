@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use causeway_agent::reach::{Gateways, GatewaysByName, LocalPorts, LocalServices};
+use causeway_agent::reach::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
 use causeway_agent::registry::Registry;
 use causeway_certs::dial::Dialer;
 use causeway_proto::door::Door;
@@ -80,6 +80,12 @@ pub(super) fn local_ports(registry: &Registry, own: IpAddr) -> impl Fn() -> Loca
         }
         ports
     }
+}
+
+/// Looks up services in this agent's registry.
+pub(super) fn registered(registry: &Registry) -> RegisteredService {
+    let registry = registry.clone();
+    Arc::new(move |id| registry.snapshot().services.get(id).map(|local| local.service.clone()))
 }
 
 /// Returns the names of this agent's services. `None` for gateways, which terminate flows for any service.

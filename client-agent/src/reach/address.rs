@@ -23,6 +23,11 @@ pub fn network() -> String {
     format!("{}/{}", Ipv4Addr::from(NETWORK), 32 - BITS)
 }
 
+/// Whether an address lies in the network of virtual addresses.
+pub fn is_virtual(ip: Ipv4Addr) -> bool {
+    u32::from(ip) >> BITS == NETWORK >> BITS
+}
+
 /// The address of a service or node. Services see the address of the caller's node, and may connect back to it.
 pub fn of(host: &Host) -> Ipv4Addr {
     let name = format!("{}/{}/{}", host.kind.as_str(), host.datacenter, host.name);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use causeway_proto::flow::CONNECT;
 use causeway_proto::imports::names;
+use causeway_proto::network::{self, Network};
 use causeway_proto::status::{ExportRule, ExportsReply};
 
 /// Default limit of connections from one datacenter to a service, at each node that accepts them.
@@ -49,6 +50,11 @@ impl Grants {
     /// UDP ports that are exported with the service.
     pub fn udp_ports(&self, service: &str) -> BTreeSet<u16> {
         self.rules_for(service).flat_map(|rule| &rule.udp_ports).filter_map(|port| u16::try_from(*port).ok()).collect()
+    }
+
+    /// Networks in which instances of the service may be, although no agent confirms their address.
+    pub fn networks(&self, service: &str) -> Vec<Network> {
+        self.rules_for(service).flat_map(|rule| &rule.networks).filter_map(|text| network::parse(text)).collect()
     }
 
     /// Limits for the service. If several rules apply, the highest values count.

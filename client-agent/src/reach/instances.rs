@@ -1,10 +1,8 @@
 //! Instances of a service that accept connections, and their addresses.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use causeway_proto::catalog::{Node, Service, ServiceHealth};
-use causeway_proto::network::is_instance_service;
+use causeway_proto::catalog::{Service, ServiceHealth};
 
 use crate::views::ServiceView;
 
@@ -58,25 +56,6 @@ pub fn endpoint(instance: &ServiceHealth) -> Option<Endpoint> {
     Some(Endpoint { host: host.clone(), port: port(instance)? }).filter(|endpoint| !endpoint.host.is_empty())
 }
 
-/// Whether the instance may have this address, as seen from `node` in its datacenter. The catalog must not direct a gateway to
-/// itself or to other local programs. A loopback address is valid only if the instance is on this node, or if all nodes share one
-/// machine.
-pub fn may_have(instance: &ServiceHealth, ip: IpAddr, node: &str) -> bool {
-    let ip = ip.to_canonical();
-    let link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || is_instance_service(ip),
-    };
-    if ip.is_unspecified() || ip.is_multicast() || link_local {
-        return false;
-    }
-    let here = |on: &Node| {
-        let shared = || on.address.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
-        on.name.eq_ignore_ascii_case(node) || shared()
-    };
-    !ip.is_loopback() || instance.node.as_ref().is_some_and(here)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -104,21 +83,6 @@ mod tests {
         one.service.as_mut().unwrap().ports.push(grpc);
         assert_eq!([80, 81, 82].map(|port| listens_at(&one, port)), [Some(80), Some(81), None]);
         assert_eq!(ports(&ServiceView { instances: vec![Arc::new(one)] }), BTreeSet::from([80, 81]));
-    }
-
-    #[test]
-    fn the_catalog_leads_to_services_only() {
-        let on = |address: &str, ip: &str, asked_at: &str| {
-            may_have(&instance("db-1", address, "db", "db", 5432), ip.parse().unwrap(), asked_at)
-        };
-        assert!(on("10.0.0.1", "10.0.0.1", "gw") && on("10.0.0.1", "fd00::7", "gw"));
-        assert!(!on("10.0.0.1", "127.0.0.1", "gw"), "that is the gateway's own");
-        assert!(!on("10.0.0.1", "::ffff:127.0.0.1", "gw") && !on("10.0.0.1", "::1", "gw"));
-        assert!(on("10.0.0.1", "127.0.0.1", "DB-1"));
-        assert!(on("127.0.0.1", "127.0.0.1", "gw"), "all on one machine");
-        for nowhere in ["0.0.0.0", "169.254.169.254", "224.0.0.1", "fe80::1", "fd00:ec2::254", "::"] {
-            assert!(!on("10.0.0.1", nowhere, "gw"), "{nowhere}");
-        }
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 pub mod address;
 mod claims;
+pub mod destination;
 mod driver;
 pub mod flow;
 pub mod frame;
@@ -20,6 +21,6 @@ mod simulation;
 pub mod window;
 
 pub use driver::{
-    Addressing, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts, Reach, Services,
-    ServicesParts, UnknownTarget,
+    Addressing, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts, Reach,
+    RegisteredService, Services, ServicesParts, UnknownTarget,
 };

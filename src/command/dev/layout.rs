@@ -204,7 +204,9 @@ impl Layout {
             Part::Server => {
                 config["server"] = json!(true);
                 config["bootstrap_expect"] = json!(3);
-                config["exports"] = json!([{"to": "*", "services": ["*"], "operations": ["connect"]}]);
+                let networks = ["0.0.0.0/0", "::/0", "127.0.0.0/8"];
+                config["exports"] =
+                    json!([{"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks}]);
             }
             Part::Gateway => {
                 let peers: Vec<String> = self

@@ -65,12 +65,14 @@ fn words(rule: &Value) -> String {
     let udp = rule["UDPPorts"].as_array().into_iter().flatten().map(|port| format!("{port}/udp"));
     let ports: Vec<String> = ports.into_iter().chain(udp).collect();
     let ports = if ports.is_empty() { String::new() } else { format!(", ports {} of their nodes", ports.join(" ")) };
+    let networks = texts(&rule["Networks"]).join(" ");
+    let networks = if networks.is_empty() { networks } else { format!(", also in {networks}") };
     let most = |key: &str, of: &str| {
         let most = rule[key].as_u64().filter(|most| *most > 0);
         most.map(|most| format!(", {most} connections of one {of}")).unwrap_or_default()
     };
     let (flows, each) = (most("Flows", "datacenter"), most("FlowsPerClient", "node"));
-    format!("{} {}{by}{rate}{ports}{flows}{each}", texts(&rule["Operations"]).join("+"), what.join(", "))
+    format!("{} {}{by}{rate}{ports}{networks}{flows}{each}", texts(&rule["Operations"]).join("+"), what.join(", "))
 }
 
 /// Describes the permissions of a datacenter; `exports`: response of `/v1/internal/exports`.

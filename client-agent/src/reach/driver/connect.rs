@@ -2,25 +2,28 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::catalog::{Service, ServiceHealth};
 use causeway_proto::flow;
+use causeway_proto::member::Members;
+use causeway_proto::network::Network;
 use causeway_proto::quota::{QuotaGuard, Quotas};
 use causeway_proto::rate::{Bucket, Rate};
 use rand::seq::SliceRandom;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 use super::exports::{Exports, FRESH};
+use crate::reach::destination::{Basis, DestinationError, Surroundings};
 use crate::reach::frame::{Refusal, Target};
 use crate::reach::grants::Grants;
 use crate::reach::host::{Host, Kind};
-use crate::reach::instances::{Endpoint, endpoint, is_healthy, listens_at, may_have};
+use crate::reach::instances::{Endpoint, endpoint, is_healthy, listens_at};
 use crate::reach::{address, proxy_header};
 use crate::views::Views;
 
@@ -31,6 +34,15 @@ const TRIES: usize = 3;
 const LOOKUPS: usize = 16;
 /// Timeout for the first view of a service.
 const VIEW: Duration = Duration::from_secs(2);
+
+/// Addresses for documentation, which no machine has.
+const NOBODYS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
+const NOBODYS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
+/// Rate of warnings about refused addresses. Callers decide how often there is a reason for one.
+const WARNINGS: Rate = Rate { per_second: 0.1, burst: 10 };
+
+/// Looks up a service in this agent's registry by its ID.
+pub type RegisteredService = Arc<dyn Fn(&str) -> Option<Service> + Send + Sync>;
 
 /// Key of a flow quota: datacenter, service, and the caller's node (empty: all nodes together).
 type Client = (String, String, String);
@@ -100,7 +112,18 @@ pub(super) enum Instance {
 pub(super) struct InstanceConnection {
     pub(super) socket: Instance,
     pub(super) port: PortRule,
+    /// Why its address is allowed.
+    pub(super) basis: Basis,
     pub(super) _quotas: [QuotaGuard<Client>; 2],
+}
+
+/// Why an attempt to connect to an instance failed.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Refused(#[from] DestinationError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 /// Connects flows of other datacenters to instances of services.
@@ -109,6 +132,9 @@ pub(super) struct Connector {
     node: String,
     views: Views,
     exports: Arc<Exports>,
+    members: watch::Receiver<Members>,
+    registered: RegisteredService,
+    warnings: Mutex<Bucket>,
     quotas: Arc<Quotas<Client>>,
     rates: Mutex<Rates>,
     lookups: Semaphore,
@@ -116,9 +142,16 @@ pub(super) struct Connector {
 
 impl Connector {
     /// `node`: name of this node.
-    pub(super) fn new(node: String, views: Views, exports: Arc<Exports>) -> Self {
+    pub(super) fn new(
+        node: String,
+        views: Views,
+        exports: Arc<Exports>,
+        members: watch::Receiver<Members>,
+        registered: RegisteredService,
+    ) -> Self {
         let (quotas, rates) = (Arc::default(), Mutex::default());
-        Self { node, views, exports, quotas, rates, lookups: Semaphore::new(LOOKUPS) }
+        let warnings = Mutex::new(Bucket::new(WARNINGS));
+        Self { node, views, exports, members, registered, warnings, quotas, rates, lookups: Semaphore::new(LOOKUPS) }
     }
 
     /// Connects to an instance of the service if that is allowed.
@@ -141,11 +174,12 @@ impl Connector {
             node => format!("{name} is not registered on {node} with port {}", target.port),
         };
         let wants_header = port == PortRule::Registered && grants.proxy_protocol(&name);
-        for (instance, endpoint) in found.into_iter().take(TRIES) {
+        let (networks, mut tries) = (grants.networks(&name), 0);
+        for (instance, endpoint) in found {
             let tried = async {
-                let at = self.resolve(&instance, &endpoint).await?;
+                let (at, basis) = self.resolve(&instance, &endpoint, &networks).await?;
                 if target.udp {
-                    return udp(at, from, target).await.map(Instance::Udp);
+                    return Ok((Instance::Udp(udp(at, from, target).await?), basis));
                 }
                 let mut socket = tcp(at, from, target).await?;
                 if wants_header {
@@ -153,13 +187,21 @@ impl Connector {
                     let caller = SocketAddrV4::new(address_of(from, target), port);
                     socket.write_all(&proxy_header::encode(caller, at)).await?;
                 }
-                Ok(Instance::Tcp(socket))
+                Ok::<_, AttemptError>((Instance::Tcp(socket), basis))
             };
-            last = match timeout(CONNECT, tried).await {
-                Ok(Ok(socket)) => return Ok(InstanceConnection { socket, port, _quotas: quotas }),
+            let tried = timeout(CONNECT, tried).await;
+
+            // A refused IP address takes no time, and must not keep the allowed instances from being tried.
+            let is_free = matches!(tried, Ok(Err(AttemptError::Refused(_)))) && endpoint.host.parse::<IpAddr>().is_ok();
+            tries += usize::from(!is_free);
+            last = match tried {
+                Ok(Ok((socket, basis))) => return Ok(InstanceConnection { socket, port, basis, _quotas: quotas }),
                 Ok(Err(error)) => format!("{name} at {}:{}: {error}", endpoint.host, endpoint.port),
                 Err(_) => format!("{name} at {}:{}: no answer", endpoint.host, endpoint.port),
             };
+            if tries == TRIES {
+                break;
+            }
         }
         Err((Refusal::NoInstance, last))
     }
@@ -197,11 +239,34 @@ impl Connector {
         Ok(found)
     }
 
-    async fn resolve(&self, instance: &ServiceHealth, endpoint: &Endpoint) -> io::Result<SocketAddr> {
+    /// The first address of an instance to which connections may lead. The caller connects to this very address, so that a second
+    /// lookup of a host name cannot change it.
+    async fn resolve(
+        &self,
+        instance: &ServiceHealth,
+        endpoint: &Endpoint,
+        networks: &[Network],
+    ) -> Result<(SocketAddr, Basis), AttemptError> {
         let _place = self.lookups.acquire().await.map_err(io::Error::other)?;
-        let mut addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
-        let allowed = addresses.find(|addr| may_have(instance, addr.ip(), &self.node));
-        allowed.ok_or_else(|| io::Error::other("an address that leads to no other machine's service"))
+        let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
+
+        let members = self.members.borrow().clone();
+        let registered = instance.service.as_ref().and_then(|service| (self.registered)(&service.id));
+        let around = Surroundings { node: &self.node, members: &members, registered: registered.as_ref(), networks };
+        let mut refusal = DestinationError::Unconfirmed;
+        for to in addresses.map(|to| SocketAddr::new(to.ip().to_canonical(), to.port())) {
+            match around.check(instance, to, is_local(to)) {
+                Ok(basis) => return Ok((to, basis)),
+                Err(error) => refusal = error,
+            }
+        }
+
+        if self.warnings.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now().into_std()) {
+            let service = instance.service.as_ref().map(|service| service.name.as_str());
+            let (address, port) = (endpoint.host.as_str(), endpoint.port);
+            tracing::warn!(service, address, port, why = %refusal, "refused to connect another datacenter to an instance");
+        }
+        Err(refusal.into())
     }
 
     /// Reserves a flow in the caller's quotas.
@@ -232,12 +297,32 @@ fn address_of(from: &str, target: &Target) -> Ipv4Addr {
     address::of(&Host::new(from, Kind::Node, &target.from_node))
 }
 
+/// The unspecified address of the same family, with any port.
+fn any_address(to: SocketAddr) -> SocketAddr {
+    match to {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
+/// Whether an address belongs to this machine. Nothing is sent to it.
+fn is_local(to: SocketAddr) -> bool {
+    let can_bind = |ip: IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok();
+    let is_own_source = || {
+        let socket = std::net::UdpSocket::bind(any_address(to))?;
+        socket.connect(to)?;
+        socket.local_addr().map(|source| source.ip() == to.ip())
+    };
+    // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`). Then the kernel's choice of a
+    // source address tells, which misses only the secondary addresses of an interface.
+    let nobodys = if to.is_ipv4() { IpAddr::from(NOBODYS_V4) } else { IpAddr::from(NOBODYS_V6) };
+    to.ip().is_loopback() || (can_bind(to.ip()) && (!can_bind(nobodys) || is_own_source().unwrap_or(false)))
+}
+
 /// Source address for a connection. A service on this machine sees the virtual address of the caller's node, where it can connect
 /// back, and does not mistake a remote caller for a local one.
 fn source(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
-    // Binding succeeds only for addresses of this machine.
-    let is_here = || to.ip().is_loopback() || std::net::UdpSocket::bind((to.ip(), 0)).is_ok();
-    (cfg!(target_os = "linux") && to.is_ipv4() && is_here()).then(|| (address_of(from, target), 0).into())
+    (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)).then(|| (address_of(from, target), 0).into())
 }
 
 async fn tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
@@ -248,11 +333,7 @@ async fn tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStrea
 }
 
 async fn udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
-    let any: SocketAddr = match to {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(source(to, from, target).unwrap_or(any)).await?;
+    let socket = UdpSocket::bind(source(to, from, target).unwrap_or(any_address(to))).await?;
     socket.connect(to).await?;
     Ok(socket)
 }

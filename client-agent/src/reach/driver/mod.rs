@@ -57,6 +57,7 @@ use dial::Path;
 use end::Budgets;
 
 pub use self::metrics::Counts;
+pub use connect::RegisteredService;
 pub use dial::Gateways;
 pub use serve::{Services, ServicesParts};
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
+use super::super::destination::{Basis, in_networks};
 use super::super::flow::Flow;
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::super::host::{Host, Kind};
@@ -25,7 +26,7 @@ use super::super::instances::healthy;
 use super::WINDOW;
 use super::attach::FlowAgents;
 use super::channel::{Channel, Incoming, outgoing};
-use super::connect::{Connector, Instance, InstanceConnection, PortRule};
+use super::connect::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
 use super::datagrams::{self, Local};
 use super::end::{Budgets, Channels, End, NextChannel, ReplacementChannel, tune};
 use super::exports::{Exports, FRESH};
@@ -36,6 +37,8 @@ use crate::views::Views;
 
 /// Timeout for the first frame of a channel.
 const FIRST: Duration = Duration::from_secs(5);
+/// Timeout for the view from which the agent for a flow is chosen.
+const VIEW: Duration = Duration::from_millis(500);
 /// Time for flows to find another channel after their gateway's certificate was revoked.
 const GRACE: Duration = Duration::from_secs(2);
 /// Time after a start in which agents may register.
@@ -48,6 +51,8 @@ struct ServedFlow {
     service: String,
     /// The rule that allows its port.
     port: PortRule,
+    /// Why its address is allowed; `None`: it is not connected yet.
+    basis: Option<Basis>,
     /// Boxed, since a queue allocates room for 32 items at once.
     arrivals: mpsc::Sender<Box<ReplacementChannel>>,
     withdrawn: CancellationToken,
@@ -65,6 +70,8 @@ pub struct ServicesParts {
     pub servers: Door,
     /// Members of this datacenter.
     pub members: watch::Receiver<Members>,
+    /// Services in this agent's registry.
+    pub registered: RegisteredService,
 }
 
 /// Accepts flows from other datacenters for services of this one.
@@ -102,10 +109,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Services {
     /// Starts without flows.
     pub fn start(parts: ServicesParts, stop: CancellationToken) -> Self {
-        let ServicesParts { node, views, servers, members } = parts;
+        let ServicesParts { node, views, servers, members, registered } = parts;
         let exports = Arc::new(Exports::new(servers));
         let services = Self(Arc::new(FlowServer {
-            connector: Connector::new(node.clone(), views.clone(), exports.clone()),
+            connector: Connector::new(node.clone(), views.clone(), exports.clone(), members.clone(), registered),
             node,
             views,
             members,
@@ -198,7 +205,7 @@ impl FlowServer {
             return refuse(channel, Refusal::NotExported, text).await;
         }
         let node = match &first {
-            Frame::Open(_, target, _) => self.agents.beside(self.nodes_of(target)),
+            Frame::Open(_, target, _) => self.agents.beside(Box::pin(self.nodes_of(&from, target)).await),
             Frame::Resume(_, _, holder) => Some(holder.clone()),
             _ => None,
         };
@@ -232,12 +239,20 @@ impl FlowServer {
         self.members.borrow().iter().any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(node))
     }
 
-    /// Nodes where the flow may end, as far as known in memory.
-    fn nodes_of(&self, target: &Target) -> Vec<String> {
+    /// Nodes where the flow may end. The first flow to a service waits for its view, since some addresses are only allowed for the agent
+    /// beside the instance.
+    async fn nodes_of(&self, from: &str, target: &Target) -> Vec<String> {
         if !target.node.is_empty() {
             return vec![target.node.clone()];
         }
-        let view = self.views.peek_service(self.views.datacenter(), &target.service.to_lowercase());
+        let (here, name) = (self.views.datacenter(), target.service.to_lowercase());
+        let is_cold = self.views.peek_service(here, &name).is_none();
+        if is_cold && self.exports.grants(from, FRESH).await.is_ok_and(|grants| grants.allow(&name)) {
+            // If this fails, the attempt to connect reports why.
+            let _ = self.views.live_service(here, &name, (Instant::now() + VIEW).into_std()).await;
+        }
+
+        let view = self.views.peek_service(here, &name);
         let view = view.as_deref().into_iter();
         view.flat_map(healthy).filter_map(|i| i.node.as_ref()).map(|node| node.name.clone()).collect()
     }
@@ -267,7 +282,8 @@ impl FlowServer {
             if !enough {
                 let (service, withdrawn) = (target.service.clone(), withdrawn.clone());
                 let is_connected = is_connected.clone();
-                let held = ServedFlow { service, port: PortRule::Registered, arrivals, withdrawn, is_connected };
+                let held =
+                    ServedFlow { service, port: PortRule::Registered, basis: None, arrivals, withdrawn, is_connected };
                 flows.insert(id, held);
             }
             enough
@@ -277,7 +293,7 @@ impl FlowServer {
             false => Box::pin(self.connector.connect(&from, &target)).await,
         };
         match opened {
-            Ok(InstanceConnection { socket, port, _quotas }) => {
+            Ok(InstanceConnection { socket, port, basis, _quotas }) => {
                 let address = |found: std::io::Result<SocketAddr>| found.map(|a| a.to_string()).unwrap_or_default();
                 let (instance, seen_as) = match &socket {
                     Instance::Tcp(socket) => (address(socket.peer_addr()), address(socket.local_addr())),
@@ -287,7 +303,7 @@ impl FlowServer {
                 tracing::debug!(from, node, service, instance, seen_as, "flow started");
                 let metrics = self.metrics_of(&from, service);
                 if let Some(held) = lock(&self.flows).get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
-                    held.port = port;
+                    (held.port, held.basis) = (port, Some(basis));
                 }
                 metrics.begin();
                 let ended = match socket {
@@ -374,7 +390,8 @@ impl FlowServer {
                 // Without an answer from the servers, allowed flows continue.
                 let Ok(grants) = self.exports.grants(&from, FRESH / 2).await else { continue };
                 for held in lock(&self.flows).get(&from).into_iter().flat_map(HashMap::values) {
-                    if !held.port.holds(&grants, &held.service) {
+                    let has_lost_network = matches!(held.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&held.service), ip));
+                    if has_lost_network || !held.port.holds(&grants, &held.service) {
                         held.withdrawn.cancel();
                     }
                 }

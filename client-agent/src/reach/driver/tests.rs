@@ -105,6 +105,13 @@ fn gateways(services: Door, cut: Arc<watch::Sender<u64>>) -> Gateways {
     Arc::new(move || vec![door.clone()])
 }
 
+/// The member `db-1`, which has the services and runs on this machine.
+fn members() -> watch::Receiver<Members> {
+    let addr = "127.0.0.1:8301".parse().unwrap();
+    let member = Member { name: "db-1".to_owned(), addr, tags: BTreeMap::new(), status: MemberStatus::Alive };
+    watch::channel(Arc::new(vec![member])).1
+}
+
 /// Echo server.
 async fn echo(listener: TcpListener) {
     while let Ok((mut socket, _)) = listener.accept().await {
@@ -154,7 +161,8 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
         node: "gw-2".to_owned(),
         views: views_of("dc2", "dc1"),
         servers: status.clone(),
-        members: watch::channel(Members::default()).1,
+        members: members(),
+        registered: Arc::new(|_| None),
     };
     let services = Services::start(there, stop.clone());
     let views = views_of("dc1", "dc2");
@@ -347,7 +355,8 @@ async fn a_flow_that_is_opened_twice_connects_once() {
         node: "gw-2".to_owned(),
         views: Views::start(fake.door(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
         servers: Door::new(StatusServer::new(servers)),
-        members: watch::channel(Members::default()).1,
+        members: members(),
+        registered: Arc::new(|_| None),
     };
     let services = Services::start(parts, stop.clone());
     let door = gateways(services.door(), Arc::new(watch::Sender::new(0)))().remove(0);
@@ -385,6 +394,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
         views: Views::start(fake.door(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
         servers: Door::new(StatusServer::new(servers.clone())),
         members: watch::channel(Arc::new(vec![there])).1,
+        registered: Arc::new(|_| None),
     };
     let services = Services::start(parts, stop.clone());
     let door = gateways(services.door(), Arc::new(watch::Sender::new(0)))().remove(0);

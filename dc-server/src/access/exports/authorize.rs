@@ -206,6 +206,7 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
     let Some((family, rule)) = rule(path) else { return Err(denied("this method")) };
     let (mut filter, mut changed, mut node) = (Filter::Whole, None, None);
     may_rule(rule, rights, family, request)?;
+    super::connectable::check_write(path, rights, request, state)?;
     let all = rights.services(family, Op::Read);
     if !rights.is_open() {
         match rule {

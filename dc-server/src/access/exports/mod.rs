@@ -6,6 +6,7 @@
 pub mod authorize;
 #[cfg(test)]
 mod authorize_tests;
+mod connectable;
 pub mod driver;
 pub mod policy;
 pub(crate) mod readers;

@@ -1,6 +1,7 @@
 //! Export policy for other datacenters' calls. Pure.
 
 use causeway_proto::flow::CONNECT;
+use causeway_proto::network::Network;
 use causeway_proto::status::{ExportRule, ExportsReply};
 
 use crate::store::fold;
@@ -171,6 +172,8 @@ pub struct Connect {
     pub ports: Vec<u16>,
     /// UDP ports of these nodes.
     pub udp_ports: Vec<u16>,
+    /// Networks in which instances may be, although no agent confirms their address.
+    pub networks: Vec<Network>,
     /// Concurrent connections from one such datacenter to one service, at each node that terminates them; 0: the default.
     pub flows: u32,
     /// Concurrent connections from one node of such a datacenter; 0: unlimited.
@@ -195,6 +198,7 @@ impl Connect {
             operations: vec![CONNECT.to_owned()],
             ports: self.ports.iter().map(|port| u32::from(*port)).collect(),
             udp_ports: self.udp_ports.iter().map(|port| u32::from(*port)).collect(),
+            networks: self.networks.iter().map(Network::to_string).collect(),
             flows: self.flows,
             flows_per_client: self.flows_per_client,
             rate: self.rate,
@@ -214,7 +218,8 @@ pub struct Policy {
     /// `None`: not configured. Then every linked datacenter may read and write all data, as in Consul, but has no control over
     /// this one: gossip keys, servers, snapshots and `exec` must be granted by name ([`Rights::named`]).
     pub rules: Option<Vec<Rule>>,
-    /// Never implied by [`Policy::rules`], and does not restrict them.
+    /// Never implied by [`Policy::rules`]. While those are not configured, other datacenters cannot write these services
+    /// ([`Rights::is_protected`]).
     pub connect: Vec<Connect>,
 }
 
@@ -233,8 +238,12 @@ impl Policy {
             rules.extend(self.connect.iter().filter(|c| is_for(&c.site, site)).map(Connect::visibility));
             Some(rules)
         };
-        let sites = from.split(',').map(str::trim).filter(|site| *site != own).map(rights).collect();
-        Rights { sites, tokens: false }
+        let sites: Vec<_> = from.split(',').map(str::trim).filter(|site| *site != own).map(rights).collect();
+        let protected = match self.rules.is_none() && !sites.is_empty() {
+            true => self.connect.iter().flat_map(|connect| &connect.services).cloned().collect(),
+            false => Vec::new(),
+        };
+        Rights { sites, protected, tokens: false }
     }
 
     /// Calls a second that a datacenter may make: the lowest rate in its grants; `None`: unlimited.
@@ -272,6 +281,8 @@ impl Policy {
 pub struct Rights {
     /// The grants of each datacenter; `None`: not configured. Empty: a call from this datacenter.
     sites: Vec<Option<Vec<Rule>>>,
+    /// Patterns of the services that [`Rights::is_protected`].
+    protected: Vec<String>,
     /// Whether calls also need a token.
     tokens: bool,
 }
@@ -290,6 +301,17 @@ impl Rights {
     /// Whether all data may be read and written, since nothing is configured.
     pub fn is_open(&self) -> bool {
         self.sites.iter().all(Option::is_none)
+    }
+
+    /// Whether a service must not be written although calls are open, since some datacenter may connect to it. Whoever writes the
+    /// service decides where those connections lead, so only a block with `write` allows it.
+    pub fn is_protected(&self, service: &str) -> bool {
+        causeway_proto::imports::names(&self.protected, service)
+    }
+
+    /// Whether any service [`Rights::is_protected`].
+    pub fn protects_services(&self) -> bool {
+        !self.protected.is_empty()
     }
 
     fn every(&self, granted: impl Fn(&Rule) -> bool) -> bool {

@@ -51,6 +51,8 @@ struct RuleJson<'a> {
     ports: &'a [u32],
     #[serde(rename = "UDPPorts")]
     udp_ports: &'a [u32],
+    #[serde(rename = "Networks", skip_serializing_if = "<[String]>::is_empty")]
+    networks: &'a [String],
     #[serde(rename = "Flows")]
     flows: u32,
     #[serde(rename = "FlowsPerClient")]
@@ -71,6 +73,7 @@ impl<'a> From<&'a ExportRule> for RuleJson<'a> {
             rate: rule.rate,
             ports: &rule.ports,
             udp_ports: &rule.udp_ports,
+            networks: &rule.networks,
             flows: rule.flows,
             flows_per_client: rule.flows_per_client,
             proxy_protocol: rule.proxy_protocol,
