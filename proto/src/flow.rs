@@ -13,6 +13,9 @@ pub const END: &str = "/causeway.flow/End";
 pub const ATTACH: &str = "/causeway.flow/Attach";
 /// The agent fetches the stream of a ticket ([`TICKET`]).
 pub const TAKE: &str = "/causeway.flow/Take";
+/// Header of [`OPEN`] from an agent to its gateway: the service of the flow, which a resumed flow does not name otherwise. The agent's
+/// token comes with it. Agents of release 0.2.0 send neither.
+pub const SERVICE: &str = "causeway-flow-service";
 /// Header: node name of the offering agent.
 pub const NODE: &str = "causeway-flow-node";
 /// Header: ticket of the stream to fetch.

@@ -9,7 +9,7 @@ use causeway_agent::dns::{self, Dns};
 use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
 use causeway_agent::gossip::{Event, Gossip};
-use causeway_agent::reach::{Parts as ReachParts, Reach, Services, ServicesParts};
+use causeway_agent::reach::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
@@ -50,6 +50,8 @@ pub(super) struct Agent {
     pub(super) reach: Reach,
     /// Connections from other datacenters to services of this one.
     pub(super) services: Services,
+    /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
+    pub(super) flows: Option<Door>,
     /// `None`: DNS is off.
     pub(super) dns: Option<Dns>,
     /// Pauses anti-entropy where the catalog is Consul's, which is only read.
@@ -146,11 +148,22 @@ pub(super) async fn start(
         reach::local_services(&registry, gateway.is_some()),
         reach::others(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
     );
-    let own_gateway = gateway.map(|gateway| gateway.door());
+    let flows = gateway.zip(plan.gateway.as_ref()).map(|(gateway, wanted)| {
+        let parts = AdmissionParts {
+            gateway: gateway.door(),
+            tokens_checked_by: acls.is_some().then(|| door.clone()),
+            rules: wanted.callers.clone(),
+            datacenter: plan.datacenter.clone(),
+            address: plan.advertise,
+            members: gossip.members(),
+        };
+        admitting(parts, shared.tasks.clone(), stop.clone())
+    });
+    let gateways = reach::gateways(gossip.members(), shared.dialer.clone(), flows.clone(), &plan.datacenter);
     let parts = ReachParts {
         views: views.clone(),
         door: door.clone(),
-        gateways: reach::gateways(gossip.members(), shared.dialer.clone(), own_gateway, &plan.datacenter),
+        gateways: reach::with_token(gateways, acl.clone()),
         node: plan.node_name.clone(),
         routed: plan.settings.list(&t::FEDERATION_ROUTED).iter().map(|name| name.to_lowercase()).collect(),
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
@@ -182,6 +195,7 @@ pub(super) async fn start(
         failover,
         reach,
         services,
+        flows,
         dns,
         _read_only: read_only,
     };

@@ -1,5 +1,7 @@
 //! Configures and starts the gateway of this process, and connects it to the HTTP API.
 
+mod lan_port;
+
 use std::sync::Arc;
 
 use causeway_agent::gossip::Gossip;
@@ -47,13 +49,13 @@ pub(super) fn servers(shared: &Shared, servers: &Servers, gossip: &Gossip, has_s
 }
 
 /// Starts the gateway if the plan requires one, and its listener for this datacenter's servers. `authority`: issues certificates to
-/// joining datacenters; `services`: accepts connections to services of this datacenter.
+/// joining datacenters; `services`: accepts connections to services of this datacenter; `flows`: admits those to services of others.
 pub(super) async fn start(
     shared: &Shared,
     authority: Option<Arc<Authority>>,
     servers: &Servers,
     gossip: &Gossip,
-    services: Door,
+    (services, flows): (Door, Door),
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
     let (Some(wanted), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
@@ -67,6 +69,7 @@ pub(super) async fn start(
     let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
     let listen = (wanted.lan_port, "the servers of this datacenter (gateway.lan_port)");
     let door = settled_by_servers(gateway.door(), gossip.keyring_door(), &plan.datacenter);
+    let door = lan_port::guarded(door, flows, &plan.datacenter);
     shared.serve(listen, Some(material), door, None).await?;
     Ok(Some(Arc::new(gateway)))
 }

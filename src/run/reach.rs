@@ -8,10 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use causeway_agent::reach::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
 use causeway_agent::registry::Registry;
 use causeway_certs::dial::Dialer;
+use causeway_proto::access::Tokens;
 use causeway_proto::door::Door;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::peer::Role;
 use tokio::sync::watch;
+
+use super::acl::Acl;
 
 /// Number of connections to each gateway over which flows are distributed, so that a bulk transfer does not delay the others.
 const LANES: usize = 8;
@@ -41,6 +44,11 @@ pub(super) fn gateways(
         let door = |addr| lanes.entry((addr, lane)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone();
         addrs.into_iter().map(door).collect()
     })
+}
+
+/// Adds the token with which the agent resolves names to its flows: whoever may look a service up may connect to it.
+pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
+    Arc::new(move || gateways().into_iter().map(|door| acl.bearing(door, Tokens::dns)).collect())
 }
 
 /// Distributes calls to a gateway over several connections, round-robin.

@@ -99,12 +99,15 @@ pub(super) async fn start(
     let servers = Servers::new(gossip.members(), shared.dialer.clone(), plan.datacenter.clone(), own, stop.clone());
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&wanted, calls.as_ref());
-    let services = DeferredDoor::default();
+    let (services, flows) = (DeferredDoor::default(), DeferredDoor::default());
     let asked = gateway::servers(&shared, &servers, &gossip, server.is_some());
-    let gateway = gateway::start(&shared, authority, &asked, &gossip, services.door()).await?;
+    let gateway = gateway::start(&shared, authority, &asked, &gossip, (services.door(), flows.door())).await?;
     let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
     let agent = Arc::new(agent);
     services.set(agent.services.door());
+    if let Some(door) = &agent.flows {
+        flows.set(door.clone());
+    }
     if let Some(neighbors) = neighbors {
         neighbors.connect(gateway.as_ref().map(|gateway| gateway.door()), agent.events.door(), gossip.clone());
     }

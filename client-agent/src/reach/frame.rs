@@ -102,12 +102,14 @@ pub enum Refusal {
     Limit,
     /// The flow has ended, or its end was restarted.
     Unknown,
+    /// The caller's gateway does not allow this machine or its token to connect.
+    Denied,
     /// Anything else.
     Other,
 }
 
 impl Refusal {
-    const ALL: [Self; 5] = [Self::NotExported, Self::NoInstance, Self::Limit, Self::Unknown, Self::Other];
+    const ALL: [Self; 6] = [Self::NotExported, Self::NoInstance, Self::Limit, Self::Unknown, Self::Denied, Self::Other];
 
     /// Name in metrics.
     pub fn as_str(self) -> &'static str {
@@ -116,6 +118,7 @@ impl Refusal {
             Self::NoInstance => "no-instance",
             Self::Limit => "limit",
             Self::Unknown => "unknown-flow",
+            Self::Denied => "denied",
             Self::Other => "other",
         }
     }
@@ -126,6 +129,7 @@ impl Refusal {
             Self::NoInstance => 2,
             Self::Limit => 3,
             Self::Unknown => 4,
+            Self::Denied => 5,
             Self::Other => 0,
         }
     }

@@ -6,6 +6,7 @@
 //! forward its bytes. The two ends keep unacknowledged bytes, so a flow survives the loss of a gateway.
 
 pub mod address;
+pub mod callers;
 mod claims;
 pub mod destination;
 mod driver;
@@ -21,6 +22,6 @@ mod simulation;
 pub mod window;
 
 pub use driver::{
-    Addressing, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts, Reach,
-    RegisteredService, Services, ServicesParts, UnknownTarget,
+    Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices, Parts,
+    Reach, RegisteredService, Services, ServicesParts, UnknownTarget, admitting,
 };

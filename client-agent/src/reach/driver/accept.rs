@@ -81,7 +81,7 @@ impl AcceptLoop {
         tune(&socket);
         let (mut flow, id) = (Flow::new(WINDOW), FlowId(rand::random()));
         let first = Frame::Open(id, target.clone(), flow.open());
-        let channel = Channel::open(&door, &host.datacenter, &first);
+        let channel = Channel::open(&door, &host.datacenter, &target.service, &first);
         let (datacenter, path) = (host.datacenter.as_str().into(), self.path.clone());
         let gateways = parts.gateways.clone();
         let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };

@@ -136,18 +136,21 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Opens a channel through the gateway behind `door`. Sending need not wait for the response.
-    pub(super) fn open(door: &Door, datacenter: &str, first: &Frame) -> Self {
-        Self::open_with(door, datacenter, first, QUEUE)
+    pub(super) fn open(door: &Door, datacenter: &str, service: &str, first: &Frame) -> Self {
+        Self::open_with(door, datacenter, service, first, QUEUE)
     }
 
     /// As [`Channel::open`], with the given capacity.
-    pub(super) fn open_with(door: &Door, datacenter: &str, first: &Frame, pieces: usize) -> Self {
+    pub(super) fn open_with(door: &Door, datacenter: &str, service: &str, first: &Frame, pieces: usize) -> Self {
         let (out, body) = outgoing_of(pieces);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = http::Uri::from_static(flow::OPEN);
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
         meta.write(request.headers_mut());
+        // A name with control characters cannot be a header. Such a flow resumes only with a token for all services.
+        let service = http::HeaderValue::from_bytes(service.as_bytes()).unwrap_or(http::HeaderValue::from_static(""));
+        request.headers_mut().insert(flow::SERVICE, service);
         let door = door.clone();
         let answer = Box::pin(async move { door.call(request).await });
         let incoming = Incoming { source: Source::Answer(answer), rest: Bytes::new(), decoder: Decoder::default() };

@@ -160,8 +160,8 @@ impl AcceptLoop {
     async fn session(&self, local: Local) {
         let Local::Program { at, .. } = &local else { return };
         let Some((door, target)) = self.target(Some(*at), true) else { return };
-        let first = Frame::Open(FlowId(rand::random()), target, Position::default());
-        let channel = Channel::open_with(&door, &self.host.datacenter, &first, QUEUE);
+        let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
+        let channel = Channel::open_with(&door, &self.host.datacenter, &target.service, &first, QUEUE);
         self.metrics.begin();
         let ended = exchange(channel, local, &self.metrics).await;
         tracing::debug!(host = %self.host, port = self.port, ?ended, "UDP session ended");

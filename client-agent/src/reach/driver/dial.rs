@@ -135,7 +135,7 @@ impl Dial {
 
     /// The inner error comes from the other end, the outer one from the path to it.
     async fn attempt(&self, door: &Door, first: &Frame) -> Result<Result<ReplacementChannel, Outcome>, ChannelError> {
-        let mut channel = Channel::open(door, &self.datacenter, first);
+        let mut channel = Channel::open(door, &self.datacenter, &self.target.service, first);
         let answer = async {
             loop {
                 match channel.incoming.next().await {

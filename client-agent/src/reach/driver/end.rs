@@ -581,7 +581,7 @@ mod tests {
         let _program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
         let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
-        let channel = Channel::open(&gateways[0], "dc2", &Frame::Open(id, target.clone(), flow.open()));
+        let channel = Channel::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
         let (gateways, path) = (Arc::new(move || gateways.clone()), Arc::default());
         let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
         let (withdrawn, is_connected) = (CancellationToken::new(), Arc::default());

@@ -2,6 +2,7 @@
 //! Follows the exports of other datacenters, listens for their services and nodes, and carries connections to them.
 
 mod accept;
+mod admission;
 mod attach;
 mod channel;
 mod connect;
@@ -13,6 +14,7 @@ mod metrics;
 mod names;
 mod offer;
 mod outcome;
+mod permits;
 mod redirect;
 mod serve;
 #[cfg(test)]
@@ -57,6 +59,7 @@ use dial::Path;
 use end::Budgets;
 
 pub use self::metrics::Counts;
+pub use admission::{AdmissionParts, admitting};
 pub use connect::RegisteredService;
 pub use dial::Gateways;
 pub use serve::{Services, ServicesParts};

@@ -105,11 +105,12 @@ fn gateways(services: Door, cut: Arc<watch::Sender<u64>>) -> Gateways {
     Arc::new(move || vec![door.clone()])
 }
 
-/// The member `db-1`, which has the services and runs on this machine.
+/// The gateway, and the member that has the services. Both run on this machine.
 fn members() -> watch::Receiver<Members> {
     let addr = "127.0.0.1:8301".parse().unwrap();
-    let member = Member { name: "db-1".to_owned(), addr, tags: BTreeMap::new(), status: MemberStatus::Alive };
-    watch::channel(Arc::new(vec![member])).1
+    let member =
+        |name: &str| Member { name: name.to_owned(), addr, tags: BTreeMap::new(), status: MemberStatus::Alive };
+    watch::channel(Arc::new(vec![member("db-1"), member("gw-2")])).1
 }
 
 /// Echo server.
@@ -363,7 +364,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     let target = Target { service: "db".to_owned(), port: u32::from(port), ..Target::default() };
     let first = Frame::Open(FlowId([3; 16]), target, Position::default());
     let open = async || {
-        let mut channel = Channel::open(&door, "dc2", &first);
+        let mut channel = Channel::open(&door, "dc2", "db", &first);
         loop {
             match channel.incoming.next().await {
                 Ok(Frame::Accept(_)) => return channel,
@@ -399,7 +400,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     let services = Services::start(parts, stop.clone());
     let door = gateways(services.door(), Arc::new(watch::Sender::new(0)))().remove(0);
     let refused = async |first: Frame| {
-        let mut channel = Channel::open(&door, "dc2", &first);
+        let mut channel = Channel::open(&door, "dc2", "db", &first);
         match channel.incoming.next().await {
             Ok(Frame::Refuse(refusal, text)) => (refusal, text),
             other => panic!("{first:?}: {other:?}"),

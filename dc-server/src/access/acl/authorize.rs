@@ -377,7 +377,13 @@ pub fn authorize(
             }
         }
         Need::Readers => {
-            must(who, Permission::Of(Kind::Service, &message::<ExportsRequest>(request)?.readers_of, Read))
+            // Names from DNS are in lower case, and rules apply to the name in the catalog. The refusal must not reveal that one.
+            let asked = message::<ExportsRequest>(request)?.readers_of;
+            let name = state.service(&asked).map_or(asked.as_str(), |row| &**row.name());
+            match who.service(name, Read) {
+                true => Ok(AccessDecision::Whole),
+                false => Err(denied(who, Permission::Of(Kind::Service, &asked, Read))),
+            }
         }
         Need::Operator(access) => must(who, Permission::Operator(access)),
         Need::Snapshot => must(who, Permission::Acl(Write)),

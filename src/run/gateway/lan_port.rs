@@ -1,0 +1,52 @@
+//! Checks at `gateway.lan_port` for the requests that no server has authorised: agents have certificates for this port too.
+
+use std::sync::Arc;
+
+use causeway_proto::door::{Door, Request};
+use causeway_proto::flow;
+use causeway_proto::method::EXAMINE;
+use causeway_proto::peer::{Peer, Role};
+use causeway_proto::rejection::Reason;
+
+/// Sends flows to `flows`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
+pub(super) fn guarded(gateway: Door, flows: Door, datacenter: &str) -> Door {
+    let datacenter: Arc<str> = datacenter.into();
+    let refusal = Door::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
+    Door::from_fn(move |request: Request| {
+        let is_agent = |peer: &Peer| {
+            peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.is(role, &datacenter))
+        };
+        let door = match request.uri().path() {
+            flow::OPEN => flows.clone(),
+            EXAMINE if request.extensions().get::<Peer>().is_some_and(is_agent) => refusal.clone(),
+            _ => gateway.clone(),
+        };
+        async move { door.call(request).await }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::method::SITES;
+    use causeway_proto::peer::Identity;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn agents_pass_no_check_by_calling_the_gateway_themselves() {
+        let door = guarded(Door::closed(Reason::NoPath.status("")), Door::closed(Reason::Overloaded.status("")), "dc1");
+        for (role, path, wanted) in [
+            (Role::Agent, flow::OPEN, Reason::Overloaded),
+            (Role::Agent, EXAMINE, Reason::Denied),
+            (Role::Agent, SITES, Reason::NoPath),
+            (Role::Server, EXAMINE, Reason::NoPath),
+        ] {
+            let mut request = Request::default();
+            *request.uri_mut() = path.parse().unwrap();
+            let identities = vec![Identity { role, datacenter: "dc1".into(), domain: "consul".into() }];
+            request.extensions_mut().insert(Peer { identities, ..Peer::in_process() });
+            let status = tonic::Status::from_header_map(door.call(request).await.unwrap().headers()).unwrap();
+            assert_eq!(Reason::of(&status), wanted, "{role:?} calls {path}");
+        }
+    }
+}
