@@ -1,5 +1,7 @@
 //! Services with several named ports (Consul 1.22). `port` of such a service is the default one.
 
+use std::collections::BTreeSet;
+
 use causeway_proto::catalog::{Service, ServicePort};
 
 /// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
@@ -18,15 +20,15 @@ pub(crate) fn answers_to(service: &Service, tag: &str) -> bool {
 /// # Errors
 /// The first invalid port and the reason.
 pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, String> {
-    let mut default = None;
-    for (i, one) in ports.iter().enumerate() {
+    let (mut default, mut names) = (None, BTreeSet::new());
+    for one in ports {
         if one.name.trim().is_empty() {
             return Err("Ports.Name cannot be empty".to_owned());
         }
         if !(1..=65535).contains(&one.port) {
             return Err("Ports.Port must be non-zero".to_owned());
         }
-        if ports.iter().take(i).any(|other| other.name == one.name) {
+        if !names.insert(one.name.as_str()) {
             return Err(format!("Ports.Name {:?} has to be unique", one.name));
         }
         if one.default && default.replace(one.port).is_some() {
@@ -66,6 +68,14 @@ mod tests {
         ] {
             assert_eq!((answers_to(&service, tag), of_tag(&service, tag)), wanted, "{tag}");
         }
+    }
+
+    /// Comparing each name with all before it would take many minutes.
+    #[test]
+    fn many_ports_are_checked_in_one_pass() {
+        let mut ports: Vec<_> = (0..300_000).map(|n| port(&n.to_string(), 80, n == 0)).collect();
+        ports.push(port("7", 81, false));
+        assert_eq!(default_port(0, &ports), Err("Ports.Name \"7\" has to be unique".to_owned()));
     }
 
     #[test]
