@@ -14,6 +14,9 @@ use causeway_proto::uuid;
 use futures::future::join_all;
 use ring::rand::SecureRandom as _;
 use tokio::time::timeout;
+use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
@@ -35,8 +38,13 @@ fn is_secret((old, new): &(Secret, Secret)) -> bool {
     both(uuid::is_valid) || both(is_private_key)
 }
 
+/// Whether the text is one whole key in PEM form that can sign. A part of one, such as its first line, would match every key file.
 fn is_private_key(text: &str) -> bool {
-    text.starts_with("-----BEGIN ") && text.trim_end().ends_with(" PRIVATE KEY-----") && text.len() < 16 << 10
+    let is_one_key = text.starts_with("-----BEGIN ")
+        && text.trim_end().ends_with(" PRIVATE KEY-----")
+        && text.matches("PRIVATE KEY-----").count() == 2;
+    let can_sign = |key: PrivateKeyDer<'_>| any_supported_type(&key).is_ok();
+    is_one_key && text.len() < 16 << 10 && PrivateKeyDer::from_pem_slice(text.as_bytes()).is_ok_and(can_sign)
 }
 
 impl Gossip {
@@ -202,11 +210,16 @@ mod tests {
     #[test]
     fn only_secrets_are_written_into_settings() {
         let uuid = "9f2b7c1e-0000-4000-8000-000000000001";
-        let key = "-----BEGIN PRIVATE KEY-----\nMC4C\n-----END PRIVATE KEY-----\n";
+        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let (key, two_keys) = (key.as_str(), key.repeat(2));
+        let no_key = "-----BEGIN PRIVATE KEY-----\nMC4C\n-----END PRIVATE KEY-----\n";
         for (old, new, fits) in [
             (uuid, uuid, true),
             (key, key, true),
             (uuid, key, false),
+            ("-----BEGIN PRIVATE KEY-----", key, false),
+            (key, no_key, false),
+            (key, two_keys.as_str(), false),
             ("web", "db", false),
             (uuid, "\", \"x\": \"", false),
         ] {
