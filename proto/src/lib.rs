@@ -23,7 +23,7 @@ pub mod registration;
 pub mod vivaldi;
 
 pub use call::{body_token, door, in_process, meta, method, peer, rejection, services, trace};
-pub use format::{boolean, duration, hcl, network, percent, text, time, uuid};
+pub use format::{boolean, duration, hcl, network, percent, redact, text, time, uuid};
 pub use limits::{bound, quota, rate, response_budget};
 
 macro_rules! package {

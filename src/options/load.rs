@@ -54,9 +54,9 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// An error in a file or flag.
+    /// An error in a file or flag. Secrets are removed from the URLs that it quotes.
     pub fn new(origin: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { origin: origin.into(), what: what.into() }
+        Self { origin: origin.into(), what: causeway_proto::redact::text(&what.into()) }
     }
 }
 

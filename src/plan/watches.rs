@@ -1,6 +1,8 @@
 //! Parses `watches` in configuration files.
 
 use causeway_agent::http::json::watch::{Plan, PlanError};
+use causeway_proto::redact;
+use serde_json::Value;
 
 use super::definitions::each;
 use crate::options::{ConfigError, Settings, table as t};
@@ -38,6 +40,48 @@ pub fn read(settings: &Settings) -> Result<WatchPlans, ConfigError> {
     }
     out.warnings.dedup();
     Ok(out)
+}
+
+/// Keys of a watch and of its `http_handler_config` whose values are no secrets.
+const HARMLESS: &[&str] = &[
+    "type",
+    "datacenter",
+    "stale",
+    "filter",
+    "key",
+    "prefix",
+    "service",
+    "tag",
+    "passingonly",
+    "state",
+    "name",
+    "handler_type",
+    "method",
+    "timeout",
+    "tls_skip_verify",
+];
+
+/// A watch, or a list of them, as it may be shown. Every value that is not known to be harmless is hidden: tokens, headers, the
+/// arguments of commands, and all of a URL but its host.
+pub fn shown(watch: &Value) -> Value {
+    let field = |(key, value): (&String, &Value)| {
+        let shown = match (key.as_str(), value) {
+            (key, _) if HARMLESS.contains(&key) => value.clone(),
+            ("http_handler_config", _) => shown(value),
+            ("path", Value::String(url)) => redact::origin(url).into(),
+            ("args", Value::Array(args)) => {
+                args.iter().enumerate().map(|(at, arg)| if at == 0 { arg.clone() } else { "hidden".into() }).collect()
+            }
+            _ => "hidden".into(),
+        };
+        (key.clone(), shown)
+    };
+    match watch {
+        Value::Array(all) => all.iter().map(shown).collect(),
+        Value::Object(fields) => Value::Object(fields.iter().map(field).collect()),
+        Value::Null => Value::Null,
+        _ => "hidden".into(),
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use base64::Engine;
 use bytes::Bytes;
 use causeway_certs::dial::http1;
+use causeway_proto::redact;
 use http::{HeaderName, HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -33,7 +34,7 @@ struct Target {
 }
 
 fn target(url: &str) -> Result<Target, String> {
-    let uri: Uri = url.parse().map_err(|e| format!("parse {url:?}: {e}"))?;
+    let uri: Uri = url.parse().map_err(|e| format!("parse {:?}: {e}", redact::url(url)))?;
     let https = match uri.scheme_str() {
         Some("http") => false,
         Some("https") => true,
@@ -81,8 +82,9 @@ pub(super) struct Answer {
 /// Sends the request. 2xx is passing, 429 a warning, anything else critical.
 pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
     let method = if check.method.is_empty() { Method::GET.as_str() } else { &check.method };
+    let url = redact::url(&check.url);
     match ask(check, method, limit, tls).await {
-        Err(error) => Outcome::critical(format!("{} {:?}: {error}", go_method(method), check.url)),
+        Err(error) => Outcome::critical(format!("{} {url:?}: {error}", go_method(method))),
         Ok(answer) => {
             let status = match answer.status.as_u16() {
                 200..300 => Status::Passing,
@@ -91,7 +93,7 @@ pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
             };
             let reason = answer.status.canonical_reason().unwrap_or_default();
             let code = answer.status.as_u16();
-            let output = format!("HTTP {method} {}: {code} {reason} Output: {}", check.url, answer.output.text());
+            let output = format!("HTTP {method} {url}: {code} {reason} Output: {}", answer.output.text());
             Outcome::new(status, output)
         }
     }
@@ -103,7 +105,7 @@ pub(crate) fn timed_out(check: &HttpCheck) -> String {
     format!(
         "{} {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
         go_method(method),
-        check.url
+        redact::url(&check.url)
     )
 }
 
@@ -144,7 +146,7 @@ fn request(
 ) -> Result<Request<Full<Bytes>>, String> {
     let mut request = Request::new(Full::new(body));
     *request.method_mut() = method.clone();
-    *request.uri_mut() = to.path.parse().map_err(|e| format!("path {:?}: {e}", to.path))?;
+    *request.uri_mut() = to.path.parse().map_err(|e| format!("path {:?}: {e}", redact::url(&to.path)))?;
     let headers = request.headers_mut();
     headers.insert(header::USER_AGENT, HeaderValue::from_static("Consul Health Check"));
     headers.insert(header::ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_proto::redact;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::task::{AbortHandle, JoinSet};
@@ -160,10 +161,13 @@ impl HandlerContext {
         if !request.header.keys().any(|k| k.eq_ignore_ascii_case("user-agent")) {
             request.header.insert("User-Agent".to_owned(), vec!["Consul Watch".to_owned()]);
         }
+
+        // The output goes to the log, and the path of a webhook is often its password.
+        let without_path = |output: String| output.replace(&redact::url(&request.url), &redact::origin(&request.url));
         match timeout(within, checks::http::run(&request, OUTPUT, tls)).await {
-            Err(_) => Err(checks::http::timed_out(&request)),
-            Ok(outcome) if outcome.status == Status::Passing => Ok(outcome.output),
-            Ok(outcome) => Err(outcome.output),
+            Err(_) => Err(without_path(checks::http::timed_out(&request))),
+            Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
+            Ok(outcome) => Err(without_path(outcome.output)),
         }
     }
 }

@@ -5,6 +5,7 @@ pub mod duration;
 pub mod hcl;
 pub mod network;
 pub mod percent;
+pub mod redact;
 pub mod text;
 pub mod time;
 pub mod uuid;

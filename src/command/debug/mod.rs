@@ -6,10 +6,12 @@ mod scrub;
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use causeway_certs::files;
 use causeway_proto::duration::format as go;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -157,7 +159,11 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         let text = format!("output directory already exists: {}", given.output.display());
         return Err(DebugError::Invalid(text));
     }
-    fs::create_dir_all(&given.output)
+    // Even without secrets, the data is only for those whom the operator gives it to.
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&given.output)
         .map_err(|e| DebugError::Invalid(format!("could not create output directory: {e}")))?;
     let version = text(&own["Config"], "Version");
     print_out(&format!(
@@ -307,7 +313,7 @@ fn pack(dir: &Path) -> io::Result<()> {
     let mut target = dir.as_os_str().to_owned();
     target.push(".tar.gz");
     let target = PathBuf::from(target);
-    let file = fs::File::create_new(&target)?;
+    let file = fs::File::options().write(true).create_new(true).mode(files::PRIVATE).open(&target)?;
     let packed = (|| {
         let gzip = flate2::write::GzEncoder::new(file, flate2::Compression::default());
         let mut archive = tar::Builder::new(gzip);

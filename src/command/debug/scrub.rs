@@ -1,11 +1,14 @@
 //! Removes secrets from recorded data. Causeway's agents already hide theirs; this covers all others. Pure.
 
+use causeway_proto::redact;
 use serde_json::Value;
+
+use crate::plan::watches;
 
 /// Replaces secrets; Consul's.
 const HIDDEN: &str = "hidden";
 
-/// Removes the command's own credentials, and fields named like secrets.
+/// Removes the command's own credentials, fields named like secrets, and the secrets of URLs, watches and cloud auto-join.
 pub struct Scrub(Vec<String>);
 
 impl Scrub {
@@ -17,12 +20,14 @@ impl Scrub {
     /// Hides fields of a document that are named like secrets, and the known secrets anywhere.
     pub fn value(&self, value: &mut Value) {
         match value {
-            Value::String(text) => *text = self.text(text),
+            Value::String(text) => *text = self.text(&redact::setting(text)),
             Value::Array(items) => items.iter_mut().for_each(|v| self.value(v)),
             Value::Object(map) => {
                 for (name, v) in map.iter_mut() {
                     match v {
                         Value::String(text) if secret(name) && !text.is_empty() => HIDDEN.clone_into(text),
+                        Value::String(text) if name == "CirconusSubmissionURL" => *text = redact::origin(text),
+                        v if name == "Watches" => *v = watches::shown(v),
                         v => self.value(v),
                     }
                 }
@@ -31,9 +36,9 @@ impl Scrub {
         }
     }
 
-    /// Hides the known secrets in a text.
+    /// Hides the known secrets in a text, and those of its URLs.
     pub fn text(&self, text: &str) -> String {
-        self.0.iter().fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN))
+        self.0.iter().fold(redact::text(text), |text, secret| text.replace(secret, HIDDEN))
     }
 }
 
@@ -50,6 +55,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// As agents of release 0.2.0 answer.
+    #[test]
+    fn secrets_without_a_telling_name_are_left_out() {
+        let config = json!({"path": "http://me:hunter2@hook/hunter2", "header": {"Authorization": ["hunter2"]}});
+        let mut value = json!({"Watches": [{"type": "nodes", "http_handler_config": config}], "RetryJoinLAN": ["provider=aws x=hunter2"]});
+        let scrub = Scrub::new(Vec::new());
+        scrub.value(&mut value);
+        assert!(!value.to_string().contains("hunter2") && value["Watches"][0]["type"] == "nodes", "{value}");
+        assert_eq!(scrub.text("Post \"http://me:hunter2@hook\": refused"), "Post \"http://me:***@hook\": refused");
+    }
 
     #[test]
     fn secrets_are_left_out() {

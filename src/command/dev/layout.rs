@@ -146,7 +146,8 @@ impl Layout {
                 Ok(key) => key.trim().to_owned(),
                 Err(_) => {
                     let key = crate::command::keygen::key()?;
-                    std::fs::write(&key_file, &key).map_err(|e| format!("{}: {e}", key_file.display()))?;
+                    causeway_certs::files::replace(&key_file, &key, causeway_certs::files::PRIVATE)
+                        .map_err(|e| format!("{}: {e}", key_file.display()))?;
                     key
                 }
             };
@@ -156,7 +157,8 @@ impl Layout {
                 let config = self.config(site, node, &key, &certs, files);
                 let text = serde_json::to_string_pretty(&config).map_err(|e| e.to_string())?;
                 let path = node.config_path();
-                std::fs::write(&path, text).map_err(|e| format!("{}: {e}", path.display()))?;
+                causeway_certs::files::replace(&path, text, causeway_certs::files::PRIVATE)
+                    .map_err(|e| format!("{}: {e}", path.display()))?;
             }
         }
         Ok(())

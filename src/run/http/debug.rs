@@ -2,9 +2,11 @@
 
 use causeway_agent::http::Setting;
 use causeway_agent::registry::definition::{CheckDefinition, ServiceDefinition};
+use causeway_proto::redact;
+use serde_json::Value;
 
 use crate::options::{Def, Kind, Settings, table as t};
-use crate::plan::Plan;
+use crate::plan::{Plan, watches};
 
 /// Fields that are the value of an option.
 const SAME: &[(&str, &Def)] = &[
@@ -163,7 +165,6 @@ const CIRCONUS: &[(&str, &Def)] = &[
     ("CirconusCheckSearchTag", &t::CIRCONUS_CHECK_SEARCH_TAG),
     ("CirconusCheckTags", &t::CIRCONUS_CHECK_TAGS),
     ("CirconusSubmissionInterval", &t::CIRCONUS_SUBMISSION_INTERVAL),
-    ("CirconusSubmissionURL", &t::CIRCONUS_SUBMISSION_URL),
 ];
 
 fn value(settings: &Settings, def: &Def) -> Setting {
@@ -171,9 +172,9 @@ fn value(settings: &Settings, def: &Def) -> Setting {
         Kind::Flag => Setting::Bool(settings.on(def)),
         Kind::Number => Setting::Int(settings.number(def)),
         Kind::Duration => Setting::Text(causeway_proto::duration::format(settings.duration(def))),
-        Kind::List => Setting::List(settings.list(def).into_iter().map(Setting::Text).collect()),
+        Kind::List => Setting::List(settings.list(def).iter().map(|item| text(redact::setting(item))).collect()),
         Kind::Map => Setting::Map(settings.map(def).into_iter().map(|(k, v)| (k, Setting::Text(v))).collect()),
-        Kind::Text | Kind::Raw => Setting::Text(settings.text(def)),
+        Kind::Text | Kind::Raw => text(redact::setting(&settings.text(def))),
     }
 }
 
@@ -193,30 +194,37 @@ fn go(duration: std::time::Duration) -> Setting {
     Setting::Text(causeway_proto::duration::format(duration))
 }
 
-/// Converts a JSON value; fields whose name contains "token" are hidden.
-fn written(value: &serde_json::Value) -> Setting {
-    use serde_json::Value;
+/// Converts a JSON value.
+fn written(value: &Value) -> Setting {
     match value {
         Value::Null => Setting::Null,
         Value::Bool(on) => Setting::Bool(*on),
         Value::Number(n) => n.as_i64().map_or_else(|| text(n.to_string()), Setting::Int),
         Value::String(s) => text(s),
         Value::Array(all) => Setting::List(all.iter().map(written).collect()),
-        Value::Object(all) => {
-            let secret = |k: &str| k.to_ascii_lowercase().contains("token");
-            let one = |(k, v): (&String, &Value)| (k.clone(), if secret(k) { text("hidden") } else { written(v) });
-            Setting::Map(all.iter().map(one).collect())
-        }
+        Value::Object(all) => Setting::Map(all.iter().map(|(k, v)| (k.clone(), written(v))).collect()),
     }
 }
 
-/// Values of an option that is given as blocks or as a list.
-fn blocks(settings: &Settings, def: &Def) -> Setting {
+/// A config entry as it may be shown. Only resolvers are known to have no secrets; of the others, kind and name remain.
+fn config_entry(entry: &Value) -> Value {
+    let Value::Object(fields) = entry else { return Value::Null };
+    let is_resolver =
+        fields.iter().any(|(key, value)| key.eq_ignore_ascii_case("kind") && *value == "service-resolver");
+    let field = |(key, value): (&String, &Value)| {
+        let is_harmless = is_resolver || key.eq_ignore_ascii_case("kind") || key.eq_ignore_ascii_case("name");
+        (key.clone(), if is_harmless { value.clone() } else { "hidden".into() })
+    };
+    Value::Object(fields.iter().map(field).collect())
+}
+
+/// Values of an option that is given as blocks or as a list. `shown` removes the secrets of one.
+fn blocks(settings: &Settings, def: &Def, shown: fn(&Value) -> Value) -> Setting {
     let mut all = Vec::new();
     for (value, _) in settings.raw(def) {
         match value {
-            serde_json::Value::Array(values) => all.extend(values.iter().map(written)),
-            value => all.push(written(value)),
+            Value::Array(values) => all.extend(values.iter().map(|value| written(&shown(value)))),
+            value => all.push(written(&shown(value))),
         }
     }
     Setting::List(all)
@@ -281,6 +289,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("AllowedPrefixes", filtered('+')),
         ("BlockedPrefixes", filtered('-')),
         ("CirconusAPIToken", text("hidden")),
+        ("CirconusSubmissionURL", text(redact::origin(&s.text(&t::CIRCONUS_SUBMISSION_URL)))),
         ("Disable", Setting::Bool(false)),
         ("DisableHostname", value(s, &t::TELEMETRY_DISABLE_HOSTNAME)),
         ("DogstatsdAddr", value(s, &t::TELEMETRY_DOGSTATSD_ADDR)),
@@ -301,7 +310,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("CheckReapInterval", text("30s")),
         ("Checks", Setting::List(plan.definitions.checks.iter().map(check).collect())),
         ("ClientAddrs", Setting::List(s.text(&t::CLIENT_ADDR).split_whitespace().map(text).collect())),
-        ("ConfigEntryBootstrap", blocks(s, &t::CONFIG_ENTRIES)),
+        ("ConfigEntryBootstrap", blocks(s, &t::CONFIG_ENTRIES, config_entry)),
         ("DNSAltDomain", text(plan.alt_domain.clone().unwrap_or_default())),
         (
             "DNSSOA",
@@ -356,7 +365,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("VerifyIncomingHTTPS", Setting::Bool(plan.verify_incoming_https)),
         ("Version", text(crate::version::SPOKEN)),
         ("VersionPrerelease", text("")),
-        ("Watches", blocks(s, &t::WATCHES)),
+        ("Watches", blocks(s, &t::WATCHES, watches::shown)),
     ];
     all.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     all.extend(rows);
@@ -434,8 +443,13 @@ mod tests {
     fn what_is_configured_is_shown_and_secrets_are_not() {
         let shown = shown(
             r#"{"node_name": "n", "data_dir": "/none", "bind_addr": "127.0.0.1", "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
-                "session_ttl_min": "20s", "watches": [{"type": "key", "key": "k", "token": "s3cret", "handler": "x"}],
-                "telemetry": {"prefix_filter": ["+a", "-b"]}, "gossip_lan": {"probe_interval": "2s"},
+                "session_ttl_min": "20s", "watches": [{"type": "key", "key": "k", "token": "s3cret", "handler": "x s3cret"},
+                    {"type": "nodes", "args": ["notify", "s3cret"]},
+                    {"type": "nodes", "handler_type": "http", "http_handler_config": {"path": "https://me:s3cret@hooks.example/s3cret",
+                        "header": {"X-Any": ["s3cret"]}}}],
+                "retry_join": ["provider=aws secret_access_key=s3cret"], "retry_join_wan": ["provider=os password=s3cret"],
+                "config_entries": {"bootstrap": [{"kind": "proxy-defaults", "name": "global", "config": {"any": "s3cret"}}]},
+                "telemetry": {"circonus_submission_url": "https://trap.example/1/s3cret", "prefix_filter": ["+a", "-b"]}, "gossip_lan": {"probe_interval": "2s"},
                 "service": {"name": "web", "port": 80, "token": "s3cret", "check": {"ttl": "10s"}}}"#,
         );
         let of =
@@ -447,6 +461,10 @@ mod tests {
             ("Services", "\"Name\", Text(\"web\")"),
             ("Services", "\"TTL\", Text(\"10s\")"),
             ("Watches", "\"key\", Text(\"k\")"),
+            ("Watches", "https://hooks.example/***"),
+            ("Watches", "notify"),
+            ("RetryJoinLAN", "provider=aws ***"),
+            ("ConfigEntryBootstrap", "proxy-defaults"),
             ("Telemetry", "\"BlockedPrefixes\", List([Text(\"b\")])"),
             ("TaggedAddresses", "\"lan_ipv4\", Text(\"127.0.0.1\")"),
         ] {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use causeway_certs::dial::http1;
 use causeway_certs::link::https_client;
 use causeway_certs::material::Material;
+use causeway_proto::redact;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
@@ -55,7 +56,7 @@ pub struct FetchError {
 }
 
 fn failed(url: &str, why: impl std::fmt::Display) -> FetchError {
-    FetchError { url: url.to_owned(), why: why.to_string() }
+    FetchError { url: redact::url(url), why: redact::text(&why.to_string()) }
 }
 
 type Connect = dyn Fn(&str) -> Option<BoxFuture<'static, io::Result<TcpStream>>> + Send + Sync;
