@@ -12,6 +12,8 @@ use crate::harness::{Dir, Federation, Node, Part, SOON, causeway, wait};
 const SECRET: &str = "3d8a1f0e-7c52-4b6a-9a0e-5f1c2b3d4e5f";
 /// Secret of a token that both sides already have, each with its own accessor ID.
 const SHARED: &str = "5a0f3c77-95b1-4c1e-8d0e-27c6a0b1d9e2";
+const PARTIAL: &str = "0b6f4f0a-1d55-4a53-8a51-3c1f6f5e7a01";
+const LEGACY: &str = "0b6f4f0a-1d55-4a53-8a51-3c1f6f5e7a02";
 const PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----
 MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEX6GOT+YAEvT5LuJEwSyqIdozDxHk
 G0OIC97VKxvvyvEazhTLyt934gkhW955Pv6pcJukAbwqMV8sgqzMDiZARg==
@@ -56,13 +58,17 @@ impl Datacenter {
 
     /// Runs `import` against this datacenter. Returns exit code and output.
     fn import(&self, arguments: &str, other: &Self) -> (Option<i32>, String) {
+        self.import_as(arguments, other, &other.token)
+    }
+
+    fn import_as(&self, arguments: &str, other: &Self, token: &str) -> (Option<i32>, String) {
         let out = Command::new(causeway())
             .arg("import")
             .args(arguments.split(' '))
             .arg(format!("http://127.0.0.1:{}", other.node.http))
             .env("CONSUL_HTTP_ADDR", format!("127.0.0.1:{}", self.node.http))
             .env("CONSUL_HTTP_TOKEN", &self.token)
-            .args(["-other-token", &other.token])
+            .args(["-other-token", token])
             .output()
             .unwrap();
         let text = [out.stdout.as_slice(), &out.stderr].concat();
@@ -118,7 +124,15 @@ fn is_filled(at: &Datacenter) {
     assert_eq!(ask(&at.node, "DELETE", "/v1/kv/app/new", SECRET, "").code, 200);
     let key = &at.read("/v1/kv/app/042")[0];
     assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
-    assert_eq!(at.read("/v1/kv/?keys").as_array().unwrap().len(), 102);
+    assert_eq!(
+        at.read("/v1/kv/?keys")
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|key| !key.to_string().contains("causeway/import/"))
+            .count(),
+        102
+    );
     assert_eq!(at.read("/v1/query")[0]["Service"]["Failover"]["NearestN"], 2);
     assert_eq!(at.read("/v1/acl/binding-rules")[0]["BindName"], "team");
     assert_eq!(at.read("/v1/config/service-defaults/web")["Protocol"], "http");
@@ -163,6 +177,29 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     let (code, said) = ours.import("-diff -from", &from);
     assert_eq!(code, Some(0), "{said}");
 
+    // A token that does not see everything must not make the rest look deleted.
+    let rules = r#"acl = "write" operator = "read" agent_prefix "" { policy = "read" } key_prefix "app/00" { policy = "read" }"#;
+    from.write("PUT", "/v1/acl/policy", &json!({"Name": "part", "Rules": rules}));
+    from.write("PUT", "/v1/acl/token", &json!({"SecretID": PARTIAL, "Policies": [{"Name": "part"}]}));
+    let (code, said) = ours.import_as("-delete -from", &from, PARTIAL);
+    assert!(code == Some(1) && said.contains("read access to every key"), "{code:?} {said}");
+    is_filled(&ours);
+
+    if consul.is_some() {
+        let rules = r#"key "app/04" { policy = "read" }"#;
+        from.write("PUT", "/v1/acl/create", &json!({"ID": LEGACY, "Name": "old", "Type": "client", "Rules": rules}));
+        from.write("PUT", "/v1/acl/token", &json!({"Description": "expires", "ExpirationTTL": "1h"}));
+        wait("the legacy token to be imported", SOON, || {
+            let (_, said) = ours.import("-from", &from);
+            ask(&ours.node, "GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {said}"))
+        });
+        assert_eq!(ask(&ours.node, "GET", "/v1/kv/app/050", LEGACY, "").code, 403);
+        for direction in ["-diff -from", "-diff -to"] {
+            let (_, said) = ours.import(direction, &from);
+            assert!(!said.contains("~ ") && !said.contains("! "), "{direction}: {said}");
+        }
+    }
+
     // The source changes until clients switch over.
     from.write("PUT", "/v1/kv/app/000", &json!("newer"));
     from.write("DELETE", "/v1/kv/app/001", &json!(""));
@@ -182,6 +219,7 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     let (code, said) = ours.import("-to", &back);
     assert_eq!(code, Some(0), "{said}");
     is_filled(&back);
+    assert!(ours.read("/v1/kv/causeway/import/?keys").as_array().is_some_and(|keys| !keys.is_empty()));
     if consul.is_none() {
         let hall = back.read("/v1/catalog/node/hall");
         let said = (&hall["Node"]["Locality"]["Region"], &hall["Services"]["mail"]["Ports"][0]["Port"]);
@@ -218,7 +256,7 @@ fn what_other_datacenters_may_use_is_not_deleted() {
     assert_eq!(there.put("/v1/config", r#"{"Kind": "service-intentions", "Name": "web"}"#).code, 200);
     let (from, to) = (format!("http://127.0.0.1:{}", there.http), format!("127.0.0.1:{}", here.http));
     let import = || {
-        let args = ["import", "-delete", "-from", &from];
+        let args = ["import", "-delete", "-overwrite", "-overwrite-shared", "-from", &from];
         Command::new(causeway()).args(args).env("CONSUL_HTTP_ADDR", &to).output().unwrap()
     };
     let out = import();

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::access::DerivedToken;
+use causeway_proto::access::{DerivedToken, GLOBAL_READ_ONLY_ID};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
     AuthMethod, BindingRule, Bootstrap, Change, Item, Kind, Link, Policy, PrimaryRecord, Ref, Role, Token,
@@ -146,6 +146,10 @@ impl State {
         };
         let item = match kind {
             Kind::Token => tables.tokens.get(id).map(|it| token(self.shown_token(it))),
+            // Consul's name for the policy that is listed here as `global-read-only`.
+            Kind::Policy if id.is_empty() && name.eq_ignore_ascii_case("builtin/global-read-only") => {
+                tables.policies.get(GLOBAL_READ_ONLY_ID).map(|it| policy(Policy::clone(it)))
+            }
             Kind::Policy => {
                 find(&tables.policy_names).and_then(|id| tables.policies.get(&id)).map(|it| policy(Policy::clone(it)))
             }

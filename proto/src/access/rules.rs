@@ -187,6 +187,13 @@ impl Ruleset {
         *slot = (*slot).max(access);
     }
 
+    /// Whether the rules grant read access to every name of a kind, whatever the default policy.
+    pub fn reads_all(&self, kind: Kind) -> bool {
+        let mut rules = [&self.exact, &self.prefix].into_iter().filter_map(|table| table.get(&kind)).flatten();
+        self.prefix.get(&kind).is_some_and(|rules| rules.contains_key(""))
+            && rules.all(|(_, access)| access.grants(Access::Read))
+    }
+
     /// The access to all names of a kind, if its only rule is one for the empty prefix.
     pub(super) fn everything(&self, kind: Kind) -> Option<Access> {
         let exact = self.exact.get(&kind).is_none_or(BTreeMap::is_empty);

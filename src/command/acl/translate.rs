@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use causeway_proto::access::Ruleset;
+use causeway_proto::access::{RuleError, Ruleset};
+use causeway_proto::hcl;
 
 use super::{misuse, read_rules};
 use crate::command::cli::{Command, Input, flag, print_out};
@@ -45,8 +46,31 @@ fn run(input: &Input) -> ExitCode {
     }
 }
 
-/// Appends `_prefix` to the names of blocks.
+/// The reason why the rules of a legacy token have no translation.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LegacyError {
+    #[error(transparent)]
+    Invalid(#[from] RuleError),
+    #[error("{0:?} has no effect in legacy rules, but would have one in a policy")]
+    Ignored(String),
+}
+
+/// Translates the rules of a legacy token into those of a policy that grants the same.
+pub(crate) fn legacy_rules(text: &str) -> Result<String, LegacyError> {
+    let members = hcl::rules(text).map_err(RuleError::from)?;
+    let mut blocks = members.iter().filter_map(|member| member.keys.first());
+    if let Some(block) = blocks.find(|block| *block == "acl" || block.ends_with("_prefix")) {
+        return Err(LegacyError::Ignored(block.clone()));
+    }
+
+    let rules = translated(text);
+    Ruleset::parse(&rules)?;
+    Ok(rules)
+}
+
+/// Appends `_prefix` to the names of blocks, in HCL or JSON.
 fn translated(text: &str) -> String {
+    let is_json = text.trim_start().starts_with('{');
     let (mut out, mut rest, mut depth) = (String::new(), text, 0_usize);
     while let Some(first) = rest.chars().next() {
         let length = match first {
@@ -67,9 +91,12 @@ fn translated(text: &str) -> String {
             }
         };
         let (token, after) = rest.split_at(length);
-        out.push_str(token);
-        if depth == 0 && KINDS.contains(&token) {
-            out.push_str("_prefix");
+        if is_json && depth == 1 && KINDS.contains(&token.trim_matches('"')) {
+            out.push_str(&format!("\"{}_prefix\"", token.trim_matches('"')));
+        } else if depth == 0 && KINDS.contains(&token) {
+            out.push_str(&format!("{token}_prefix"));
+        } else {
+            out.push_str(token);
         }
         rest = after;
     }
@@ -100,5 +127,14 @@ mod tests {
         let new = "# key of all\nkey_prefix \"\" { policy = \"read\" }\nservice_prefix \"key { \\\" \" {\n  policy = \"write\" // key\n}\n/*/ node */ node_prefix \"a\" { policy = \"deny\" }\noperator = \"read\"\nkeyring = \"write\"\n";
         assert_eq!(translated(old), new);
         assert_eq!(translated(new), new);
+    }
+
+    #[test]
+    fn legacy_rules_grant_the_same_as_before_or_are_refused() {
+        let json = r#"{"key": {"node": {"policy": "read"}}, "operator": "read"}"#;
+        assert_eq!(legacy_rules(json).unwrap(), json.replace("\"key\"", "\"key_prefix\""));
+        for ignored in ["acl = \"write\"", "key_prefix \"\" { policy = \"write\" }"] {
+            assert!(matches!(legacy_rules(ignored), Err(LegacyError::Ignored(_))), "{ignored}");
+        }
     }
 }

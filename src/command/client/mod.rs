@@ -54,6 +54,8 @@ pub struct Answer {
     pub code: u16,
     /// `X-Consul-Index`; 0: none.
     pub index: u64,
+    /// Whether the agent says that it omitted what the token may not read.
+    pub is_filtered: bool,
     /// Body.
     pub body: Bytes,
 }
@@ -436,7 +438,8 @@ type StreamedResponse = http::Response<http1::ResponseBody>;
 async fn whole(begun: StreamedResponse) -> Result<Answer, hyper::Error> {
     let (head, body) = begun.into_parts();
     let index = head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
-    Ok(Answer { code: head.status.as_u16(), index, body: body.collect().await?.to_bytes() })
+    let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|value| value == "true");
+    Ok(Answer { code: head.status.as_u16(), index, is_filtered, body: body.collect().await?.to_bytes() })
 }
 
 /// Runs a command's body. An error is printed after `words`, with exit code 1.

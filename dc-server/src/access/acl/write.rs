@@ -18,7 +18,7 @@ use crate::access::login::bind;
 use crate::access::login::bind::BindError;
 use crate::access::login::claims::Claims;
 use crate::access::login::config::{Config, ConfigError};
-use crate::access::names::{is_name, is_plain_name};
+use crate::access::names::{is_name, is_plain_name, is_policy_name};
 use crate::store::State;
 
 /// Why a change was refused.
@@ -93,7 +93,7 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
     if policy.name.is_empty() {
         return refuse("Invalid Policy: no Name is set");
     }
-    if !is_name(&policy.name, 128) {
+    if !is_policy_name(&policy.name) {
         return refuse("Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
     }
     if let Some((name, rules)) = built_in(&policy.id) {
