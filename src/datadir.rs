@@ -1,11 +1,14 @@
 //! Data directory: checks which node it belongs to, and locks it against other processes. Nothing is written before the checks.
 
+mod consul;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use causeway_certs::files;
 use causeway_proto::uuid;
 
+use crate::options::table as t;
 use crate::plan::Plan;
 
 /// Reason why a data directory cannot be used. It is unchanged.
@@ -84,6 +87,15 @@ pub struct DataDir {
     pub node_id: String,
     identity: String,
     lock: Option<fs::File>,
+    consul: Option<ConsulDir>,
+}
+
+/// The data directory of the Consul agent that this node replaces.
+struct ConsulDir {
+    path: PathBuf,
+    node_name: String,
+    /// Whether its gossip keys are needed. A configured key is that of the new datacenter.
+    keyring: bool,
 }
 
 fn read(path: &Path) -> Result<Option<String>, DataDirError> {
@@ -119,7 +131,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let hosts = || host_id().as_deref().map(of_host).filter(|_| plan.host_node_id);
     let fresh = || plan.node_id.clone().or_else(hosts).unwrap_or_else(|| uuid::random(rand::random()));
     let Some(dir) = &plan.data_dir else {
-        return Ok(DataDir { dir: None, node_id: fresh(), identity, lock: None });
+        return Ok(DataDir { dir: None, node_id: fresh(), identity, lock: None, consul: None });
     };
     if dir.join("raft/raft.db").exists() {
         return Err(DataDirError::Consul { path: dir.clone() });
@@ -138,7 +150,17 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         let (wants, wants_dc) = (plan.node_name.clone(), plan.datacenter.clone());
         return Err(DataDirError::Foreign { path: dir.clone(), has, has_dc, wants, wants_dc });
     }
-    let id_file = dir.join("node-id");
+    let configured = plan.settings.some_text(&t::DATA_DIR).map(PathBuf::from);
+    let consul = configured.filter(|configured| configured != dir).map(|path| ConsulDir {
+        path,
+        node_name: plan.node_name.clone(),
+        keyring: plan.settings.some_text(&t::ENCRYPT).is_none(),
+    });
+
+    let id_file = match &consul {
+        Some(consul) if !dir.join("node-id").exists() => consul.path.join("node-id"),
+        _ => dir.join("node-id"),
+    };
     let node_id = match read(&id_file)? {
         None => fresh(),
         Some(text) => {
@@ -152,11 +174,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
             has
         }
     };
-    Ok(DataDir { dir: Some(dir.clone()), node_id, identity, lock: None })
+    Ok(DataDir { dir: Some(dir.clone()), node_id, identity, lock: None, consul })
 }
 
 impl DataDir {
-    /// Creates and locks the directory, and records the node's name and ID in it.
+    /// Creates and locks the directory, records the node's name and ID in it, and takes over the state of a Consul agent.
     pub fn claim(&mut self) -> Result<(), DataDirError> {
         let Some(dir) = self.dir.clone() else { return Ok(()) };
         let io = |path: &Path, what| {
@@ -186,7 +208,11 @@ impl DataDir {
             }
             files::replace(&path, text, files::PUBLIC).map_err(io(&path, "cannot be written"))?;
         }
-        Ok(())
+
+        match &self.consul {
+            Some(of) => consul::take_over(&of.path, &dir, &of.node_name, of.keyring),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Settings of a node's identity: names, ID and data directory.
 
-use std::path::PathBuf;
+use std::fs;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 
 use causeway_proto::{name, uuid};
 
@@ -27,7 +29,7 @@ pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
     {
         return Err(s.error(&t::NODE_ID, format!("is {id:?}; it must be a UUID of 36 characters")));
     }
-    let data_dir = s.some_text(&t::DATA_DIR).map(PathBuf::from);
+    let data_dir = s.some_text(&t::DATA_DIR).map(|dir| own_directory(dir.into()));
     if data_dir.is_none() && !s.on(&t::DEV_MODE) {
         return Err(ConfigError::new(
             "configuration",
@@ -35,4 +37,25 @@ pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
         ));
     }
     Ok(Identity { datacenter, node_name, node_id, data_dir })
+}
+
+/// The directory for this node's state. In the data directory of a Consul agent it is a subdirectory, since both programs use the same
+/// file names, and a rollback needs Consul's files unchanged.
+fn own_directory(configured: PathBuf) -> PathBuf {
+    let inner = configured.join("causeway");
+    // The directory of a Consul server is refused later.
+    if configured.join("identity").exists() || configured.join("raft/raft.db").exists() {
+        return configured;
+    }
+    if inner.join("taken-over").exists() || is_of_consul(&configured) { inner } else { configured }
+}
+
+/// Whether a directory has files that only Consul writes.
+fn is_of_consul(dir: &Path) -> bool {
+    let is_json = |file: fs::DirEntry| {
+        let mut first = [0];
+        fs::File::open(file.path()).and_then(|mut file| file.read_exact(&mut first)).is_ok() && first == *b"{"
+    };
+    let has_json = |folder: &str| fs::read_dir(dir.join(folder)).is_ok_and(|files| files.flatten().any(is_json));
+    dir.join("serf/local.snapshot").exists() || ["services", "checks", "checks/state"].into_iter().any(has_json)
 }

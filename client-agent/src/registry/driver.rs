@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use super::file::{self, DecodeError, Folder};
-use super::state::{ChangeError, Effect, Local, RegisterError, State};
+use super::state::{ChangeError, Effect, Local, RegisterError, SavedState, State};
 use crate::registry::policy::Policy;
 
 /// Capacity of the write queue. Callers wait while it is full.
@@ -66,6 +66,45 @@ pub fn check_definitions(
     checks: &[CheckDefinition],
 ) -> Result<(), String> {
     dry_run(State::new(node.to_owned(), policy), services, checks)
+}
+
+/// Something that another program saved, for [`save_all`].
+pub enum Registration {
+    /// A service, without its checks.
+    Service(Box<ServiceDefinition>),
+    /// A check.
+    Check(Box<CheckDefinition>),
+    /// The last result of a check.
+    State(SavedState),
+}
+
+/// Saves registrations in a data directory as if the API had made them, before [`Registry::open`] loads it. Logs and skips invalid ones.
+pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io::Result<()> {
+    // The agent's policy for scripts applies when the files are loaded.
+    let mut state = State::new(node.to_owned(), Policy { enable_script_checks: true, ..Policy::default() });
+    let (now, mut writes) = (now(), Vec::new());
+    for registration in registrations {
+        let (id, added) = match registration {
+            Registration::Service(it) => (it.id.clone(), state.add_service(*it, Source::Api, false, now).map(drop)),
+            Registration::Check(it) => (it.id.clone(), state.restore_check(*it, now)),
+            Registration::State(saved) => {
+                let bytes = Some(file::encode_saved(&saved, unix()));
+                writes.push(FileWrite { folder: Folder::States, id: saved.check_id, bytes });
+                continue;
+            }
+        };
+        if let Err(error) = added {
+            tracing::warn!(id, %error, "cannot take over a registration; register it again");
+        }
+    }
+
+    let services = state.local().services.values().map(|service| Effect::WriteService(service.clone()));
+    let checks = state.local().checks.values().map(|check| Effect::WriteCheck(check.clone()));
+    writes.extend(services.chain(checks).map(|effect| write_of(&effect, now)));
+    for folder in Folder::ALL {
+        std::fs::create_dir_all(dir.join(folder.name()))?;
+    }
+    writes.iter().try_for_each(|write| write_one(dir, write, true))
 }
 
 /// The services and checks of this agent. Cheap to clone; clones share the state.
@@ -472,6 +511,11 @@ fn load_one(folder: Folder, path: &Path, state: &mut State, now: Instant, unix: 
             return;
         }
     };
+    // Consul has run in a directory that this agent used before.
+    if bytes.starts_with(b"{\"") {
+        tracing::warn!(file = %shown, "skipping a registration that Consul saved; register the service or check again");
+        return;
+    }
     let refused = |error: RegisterError| {
         tracing::warn!(file = %shown, %error, "a saved registration is no longer valid; skipping it");
     };

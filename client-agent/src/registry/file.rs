@@ -30,18 +30,23 @@ pub(super) enum DecodeError {
     Content(String),
 }
 
-/// Folder of a record.
+/// Folder of a record, which has the same name in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Folder {
+pub enum Folder {
+    /// Definitions of services.
     Services,
+    /// Definitions of checks.
     Checks,
+    /// Last results of checks.
     States,
 }
 
 impl Folder {
-    pub(super) const ALL: [Self; 3] = [Self::Services, Self::Checks, Self::States];
+    /// All folders, in the order in which they are loaded.
+    pub const ALL: [Self; 3] = [Self::Services, Self::Checks, Self::States];
 
-    pub(super) fn name(self) -> &'static str {
+    /// The path below the data directory.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Services => "services",
             Self::Checks => "checks",
@@ -305,6 +310,17 @@ pub(super) fn encode_state(check: &LocalCheck, left: Duration, unix: Duration) -
         output: check.check.output.clone(),
         expires_unix_ms: millis(unix.saturating_add(left)),
         is_expired: check.is_expired,
+    })
+}
+
+/// Encodes a result whose check may not be known yet.
+pub(super) fn encode_saved(saved: &SavedState, unix: Duration) -> Vec<u8> {
+    seal(&StateRecord {
+        check_id: saved.check_id.clone(),
+        status: saved.status.as_str().to_owned(),
+        output: saved.output.clone(),
+        expires_unix_ms: millis(unix.saturating_add(saved.left)),
+        is_expired: saved.is_expired,
     })
 }
 

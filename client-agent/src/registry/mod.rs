@@ -10,7 +10,8 @@ pub mod validate;
 pub use definition::{
     CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Source, Status,
 };
-pub use driver::{OpenError, Registry, RunRequest, check_definitions};
+pub use driver::{OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
+pub use file::Folder;
 pub use policy::Policy;
 pub use state::{ChangeError, Local, LocalCheck, LocalService, RegisterError};
 pub use validate::meta as check_meta;

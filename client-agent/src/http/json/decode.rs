@@ -16,8 +16,8 @@ use self::registration::BESIDES;
 use crate::base64;
 
 pub(crate) use self::registration::{
-    BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, catalog_check, catalog_node,
-    catalog_service, check, service,
+    BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
+    catalog_check, catalog_node, catalog_service, check, service,
 };
 
 /// Maximum nesting depth that `serde_json` accepts.

@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub(crate) mod config_entry;
+pub mod consul_registration;
 pub(crate) mod content_hash;
 pub(crate) mod decode;
 pub(crate) mod docker;

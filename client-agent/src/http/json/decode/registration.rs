@@ -71,7 +71,7 @@ pub(super) const BESIDES: &[(&str, AllowedValue)] = &[
 ];
 
 /// Fields of a service registration.
-const SERVICE_FIELDS: &[&str] = &[
+pub(crate) const SERVICE_FIELDS: &[&str] = &[
     "ID",
     "Name",
     "Tags",
@@ -89,7 +89,8 @@ const SERVICE_FIELDS: &[&str] = &[
     "Check",
     "Checks",
 ];
-const CHECK_FIELDS: &[&str] = &[
+/// Fields of a check registration.
+pub(crate) const CHECK_FIELDS: &[&str] = &[
     "ID",
     "CheckID",
     "Name",
