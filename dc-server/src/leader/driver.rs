@@ -243,16 +243,20 @@ impl Leader {
             let mut watching = changes.clone();
             let deposed = async {
                 while leadership(&watching.borrow_watched(), own) == Leadership::Here(term) {
-                    if watching.changed().await.is_err() {
-                        return;
-                    }
+                    watching.changed().await.ok()?;
                 }
+                tracing::info!(term, "lost leadership");
+                Some(())
             };
-            tokio::select! {
-                () = self.lead() => {}
-                () = deposed => tracing::info!(term, "lost leadership"),
-            }
+            // After a fatal error, Raft's last report still names this server as the leader.
+            let has_raft_stopped = tokio::select! {
+                () = self.lead() => false,
+                deposed = deposed => deposed.is_none(),
+            };
             self.timers.lock().follow();
+            if has_raft_stopped {
+                return;
+            }
         }
     }
 

@@ -21,6 +21,8 @@ use crate::store::{Entry, Event, State, Store};
 
 /// Name and description of the background job that writes snapshots.
 const SNAPSHOTS: (&str, &str) = ("raft-snapshots", "writes the store to disk, so that the log can be cut");
+/// First and longest delay before a snapshot that could not be written is tried again.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Snapshots kept on disk.
 const KEEP: usize = 2;
 /// Upper bound on the entries that are applied and published together.
@@ -335,15 +337,31 @@ pub struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotFile;
 
+    /// Retries until the snapshot is written, since openraft ends the server at any error here. Meanwhile the log keeps every entry, and
+    /// servers with equal disks would all run out of space at the same snapshot.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotFile>> {
-        let (state, dir, meta) = (self.state.clone(), self.dir.clone(), self.meta.clone());
         let job = jobs::job(SNAPSHOTS.0, SNAPSHOTS.1, 0);
-        let written = job.during(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await;
-        match &written {
-            Ok(_) => job.ran(Instant::now()),
-            Err(error) => job.failed(Instant::now(), &error.to_string()),
-        }
-        let snapshot = written?;
+        let mut delay = RETRY_DELAYS.0;
+        let snapshot = loop {
+            let (state, dir, meta) = (self.state.clone(), self.dir.clone(), self.meta.clone());
+            match job.during(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await {
+                Ok(snapshot) => break snapshot,
+                Err(error) => {
+                    job.failed(Instant::now(), &error.to_string());
+                    metrics::counter!("causeway_raft_snapshot_failures_total").increment(1);
+                    tracing::error!(
+                        dir = %self.dir.display(),
+                        %error,
+                        retry_in = ?delay,
+                        "cannot write a snapshot, so the Raft log keeps growing; free space in this directory"
+                    );
+                }
+            }
+            tokio::time::sleep(delay).await;
+            delay = RETRY_DELAYS.1.min(2 * delay);
+        };
+        job.ran(Instant::now());
+
         let mut current = lock(&self.current);
         // A newer snapshot may have been installed meanwhile.
         if current.as_ref().is_none_or(|(have, _)| have.last_log_id <= self.meta.last_log_id) {
@@ -429,6 +447,8 @@ fn write(
 ) -> io::Result<SnapshotFile> {
     let name = file::name(meta.last_log_id.as_ref());
     let (temporary, path) = (dir.join(format!("{name}.tmp")), dir.join(format!("{name}.snap")));
+    // Removes a partial file, which would take the space that the log needs.
+    let _partial = TemporaryFile(temporary.clone());
     let mut out = BufWriter::with_capacity(256 << 10, File::create(&temporary)?);
     let head = file::encode(meta);
     out.write_all(&head)?;
