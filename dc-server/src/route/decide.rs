@@ -9,6 +9,8 @@ use causeway_proto::rejection::{NO_PATH, Reason};
 
 use crate::consensus::Leadership;
 
+const RAFT_CONFIGURATION: &str = "/causeway.status.v1.Status/RaftConfiguration";
+
 /// The sender of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
@@ -115,6 +117,8 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         _ => {}
     }
     let proof = match (method.kind, meta.consistency) {
+        // Servers probe each other with this method, and need each one's own answer. Clients ask for the leader's.
+        (Kind::Local, Consistency::Consistent) if method.path == RAFT_CONFIGURATION => Proof::Quorum,
         (Kind::Local | Kind::Stream, _) | (Kind::Read, Consistency::Stale) => return Route::Here(Proof::None),
         // Committing the write proves leadership.
         (Kind::Write, _) => Proof::None,
@@ -188,6 +192,14 @@ mod tests {
         let table = [
             (GET, Consistency::Default, Route::Here(Proof::Lease), Route::Leader(7), Route::Hold),
             (GET, Consistency::Consistent, Route::Here(Proof::Quorum), Route::Leader(7), Route::Hold),
+            (RAFT_CONFIGURATION, Consistency::Consistent, Route::Here(Proof::Quorum), Route::Leader(7), Route::Hold),
+            (
+                RAFT_CONFIGURATION,
+                Consistency::Default,
+                Route::Here(Proof::None),
+                Route::Here(Proof::None),
+                Route::Here(Proof::None),
+            ),
             (PUT, Consistency::Default, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
             (PUT, Consistency::Stale, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
         ];

@@ -159,6 +159,7 @@ impl Server {
             gateways: gateways.clone(),
             datacenter: config.datacenter.clone(),
             coordinates: coordinates.clone(),
+            last_listed: Default::default(),
         });
         let stop = CancellationToken::new();
         let mut handlers = Handlers::new(store.clone(), node.clone(), config.datacenter.clone(), stop.child_token());
@@ -300,7 +301,7 @@ impl Server {
         let raft = self::status::stats(consensus).into_iter().collect();
         let store = [("index".to_owned(), self.node.store.state().index().to_string())].into_iter().collect();
         ServerStatus {
-            is_leader: matches!(consensus.leadership(), Leadership::Here(_)),
+            is_leader: matches!(consensus.live_leadership(), Leadership::Here(_)),
             leader: consensus.leader_address(),
             stats: StatsReply { raft, store, last_contact_us: 0 },
         }

@@ -1,6 +1,6 @@
 //! Provides the services with the replicated log, the leader's duties and the other datacenters.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::command;
@@ -39,6 +39,8 @@ pub(super) struct Node {
     pub(super) pilot: Arc<Pilot>,
     /// Coordinates of nodes, for the leader to write.
     pub(super) coordinates: Arc<PendingCoordinates>,
+    /// The other datacenters as a gateway last listed them. They still exist while no gateway responds.
+    pub(super) last_listed: Mutex<Option<Vec<String>>>,
 }
 
 impl Node {
@@ -67,7 +69,7 @@ impl rpc::Log for Node {
         let leadership = self.consensus.leadership();
         Contact {
             is_leader: matches!(leadership, Leadership::Here(_)),
-            known_leader: leadership != Leadership::Unknown,
+            known_leader: self.consensus.live_leader().is_some(),
             last_contact: self.consensus.age(leadership).min(UNKNOWN_AGE),
         }
     }
@@ -98,7 +100,12 @@ impl rpc::Log for Node {
     }
 
     async fn datacenters(&self) -> Vec<String> {
-        std::iter::once(self.datacenter.clone()).chain(self.others().await.unwrap_or_default()).collect()
+        let listed = self.others().await;
+        let mut last = self.last_listed.lock().unwrap_or_else(PoisonError::into_inner);
+        if listed.is_some() {
+            *last = listed;
+        }
+        std::iter::once(self.datacenter.clone()).chain(last.iter().flatten().cloned()).collect()
     }
 
     async fn others(&self) -> Option<Vec<String>> {

@@ -11,6 +11,7 @@ use causeway_proto::status::{
     ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest, RaftConfigurationReply,
     RaftConfigurationRequest, RaftServer, Reader, ReplicationReply, ReplicationRequest, StatsReply, StatsRequest,
 };
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tonic::{Request, Response, Status};
 
@@ -62,11 +63,7 @@ impl StatusService {
 /// The servers of the Raft configuration.
 pub(crate) fn servers(consensus: &Consensus) -> RaftConfigurationReply {
     let membership = consensus.membership();
-    let leader = match consensus.leadership() {
-        Leadership::Here(_) => Some(consensus.id()),
-        Leadership::There(id) => Some(id),
-        Leadership::Unknown => None,
-    };
+    let leader = consensus.live_leader();
     let voters: Vec<u64> = membership.voter_ids().collect();
     let servers = membership.nodes().map(|(id, peer)| RaftServer {
         id: peer.uuid.clone(),
@@ -93,7 +90,7 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
         format!("{{Suffrage:{suffrage} ID:{} Address:{}}}", server.id, server.address)
     });
     let configuration_text = format!("[{}]", each.collect::<Vec<_>>().join(" "));
-    let leadership = consensus.leadership();
+    let leadership = consensus.live_leadership();
     let last_contact = match leadership {
         Leadership::Here(_) => "0".to_owned(),
         _ => match consensus.last_contact(leadership) {
@@ -104,12 +101,17 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
     let metrics = consensus.metrics();
     let metrics = metrics.borrow_watched();
     let index = |id: &Option<crate::consensus::types::LogId>| id.as_ref().map_or(0, |id| id.index).to_string();
-    let state = match consensus_state(&metrics.state) {
-        "" => format!("{:?}", metrics.state),
-        known => known.to_owned(),
+    let state = match metrics.state {
+        // Consul's leader steps down when it loses its quorum, and then stands for election.
+        ServerState::Leader if leadership == Leadership::Unknown => "Candidate",
+        ServerState::Leader => "Leader",
+        ServerState::Follower => "Follower",
+        ServerState::Candidate => "Candidate",
+        ServerState::Learner => "Nonvoter",
+        ServerState::Shutdown => "Shutdown",
     };
     [
-        ("state", state),
+        ("state", state.to_owned()),
         ("term", metrics.current_term.to_string()),
         ("last_log_index", metrics.last_log_index.unwrap_or(0).to_string()),
         ("commit_index", index(&metrics.local_committed)),
@@ -124,16 +126,6 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
     .into_iter()
     .map(|(name, value)| (name.to_owned(), value))
     .collect()
-}
-
-fn consensus_state(state: &openraft::ServerState) -> &'static str {
-    match state {
-        openraft::ServerState::Leader => "Leader",
-        openraft::ServerState::Follower => "Follower",
-        openraft::ServerState::Candidate => "Candidate",
-        openraft::ServerState::Learner => "Nonvoter",
-        openraft::ServerState::Shutdown => "Shutdown",
-    }
 }
 
 #[tonic::async_trait]

@@ -51,6 +51,8 @@ const HEARTBEAT: u64 = 100;
 const ELECTION_MIN: u64 = 220;
 /// Longest election timeout, milliseconds, before the multiplier; also the leader's lease.
 const ELECTION_MAX: u64 = 400;
+/// Shortest silence after which a leader is no longer reported. It is longer than an election, so that a busy machine raises no alert.
+const MIN_LEADER_EXPIRY: Duration = Duration::from_secs(2);
 /// Largest `raft_multiplier`, as in Consul.
 const MAX_MULTIPLIER: u32 = 10;
 
@@ -391,9 +393,40 @@ impl Consensus {
         self.metrics.clone()
     }
 
-    /// The current leader.
+    /// The last elected leader, to which calls are routed. It may be long dead: report [`Consensus::live_leadership`] instead.
     pub fn leadership(&self) -> Leadership {
         leadership(&self.changes.borrow_watched(), self.id)
+    }
+
+    /// The leader, if it was recently in contact with this server and with a quorum.
+    ///
+    /// Raft itself never forgets a leader: with pre-vote a follower stays a follower, and a leader without a quorum is not deposed.
+    pub fn live_leadership(&self) -> Leadership {
+        let elected = self.leadership();
+        let silence = match elected {
+            Leadership::Here(_) => {
+                let metrics = self.metrics.borrow_watched();
+                let is_only_voter =
+                    metrics.membership_config.get_joint_config().iter().flatten().all(|id| *id == self.id);
+                match metrics.last_quorum_acked.as_ref() {
+                    _ if is_only_voter => Duration::ZERO,
+                    Some(at) => self.clock.since(|| at.elapsed()).0,
+                    None => Duration::MAX,
+                }
+            }
+            Leadership::There(_) => self.contact.quorum_silence(),
+            Leadership::Unknown => Duration::MAX,
+        };
+        if silence < MIN_LEADER_EXPIRY.max(2 * self.lease) { elected } else { Leadership::Unknown }
+    }
+
+    /// The Raft ID of the [live leader](Consensus::live_leadership).
+    pub fn live_leader(&self) -> Option<u64> {
+        match self.live_leadership() {
+            Leadership::Here(_) => Some(self.id),
+            Leadership::There(id) => Some(id),
+            Leadership::Unknown => None,
+        }
     }
 
     /// Completes when this server is not the leader, or no longer.
@@ -411,10 +444,10 @@ impl Consensus {
         self.metrics.borrow_watched().current_term
     }
 
-    /// The leader's RPC address.
+    /// The RPC address of the [live leader](Consensus::live_leadership).
     pub fn leader_address(&self) -> Option<SocketAddr> {
+        let leader = self.live_leader()?;
         let metrics = self.metrics.borrow_watched();
-        let leader = metrics.current_leader?;
         self.network.address(leader, metrics.membership_config.get_node(&leader))
     }
 

@@ -23,6 +23,8 @@ pub struct LeaderContact {
     last_call: AtomicU64,
     /// The time as of which this server's data is complete, likewise.
     current_at: AtomicU64,
+    /// The latest call whose date advanced. A leader dates its calls by its quorum's last response, so without a quorum they stand still.
+    last_backed: Mutex<Option<Call>>,
     term: AtomicU64,
     /// Leaders of earlier terms have begun to transfer leadership.
     awaited_from: AtomicU64,
@@ -39,6 +41,7 @@ impl LeaderContact {
             suspended_before: suspended_ms(),
             last_call: never(),
             current_at: never(),
+            last_backed: Mutex::default(),
             term: AtomicU64::default(),
             awaited_from: AtomicU64::default(),
             staleness: Mutex::default(),
@@ -61,6 +64,14 @@ impl LeaderContact {
         let later = |at| (at == NEVER || at < call.came).then_some(call.came);
         let _ = self.last_call.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
         self.term.fetch_max(call.leader.0, Ordering::Relaxed);
+        {
+            let mut backed = self.last_backed.lock().unwrap_or_else(PoisonError::into_inner);
+            // Release 0.1.0 does not date its calls.
+            if call.sent == 0 || backed.as_ref().is_none_or(|last| last.leader != call.leader || last.sent < call.sent)
+            {
+                *backed = Some(call);
+            }
+        }
         let current_at = self.staleness.lock().unwrap_or_else(PoisonError::into_inner).heard(call, applied);
         self.current_at.store(current_at.unwrap_or(NEVER), Ordering::Relaxed);
     }
@@ -78,6 +89,12 @@ impl LeaderContact {
     /// Time since the last call; [`Duration::MAX`] if there was none.
     pub(in crate::consensus) fn silence(&self) -> Duration {
         self.since(&self.last_call)
+    }
+
+    /// Time since the last call of a leader that had a quorum; [`Duration::MAX`] if there was none.
+    pub(in crate::consensus) fn quorum_silence(&self) -> Duration {
+        let came = self.last_backed.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|call| call.came);
+        came.map_or(Duration::MAX, |came| self.elapsed().saturating_sub(Duration::from_millis(came)))
     }
 
     /// Time since this server's data was complete; [`Duration::MAX`] if unknown.
@@ -119,6 +136,25 @@ mod tests {
             contact.note(Call { leader: (1, 1), sent: 0, came, committed: None }, 0);
         }
         assert!(contact.silence() < Duration::from_millis(HOUR_MS));
+    }
+
+    #[tokio::test]
+    async fn calls_of_a_leader_without_a_quorum_do_not_count_as_leadership() {
+        const HOUR_MS: u64 = 3_600_000;
+        static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
+        let hour = Duration::from_millis(HOUR_MS);
+        let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
+        let hear = |term, sent| contact.note(Call { leader: (term, 1), sent, came: contact.now(), committed: None }, 0);
+        assert_eq!(contact.quorum_silence(), Duration::MAX);
+
+        hear(1, 500);
+        SUSPENDED_MS.store(HOUR_MS, Ordering::Relaxed);
+        hear(1, 500);
+        assert!(contact.silence() < hour && contact.quorum_silence() >= hour);
+
+        // The next leader has a clock of its own.
+        hear(2, 7);
+        assert!(contact.quorum_silence() < hour);
     }
 
     #[tokio::test]

@@ -47,8 +47,12 @@ fn is_unknown(index: &u64) -> bool {
     *index == 0
 }
 
+/// `/v1/operator/raft/configuration`: the leader answers, unless `?stale` asks for what one server has in its own log.
 pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure> {
-    let meta = call.meta()?;
+    let mut meta = call.meta()?;
+    if !call.params.has("stale") {
+        meta.consistency = causeway_proto::meta::Consistency::Consistent;
+    }
     let (reply, _) = ask!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
     let servers = reply.servers.iter().map(|server| Server {
         id: &server.id,
