@@ -170,6 +170,32 @@ export function list(names) {
 /** @param {number} n @param {string} thing */
 export const count = (n, thing) => `${n} ${thing}${n === 1 ? '' : 's'}`;
 
+/** @typedef {Pick<import('../data/hub.js').Answer, 'status' | 'error' | 'data'>} Report */
+
+/** Milliseconds for which the copy of the ACLs may lag before that counts as a failure. */
+const MAX_ACL_LAG = 10_000;
+
+/** Whether a read failed for another reason than a missing permission. @param {Report} [answer] */
+export const hasFailed = (answer) => Boolean(answer?.error) && (answer?.status === 0 || (answer?.status ?? 0) >= 500);
+
+/**
+ * Failures of the sources that health is read from. Without them, missing or remembered answers would look like good ones.
+ * @param {Report | undefined} links the answer of a gateway of this datacenter
+ * @param {[string, Report | undefined][]} servers each datacenter with the answer of its servers
+ * @param {Report} [replication] the answer of `/v1/acl/replication`
+ * @returns {string[]} parts of a sentence
+ */
+export function outages(links, servers, replication) {
+  const parts = [];
+  const failed = servers.filter(([, answer]) => hasFailed(answer));
+  if (failed.length) parts.push(`the servers of ${list(failed.map(([name]) => name))} do not answer or have no leader`);
+  // "No path" is the answer in a datacenter that has no gateway.
+  if (hasFailed(links) && !links?.error?.includes('No path')) parts.push('no gateway answers, so the links are not known');
+  const copy = replication?.data;
+  if (copy?.LastErrorMessage && !(copy.Running && copy.LagMilliseconds < MAX_ACL_LAG)) parts.push(`ACLs are not replicated from ${copy.SourceDatacenter}`);
+  return parts;
+}
+
 /**
  * All of it in one sentence: the worst first.
  * @param {Datacenter[]} all
@@ -177,14 +203,16 @@ export const count = (n, thing) => `${n} ${thing}${n === 1 ? '' : 's'}`;
  * @param {string[]} leaderless datacenters whose servers have no leader
  * @param {boolean} [whole] whether the token sees all of it
  * @param {string[]} [silent] datacenters that do not say what fails
+ * @param {string[]} [failures] from `outages`
  * @returns {{tone: Tone, text: string}}
  */
-export function sentence(all, causes, leaderless, whole = true, silent = []) {
+export function sentence(all, causes, leaderless, whole = true, silent = [], failures = []) {
   /** @type {string[]} */
   const parts = [];
   const cut = all.filter((dc) => !dc.reachable && !dc.left).map((dc) => dc.name);
   if (cut.length) parts.push(`${list(cut)} ${cut.length > 1 ? 'are' : 'is'} unreachable`);
   if (leaderless.length) parts.push(`${list(leaderless)} ${leaderless.length > 1 ? 'have' : 'has'} no leader`);
+  parts.push(...failures.map((part, i) => (parts.length + i ? part : `${part[0].toUpperCase()}${part.slice(1)}`)));
   const bad = causes.filter((cause) => cause.tone === 'bad');
   const hit = all.map(({ name }) => name).filter((name) => bad.some((cause) => cause.dc === name));
   if (hit.length) {

@@ -11,7 +11,7 @@ import { LinkChange } from '../parts/changes.js';
 import { FederationMap } from '../parts/map.js';
 import { Link, Sign, Since, useFirst } from '../parts/words.js';
 import { latest } from '../model/changes.js';
-import { count, linkLine, linkTone, seesAll, sentence } from '../model/federation.js';
+import { count, hasFailed, linkLine, linkTone, outages, seesAll, sentence } from '../model/federation.js';
 import { links as linkChanges } from '../model/history.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
@@ -37,7 +37,9 @@ export function Now() {
   const leaderless = asked.filter((dc, i) => states[i]?.data && !states[i].data.Leader).map((dc) => dc.name);
   const guest = useGuest();
   const partly = guest || !failing.whole || !seesAll([answer]);
-  const { tone, text } = sentence(all, failing.causes, leaderless, !partly, failing.silent.map((dc) => dc.name));
+  const replication = useRead('/v1/acl/replication', { every: 5000 });
+  const failures = outages(answer, asked.map((dc, i) => [dc.name, states[i]]), replication);
+  const { tone, text } = sentence(all, failing.causes, leaderless, !partly, failing.silent.map((dc) => dc.name), failures);
   const [causes, moreCauses] = useFirst(failing.causes, LISTED);
   const [links, moreLinks] = useFirst(['bad', 'warn'].flatMap((tone) => all.filter((dc) => linkTone(dc) === tone)), LINKS);
   const [silent, moreSilent] = useFirst(failing.silent, LINKS);
@@ -132,6 +134,7 @@ function Lately({ dc }) {
 
 /** @param {{dc: string, answer?: import('../data/hub.js').Answer}} props */
 function Servers({ dc, answer }) {
+  if (hasFailed(answer)) return html`<li><${Sign} tone="bad" /><p><span class="name">${dc}</span> ${answer?.error}</p></li>`;
   if (!answer?.data) return answer && html`<li><${Sign} tone="none" /><p><span class="name">${dc}</span> ${answer.status === 403 ? 'not shown to you' : answer.error}</p></li>`;
   const { Servers: servers, Leader: leader, FailureTolerance: spare, Voters: voters } = answer.data;
   const tone = !leader ? 'bad' : spare < 1 && voters?.length > 1 ? 'warn' : 'good';

@@ -6,7 +6,7 @@ import { test } from 'node:test';
 import { roundTrip } from '../model/coordinates.js';
 import { describe } from '../model/changes.js';
 import { diff } from '../model/diff.js';
-import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll, sentence, tone } from '../model/federation.js';
+import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll, outages, sentence, tone } from '../model/federation.js';
 import { byName, matcher, sortKey } from '../model/filter.js';
 import { causes, remover } from '../model/health.js';
 import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
@@ -288,4 +288,19 @@ test('a file of keys is read as it was written, and says what is wrong with it',
   for (const [text, why] of [['{', /no JSON/], ['{}', /no list/], ['[{"value":""}]', /Entry 1 .* no "key"/], ['[{"key":"a","value":"?"}]', /base64/], ['[{"key":"a","value":"","flags":-1}]', /flags/]]) {
     assert.throws(() => imported(text), why);
   }
+});
+
+test('a source that fails is never read as good news', () => {
+  const all = datacenters([site('dc1')], memory(), 0);
+  const said = (...sources) => sentence(all, [], [], true, [], outages(...sources));
+  const good = { status: 200, data: { Leader: 'a' } };
+  const remembered = { ...good, status: 500, error: 'No cluster leader' };
+  assert.equal(said(good, [['dc1', good]], good).tone, 'good');
+  assert.equal(said({ status: 500, error: 'No path to datacenter' }, [['dc1', { status: 403, error: 'Permission denied' }]]).tone, 'good');
+
+  assert.deepEqual(said(good, [['dc1', remembered]]), { tone: 'bad', text: 'The servers of dc1 do not answer or have no leader.' });
+  assert.equal(said({ status: 0, error: 'the agent does not answer' }, []).text, 'No gateway answers, so the links are not known.');
+  const copy = (LagMilliseconds) => ({ status: 200, data: { Running: true, SourceDatacenter: 'dc0', LastErrorMessage: 'refused', LagMilliseconds } });
+  assert.equal(said(good, [], copy(500)).tone, 'good');
+  assert.equal(said(good, [], copy(60_000)).text, 'ACLs are not replicated from dc0.');
 });

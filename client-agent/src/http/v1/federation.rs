@@ -1,6 +1,8 @@
 //! `/v1/federation/*`: the datacenters that this one knows, and commands for the gateway.
 
 mod connections;
+mod renewal;
+mod replicas;
 mod servers;
 
 use std::time::Duration;
@@ -265,7 +267,16 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
             None => None,
         }
     };
-    let (looked, here, there) = tokio::join!(look, replication(call, None), there);
+    let meta = Meta { datacenter: None, ..call.meta()? };
+    // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
+    let renewal = async { Some(renewal::finding(call, &ask_sites(call).await.ok()?.sites).await) };
+    let (looked, here, there, replicas, renewal) = tokio::join!(
+        look,
+        replication(call, None),
+        there,
+        Box::pin(replicas::findings(call, &meta)),
+        Box::pin(renewal)
+    );
     let silent = here.as_ref().err().filter(|status| servers::are_silent(status));
     let mut findings = match looked {
         // The servers would have forwarded the request to a gateway. What this machine knows itself is still reported.
@@ -276,7 +287,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     findings.extend(here.iter().filter_map(|reply| servers::replication(own, reply)));
     // If the link is down, other checks report it.
     findings.extend(other.zip(there).and_then(|(name, reply)| servers::replication(name, &reply)));
-    findings.extend(connections);
+    findings.extend(replicas.into_iter().chain(renewal).chain(connections));
     // A gateway checks only its own certificate. One in this process has found what the agent would report.
     let is_own = |f: &Finding| f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own;
     let is_found = call.ctx.federation.is_some() && findings.iter().any(is_own);

@@ -6,6 +6,9 @@ use tonic::Status;
 
 use crate::http::call::backend::Finding;
 
+/// Lag from which a replica counts as stuck. A healthy one is confirmed every 2 s, and retried after 5 s at most.
+pub(super) const MAX_REPLICATION_LAG_MS: u64 = 10_000;
+
 /// Whether no server answered. Then other requests to the servers fail, too.
 pub(super) fn are_silent(status: &Status) -> bool {
     matches!(Reason::of(status), Reason::NoLeader | Reason::Unreachable | Reason::Deadline)
@@ -18,7 +21,7 @@ pub(super) fn silent(own: &str, status: &Status) -> Finding {
         verdict: "FAIL",
         check: "servers".to_owned(),
         subject: own.to_owned(),
-        found: format!("no server can be asked: {}", status.message()),
+        found: format!("no server answers, or the servers have no leader: {}", status.message()),
         advice: format!(
             "check that the servers of {own} run, that \"retry_join\" in the settings of this agent names them, and that a firewall lets this machine reach them"
         ),
@@ -35,8 +38,10 @@ pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding>
         (true, error, _) => ("FAIL", format!("{source} refuses the replication token of {at}: {error}")),
         (false, "", true) => ("PASS", format!("tokens, policies and roles are copied from {source}")),
         (false, "", false) => ("SKIP", format!("nothing was copied from {source} yet")),
-        // The link has a check of its own, and the error says what to do.
-        (false, error, _) => ("SKIP", error.to_owned()),
+        (false, error, true) if reply.lag_ms < MAX_REPLICATION_LAG_MS => ("SKIP", error.to_owned()),
+        (false, error, _) => {
+            ("FAIL", format!("changed or deleted tokens and policies of {source} do not arrive: {error}"))
+        }
     };
     let advice = format!(
         "set the tokens described {at}-servers and {at}-replication as \"agent\" and \"replication\" of \"acl.tokens\" in the settings of the servers of {at}, and run `causeway reload` there. In {source}, `causeway acl token list` names them, and `causeway acl token read -id ACCESSOR` shows their secrets"
@@ -47,7 +52,11 @@ pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding>
         check: "acl-replication".to_owned(),
         subject: source.clone(),
         found,
-        advice: if reply.refused { advice } else { String::new() },
+        advice: match (reply.refused, verdict) {
+            (true, _) => advice,
+            (false, "FAIL") => format!("check the link to {source}, and the log of the leader of {at}"),
+            (false, _) => String::new(),
+        },
     })
 }
 
@@ -64,6 +73,8 @@ mod tests {
         for (reply, verdict) in [
             (ReplicationReply { running: false, ..good.clone() }, "SKIP"),
             (good, "PASS"),
+            (ReplicationReply { lag_ms: MAX_REPLICATION_LAG_MS, ..cut_off.clone() }, "FAIL"),
+            (ReplicationReply { running: false, ..cut_off.clone() }, "FAIL"),
             (cut_off, "SKIP"),
             (refused.clone(), "FAIL"),
         ] {
