@@ -1,8 +1,10 @@
 //! Blocking queries: wait until their data changes or their wait time ends.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use causeway_proto::meta::Meta;
+use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::store::{State, Store, Topic, Watch};
@@ -21,12 +23,38 @@ async fn changed_beside(neighbour: Option<&mut Watch>, chance: f64) {
     tokio::time::sleep(Duration::from_secs_f64(chance * f64::from(waiting) / WOKEN_A_SECOND)).await;
 }
 
-/// Reads, and for a blocking query (`meta.min_index` above 0) waits until the index changes.
+/// Time for which a server must stay behind a client's index before that index counts as one of another history.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// The index with which a blocking query responds now; `None`: it waits. `index`: of the current result. `first`: of the result when the
+/// query arrived. `restored`: the index at which a snapshot was last restored, or 0.
+fn due(meta: &Meta, index: u64, first: Sighting, restored: u64) -> Option<u64> {
+    let asked = meta.min_index;
+    if !meta.await_higher {
+        return (index != asked).then_some(index);
+    }
+    // A restore lowers the indexes of results. Its own index is above all earlier ones, so a client that keeps its highest index is woken
+    // once by it, and then waits again.
+    let missed_restore = restored != first.restored || index < asked;
+    if missed_restore && asked < restored {
+        return Some(index.max(restored));
+    }
+    (index > asked || index < first.index || restored != first.restored).then_some(index)
+}
+
+/// The indexes that a blocking query found when it arrived.
+#[derive(Debug, Clone, Copy)]
+struct Sighting {
+    /// Of the result.
+    index: u64,
+    /// Of the last restore.
+    restored: u64,
+}
+
+/// Reads, and for a blocking query (`meta.min_index` above 0) waits until the result is [`due`] or the wait time ends.
 ///
-/// Consul's rule: any index other than `min_index` is returned at once. A lower one tells the client, whose index is from another
-/// history, to start again. Otherwise the topics are awaited and read again until the wait time ends. `chance` (0 to 1): jitter
-/// of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the wait, from the call's deadline. `stop`: ends the wait
-/// with the current data when the server shuts down. Dropping the future ends the registration.
+/// `chance` (0 to 1): jitter of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the wait, from the call's deadline. `stop`:
+/// ends the wait with the current data when the server shuts down. Dropping the future ends the registration.
 #[allow(clippy::too_many_arguments, reason = "each is of another origin")]
 pub async fn block<T>(
     store: &Store,
@@ -47,27 +75,52 @@ pub async fn block<T>(
     let mut watch = store.watch(topics);
     let timeout = tokio::time::sleep(wait);
     tokio::pin!(timeout);
+    let (mut first, mut catch_up) = (None, None);
     loop {
         let mut neighbour = beside(&store.state()).map(|topic| store.watch(&[topic]));
-        let (value, index) = read(&store.state());
-        if index != meta.min_index {
+        let (value, index, restored) = {
+            let state = store.state();
+            let (value, index) = read(&state);
+            (value, index, state.restored_at())
+        };
+        let first = *first.get_or_insert(Sighting { index, restored });
+        if let Some(index) = due(meta, index, first, restored) {
             return (value, index);
         }
+
+        // Servers that were rebuilt from a snapshot may be far behind the indexes that clients got before. Those clients must not miss
+        // changes until the log has caught up. A server that only lags behind the leader reaches the client's index in a moment.
+        let is_behind = || store.state().index() < meta.min_index;
+        let may_be_rebuilt = restored > 0 && index != first.index && is_behind();
         tokio::select! {
             () = watch.changed() => {}
             () = changed_beside(neighbour.as_mut(), chance) => {}
+            () = caught_up(&mut catch_up, may_be_rebuilt) => if is_behind() {
+                return read(&store.state());
+            },
             () = &mut timeout => return (value, index),
             () = stop.cancelled() => return (value, index),
         }
     }
 }
 
+/// Completes [`CATCH_UP`] after the first call with `running`; never without it. The timer is boxed, since few queries need one.
+async fn caught_up(timer: &mut Option<Pin<Box<Sleep>>>, running: bool) {
+    if !running {
+        return std::future::pending().await;
+    }
+    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CATCH_UP))).await;
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::task::Poll;
 
     use causeway_proto::command::{Command, command};
     use causeway_proto::kv::{ApplyRequest, Verb};
+    use causeway_proto::snapshot::RestoreRequest;
+    use futures::FutureExt;
 
     use super::*;
 
@@ -77,7 +130,71 @@ mod tests {
     }
 
     fn meta(min_index: u64) -> Meta {
-        Meta { min_index, ..Meta::default() }
+        Meta { min_index, await_higher: true, ..Meta::default() }
+    }
+
+    /// Restores a state whose key `k` has index 3, with the log entry `index`.
+    fn restore(store: &Store, index: u64) {
+        let (source, mut bytes) = (Store::new(), Vec::new());
+        set(&source, 3, "k");
+        Store::write_snapshot(&source.state(), &mut bytes).unwrap();
+        let piece = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
+        store.apply(index, &Command { call: None, command: Some(command::Command::Restore(piece)) });
+    }
+
+    /// The index that a blocking query of the key `k` responds with.
+    async fn ask(store: &Store, meta: Meta) -> u64 {
+        let read = |state: &State| ((), state.kv_get("k").1);
+        block(store, &meta, &[Topic::Key("k".into())], &|_| None, read, None, 0.0, &CancellationToken::new()).await.1
+    }
+
+    #[tokio::test]
+    async fn a_higher_index_waits_until_it_is_exceeded() {
+        let store = Store::new();
+        set(&store, 5, "k");
+        let mut blocked = Box::pin(ask(&store, meta(7)));
+        for index in 6..=8 {
+            assert!(futures::poll!(&mut blocked).is_pending(), "before {index}");
+            set(&store, index, "k");
+        }
+        assert_eq!(futures::poll!(&mut blocked), Poll::Ready(8));
+
+        let of_replication = Meta { min_index: 99, ..Meta::default() };
+        assert_eq!(ask(&store, of_replication).now_or_never(), Some(8));
+    }
+
+    #[tokio::test]
+    async fn a_restore_wakes_each_client_once() {
+        let store = Store::new();
+        set(&store, 5, "k");
+        let mut waiting = Box::pin(ask(&store, meta(5)));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        restore(&store, 9);
+        assert_eq!(futures::poll!(&mut waiting), Poll::Ready(9));
+        assert_eq!(ask(&store, meta(5)).now_or_never(), Some(9), "a client that was between two queries");
+
+        // One client keeps its highest index, and one has read the key again.
+        let mut both = [9, 3].map(|index| Box::pin(ask(&store, meta(index))));
+        for blocked in &mut both {
+            assert!(futures::poll!(blocked).is_pending());
+        }
+        set(&store, 10, "k");
+        for blocked in &mut both {
+            assert_eq!(futures::poll!(blocked), Poll::Ready(10));
+        }
+    }
+
+    #[tokio::test]
+    async fn clients_that_are_ahead_of_rebuilt_servers_get_later_changes() {
+        let store = Store::new();
+        restore(&store, 9);
+        let (mut ahead, mut lagging) = (Box::pin(ask(&store, meta(500))), Box::pin(ask(&store, meta(11))));
+        assert!(futures::poll!(&mut ahead).is_pending() && futures::poll!(&mut lagging).is_pending());
+        set(&store, 10, "k");
+        assert!(futures::poll!(&mut lagging).is_pending(), "it has newer data than this");
+        set(&store, 11, "k");
+        assert_eq!(tokio::time::timeout(crate::PATIENCE, ahead).await, Ok(11));
+        assert!(futures::poll!(&mut lagging).is_pending());
     }
 
     /// The change comes right after the first read, before anything is awaited.

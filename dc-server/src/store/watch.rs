@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use super::state::{ChangeSet, Name, fold};
+use super::state::{ChangeSet, Name, State, fold};
 
 /// A part of the state that can be watched.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -56,6 +56,13 @@ impl Topic {
     /// A service by name, case-insensitive.
     pub fn service(name: &str) -> Self {
         Self::Service(fold(name))
+    }
+}
+
+impl State {
+    /// The index at which a saved state last replaced the data of all topics; 0: never.
+    pub fn restored_at(&self) -> u64 {
+        self.restored
     }
 }
 

@@ -16,6 +16,8 @@ pub const SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets")
 pub const CONSISTENCY: HeaderName = HeaderName::from_static("causeway-consistency");
 /// Blocking query: respond once the index exceeds this one.
 pub const INDEX: HeaderName = HeaderName::from_static("causeway-index");
+/// Blocking query: see [`Meta::await_higher`].
+pub const AWAIT_HIGHER: HeaderName = HeaderName::from_static("causeway-await-higher");
 /// Blocking query: maximum wait in milliseconds.
 pub const WAIT: HeaderName = HeaderName::from_static("causeway-wait-ms");
 /// Number of times the call was forwarded, between datacenters or from follower to leader; at most [`MAX_HOPS`].
@@ -133,8 +135,11 @@ pub struct Meta {
     pub token: Option<String>,
     /// Consistency mode.
     pub consistency: Consistency,
-    /// Blocking query: respond once the index exceeds this one; 0: at once.
+    /// Blocking query: the index that the caller has; 0: respond at once.
     pub min_index: u64,
+    /// Blocking query: keep waiting while the result's index is below `min_index`, as clients of Consul's HTTP API expect. Otherwise any
+    /// other index ends the wait, which tells replication, failover and agents up to 0.2.0 that their index is from another history.
+    pub await_higher: bool,
     /// Blocking query: maximum wait; `None`: [`DEFAULT_WAIT`].
     pub wait: Option<Duration>,
     /// Number of times the call was forwarded.
@@ -171,6 +176,7 @@ impl Meta {
         let consistency = self.consistency;
         put(CONSISTENCY, (consistency != Consistency::Default).then(|| consistency.as_str().to_owned()));
         put(INDEX, (self.min_index > 0).then(|| self.min_index.to_string()));
+        put(AWAIT_HIGHER, self.await_higher.then(|| "1".to_owned()));
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
         put(FROM, self.from.clone());
@@ -195,6 +201,7 @@ impl Meta {
                 Some(_) => Consistency::Consistent,
             },
             min_index: text(&INDEX).and_then(|v| v.parse().ok()).unwrap_or(0),
+            await_higher: headers.contains_key(AWAIT_HIGHER),
             wait: text(&WAIT).and_then(|v| v.parse().ok()).map(Duration::from_millis),
             hops: text(&HOPS).and_then(|v| v.parse().ok()).unwrap_or(0),
             from: headers.get(&FROM).map(|v| v.to_str().unwrap_or("?").to_owned()),
@@ -333,6 +340,7 @@ mod tests {
             token: Some("secret".into()),
             consistency: Consistency::Stale,
             min_index: 7,
+            await_higher: true,
             wait: Some(Duration::from_millis(1500)),
             hops: 2,
             from: Some("dc3,dc1".into()),

@@ -16,13 +16,15 @@ A path that ends in `/` is followed by a name. Responses and their fields are th
   `stale`: any server; `max_stale` limits the staleness. `X-Consul-KnownLeader` and `X-Consul-LastContact` (ms) show how current a response is.
   `discovery_max_stale` changes the default. `cached`: the agent's live copy, if there is one (`Age`, `X-Cache`).
 * **Waits** are blocking queries: with the `index` of the last response (`X-Consul-Index`), the next one comes after a change, or after `wait`
-  (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). `hash` does the same with `X-Consul-ContentHash`.
+  (`default_query_time`, at most `max_query_time`, and up to a sixteenth more). A query waits as long as the index of its result is not higher than
+  `index`; restoring a snapshot wakes it. `hash` waits for another `X-Consul-ContentHash`.
 * **filter** is an expression in Consul's language (`Service.Tags contains \"a\"`, `and`, `or`, `not`, `matches`, ...).
 * **ns** and **partition**, or their headers, are refused with 400 by the paths marked so: there is one namespace.
 * **Codes** of all paths: 200; 400 invalid request; 403 refused by the rights of the token or by the configuration
   (`http_config.block_endpoints`, `allow_write_http_from`); 404 unknown path; 405 method not allowed; 413 body too large; 429 limit reached
   (`limits`); 431 request header too large; 500 any other failure, with Consul's text. `X-Causeway-Reason` gives the reason in one word.
-* **Notice**: `X-Causeway-Notice` has a notice for operators, such as a certificate of this agent that expires and was not renewed.
+* **Notice**: `X-Causeway-Notice` has a notice for operators, such as the parts of a write that have no effect, or a certificate of this agent
+  that expires and was not renewed. Commands print it as a warning.
 ";
 
 /// Renders the page as Markdown.

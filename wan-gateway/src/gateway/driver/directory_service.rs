@@ -129,7 +129,10 @@ impl DirectoryService {
     async fn links(&self, meta: &Meta, changes: usize) -> Response<SitesReply> {
         let mut history = self.history.clone();
         if meta.min_index > 0 {
-            let news = history.wait_for(|history| history.index() != meta.min_index);
+            // Each gateway has indexes of its own, so a client with a higher one waits only for the next change.
+            let current = history.borrow().index();
+            let known = if meta.await_higher { meta.min_index.min(current) } else { meta.min_index };
+            let news = history.wait_for(|history| history.index() != known);
             // On timeout the current state is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
         }

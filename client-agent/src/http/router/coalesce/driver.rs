@@ -143,7 +143,8 @@ impl Waiter<'_> {
     /// another server takes over. After [`MAX_RETRIES`] retries such a response is final, unless it is a stored one of an unreachable datacenter.
     pub(in crate::http) fn retry_pause(&self, answer: &Result<Reply, Failure>, tries: u32) -> Option<Duration> {
         let is_stored = answer.as_ref().is_ok_and(|reply| !reply.is_current());
-        let early = (is_stored || tries < MAX_RETRIES) && self.left() > MIN_TIME_LEFT && !self.key.has_change(answer);
+        let early =
+            (is_stored || tries < MAX_RETRIES) && self.left() > MIN_TIME_LEFT && !self.key.has_change(answer, false);
         early.then(|| backoff::pause(FIRST_PAUSE, MAX_PAUSE, tries.saturating_add(1), rand::random()))
     }
 
@@ -162,7 +163,7 @@ impl Leader<'_> {
     /// Publishes the response to the waiters. One without a change is not published, since other waiters may have longer timeouts.
     pub(in crate::http) fn publish(self, answer: &Result<Reply, Failure>) {
         // Only the leader had joined when it asked: later waiters get a later response.
-        if !self.waiter.key.has_change(answer) || self.joined == 1 {
+        if !self.waiter.key.has_change(answer, self.waiter.left() <= MIN_TIME_LEFT) || self.joined == 1 {
             return;
         }
         let response = match answer {

@@ -43,7 +43,7 @@ impl QueryKey {
         if !large && !may_share && call.params.get("index").is_empty() {
             return None;
         }
-        let meta = call.options().ok().filter(|options| !options.cached)?.meta;
+        let meta = call.options().ok().filter(|options| !options.cached || options.meta.min_index > 0)?.meta;
         let wait = match meta.min_index {
             0 if large => meta.timeout.unwrap_or(CALL_TIMEOUT),
             0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
@@ -79,9 +79,14 @@ impl QueryKey {
         Self { endpoint, rest: rest.into(), params, token: None, index: 0, virtual_addresses: false }
     }
 
-    /// Whether the response is worth returning: a new index, or an error.
-    fn has_change(&self, answer: &Result<Reply, Failure>) -> bool {
-        answer.as_ref().map_or(true, |reply| reply.index() != Some(self.index))
+    /// Whether the response is worth returning: a higher index, or an error. A lower index is a change only if a server ended the wait for
+    /// it, and not if the wait `timed_out` or the response is a stored one.
+    fn has_change(&self, answer: &Result<Reply, Failure>, timed_out: bool) -> bool {
+        let Ok(reply) = answer else { return true };
+        match reply.index() {
+            Some(index) if index < self.index => reply.is_current() && !timed_out,
+            index => index != Some(self.index),
+        }
     }
 }
 
