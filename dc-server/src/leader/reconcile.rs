@@ -28,11 +28,12 @@ pub struct CatalogNode {
 
 /// Commands, in order, after which the catalog agrees with gossip about this member.
 ///
-/// `own`: name of this node, which never removes itself.
+/// `own`: name of this node, which never leaves the catalog.
 pub fn member(member: &Member, members: &[Member], known: Option<&CatalogNode>, own: &str) -> Vec<Command> {
     match known {
         // Another machine has taken over the name. The old machine's services are gone, and its entry would keep the name reserved.
-        Some(last) if member.is_alive() && member.name != own && replaced(member, members, last) => {
+        // That may be this server, if it lost its data and restored a snapshot.
+        Some(last) if member.is_alive() && replaced(member, members, last) => {
             let new = follow_status(member, None, own);
             std::iter::once(deregister(&last.node.name)).chain(new).collect()
         }
@@ -215,6 +216,7 @@ mod tests {
         let now = after(commands[1].clone(), None).unwrap();
         assert_eq!((now.node.id.as_str(), now.node.address.as_str()), ("id-new", "10.0.0.2"));
         assert_eq!(member(&new, Some(&now), "own"), None);
+        assert_eq!(super::member(&new, std::slice::from_ref(&new), Some(&known), "a"), commands, "the leader itself");
 
         // The same name in capitals, while the first machine is still alive: that one keeps its entry.
         new.name = "A".to_owned();
