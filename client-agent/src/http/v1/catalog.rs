@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::json;
 
+use super::no_effect;
 use crate::http::cache;
 use crate::http::call::view;
 use crate::http::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read};
@@ -93,6 +94,8 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         _ => {}
     }
+    let notice = fields.get("Service").and_then(no_effect::of_service);
+    let name = request.service.as_ref().filter(|_| notice.is_some()).map(|service| service.name.clone());
     // A server in this process writes if it can, else any other one.
     let written = async |request: RegisterRequest| {
         if let Some(memory) = &call.ctx.memory
@@ -106,10 +109,11 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     let write = |request| once(&meta, written(request));
     let (_, left_out) = call.register(&meta, request, registration::as_first, write).await?;
     let reply = call.json(&true)?;
-    Ok(match left_out {
+    let reply = match left_out {
         Some(text) => reply.header(NOTICE, &text),
         None => reply,
-    })
+    };
+    Ok(no_effect::report(reply, &name.unwrap_or_default(), notice))
 }
 
 pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {

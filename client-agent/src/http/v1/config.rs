@@ -6,6 +6,7 @@ use causeway_proto::config::{ApplyRequest, EntriesReply, Entry, ListRequest, Ver
 use causeway_proto::meta::AnswerMeta;
 use http::{HeaderName, Method, StatusCode};
 
+use super::no_effect;
 use crate::http::call::{Call, ask, read};
 use crate::http::json::config_entry::{decoded, shown};
 use crate::http::json::decode::{self, DecodeError};
@@ -27,10 +28,11 @@ pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     let meta = call.meta()?;
+    let (name, notice) = (format!("{}/{}", entry.kind, entry.name), no_effect::of_config_entry(&entry));
     let request =
         ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index: cas.unwrap_or_default(), handed_on: false };
     let (reply, _) = ask!(call, meta, ConfigClient<_>, apply, request)?;
-    call.json(&reply.done)
+    Ok(no_effect::report(call.json(&reply.done)?, &name, notice.filter(|_| reply.done)))
 }
 
 /// Adds Consul's headers of a read, and the age of a replica.

@@ -12,6 +12,7 @@ pub(crate) mod health;
 pub(crate) mod internal;
 pub(crate) mod kv;
 pub(crate) mod mesh;
+mod no_effect;
 pub(crate) mod operator;
 pub(crate) mod query;
 pub(crate) mod session;

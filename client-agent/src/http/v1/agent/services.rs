@@ -15,6 +15,7 @@ use crate::http::json::filter_fields;
 use crate::http::json::render::{AgentServiceJson, Object};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
+use crate::http::v1::no_effect;
 use crate::registry::definition::ServiceDefinition;
 use crate::registry::{Local, LocalService};
 
@@ -121,14 +122,13 @@ fn replaced_checks(known: &Local, mut service: ServiceDefinition) -> Vec<String>
 
 pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     let token = super::token(call)?;
-    let mut service =
-        decode::parse(&call.body).and_then(|value| decode::service(&value)).map_err(|error| {
-            match error.0.as_str() {
-                decode::BAD_SERVICE_CHECK_STATUS | decode::BAD_SERVICE_CHECK_TTL | decode::BAD_OUTPUT_SIZE => {
-                    Failure::bad(error.0)
-                }
-                text => Failure::bad(format!("Request decode failed: {text}")),
+    let (mut service, notice) = decode::parse(&call.body)
+        .and_then(|value| Ok((decode::service(&value)?, no_effect::of_service(&value))))
+        .map_err(|error| match error.0.as_str() {
+            decode::BAD_SERVICE_CHECK_STATUS | decode::BAD_SERVICE_CHECK_TTL | decode::BAD_OUTPUT_SIZE => {
+                Failure::bad(error.0)
             }
+            text => Failure::bad(format!("Request decode failed: {text}")),
         })?;
     if service.name.is_empty() {
         return Err(Failure::bad("Missing service name"));
@@ -151,8 +151,9 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         super::checks::may_change(call, &id)?;
     }
     let replace = call.params.flag("replace-existing-checks")?;
+    let name = service.name.clone();
     call.ctx.registry.add_service(service, replace).await?;
-    Ok(Reply::empty())
+    Ok(no_effect::report(Reply::empty(), &name, notice))
 }
 
 pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {

@@ -17,6 +17,7 @@ use crate::http::json::decode;
 use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
+use crate::http::v1::no_effect;
 use causeway_proto::duration;
 
 #[derive(Serialize)]
@@ -77,9 +78,10 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
             .number("cas")
             .map_err(|e| Failure::bad(format!("Bad request: Error parsing cas value: {}", e.text)))?;
         let meta = call.meta()?;
+        let notice = no_effect::of_autopilot(&config);
         let request = SetAutopilotRequest { config: Some(config), cas_index };
         let (reply, _) = ask!(call, meta, OperatorClient<_>, set_autopilot, request)?;
-        return call.json(&reply.done);
+        return Ok(no_effect::report(call.json(&reply.done)?, "autopilot", notice.filter(|_| reply.done)));
     }
     let mut options = call.options()?;
     let (config, _) = read!(call, &mut options, OperatorClient<_>, get_autopilot, GetAutopilotRequest {})?;
