@@ -19,7 +19,7 @@ pub static COMMAND: Command = Command {
         flag("detailed", "", "Show all tags."),
         flag("status", "regexp", "Show only members with a matching status."),
         flag("filter", "expression", "Filter expression."),
-        flag("segment", "name", "Ignored; a feature of Consul Enterprise."),
+        flag("segment", "name", "Rejected, except for _all; a feature of Consul Enterprise."),
     ],
     http: true,
     run,

@@ -214,6 +214,10 @@ pub fn main(args: &[String]) -> ExitCode {
                 eprintln!("{refused}");
                 return ExitCode::FAILURE;
             }
+            if let Err(refused) = command.check_unused_flags(&input, || own_datacenter(&input)) {
+                eprintln!("{refused}");
+                return ExitCode::FAILURE;
+            }
             input.commands = COMMANDS;
             (command.run)(&input)
         }
@@ -240,6 +244,12 @@ pub fn main(args: &[String]) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the token may not read it.
+fn own_datacenter(input: &Input) -> Option<String> {
+    let agent = client::Api::new(input).ok()?.get("/v1/agent/self").ok()?;
+    Some(client::text(&agent["Config"], "Datacenter"))
 }
 
 #[cfg(test)]

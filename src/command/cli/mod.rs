@@ -5,6 +5,7 @@ pub mod completion;
 mod help;
 mod output;
 pub mod printable;
+mod unused_flags;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -56,10 +57,10 @@ pub struct Command {
 }
 
 impl Command {
-    /// Names of all flags: its own, [`HTTP_FLAGS`], and the options of `agent`.
+    /// Names of all flags: its own, the [`HTTP_FLAGS`] that it honours, and the options of `agent`.
     pub fn flag_names(&self) -> Vec<&'static str> {
         let common = if self.http { HTTP_FLAGS } else { &[] };
-        let own = self.flags.iter().chain(common).map(|f| f.name);
+        let own = self.flags.iter().chain(common.iter().filter(|f| self.honours(f.name))).map(|f| f.name);
         own.chain(if self.takes_options() { options::flags() } else { Vec::new() }).collect()
     }
 
@@ -93,8 +94,12 @@ pub static HTTP_FLAGS: &[Flag] = &[
     ),
     flag("token", "value", "ACL token (CONSUL_HTTP_TOKEN). Takes precedence over both variables."),
     flag("token-file", "path", "File with the ACL token (CONSUL_HTTP_TOKEN_FILE). Takes precedence over -token."),
-    flag("datacenter", "name", "Datacenter to query. Default: that of the agent."),
-    flag("stale", "", "Allow stale reads from any server."),
+    flag(
+        "datacenter",
+        "name",
+        "Datacenter to query. Default: that of the agent. Commands that concern the agent itself, such as maint, refuse another one.",
+    ),
+    flag("stale", "", "Allow stale reads from any server. Commands that concern the agent itself refuse it."),
     flag(
         "ca-file",
         "path",
