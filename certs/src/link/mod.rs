@@ -28,8 +28,10 @@ pub use crate::verify::peer_identities;
 pub const WAN_ALPN: &[u8] = b"causeway-wan/1";
 /// ALPN protocol of gRPC over TCP.
 pub const RPC_ALPN: &[u8] = b"h2";
-/// ALPN protocol of the HTTP interface.
+/// ALPN protocol of our HTTPS clients, and of the HTTP interface for clients without HTTP/2.
 pub const HTTPS_ALPN: &[u8] = b"http/1.1";
+/// ALPN protocol that the HTTP interface prefers.
+pub const HTTP2_ALPN: &[u8] = b"h2";
 
 /// For gRPC listeners. `verify_incoming`: clients must present a certificate of our authority; otherwise it is optional, and verified if
 /// presented.
@@ -78,13 +80,15 @@ pub fn wan_client(material: &Arc<Material>, expect_datacenter: Option<&str>) -> 
 
 /// For the HTTP interface (`ports.https`); also accepts TLS 1.2.
 pub fn https_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<ServerConfig> {
-    server(material, Rule::Authority, verify_incoming, material.builders().server_12.clone(), HTTPS_ALPN)
+    let rules = Https { builder: material.builders().server_12.clone(), prefer_server: false };
+    https_server_by(material, verify_incoming, &rules)
 }
 
 /// As [`https_server`], with configured versions and cipher suites.
 pub fn https_server_by(material: &Arc<Material>, verify_incoming: bool, rules: &Https) -> Arc<ServerConfig> {
     let builder = rules.builder.clone();
     let mut config = server_config(material, Rule::Authority, verify_incoming.into(), builder, HTTPS_ALPN);
+    config.alpn_protocols.insert(0, HTTP2_ALPN.to_vec());
     config.ignore_client_order = rules.prefer_server;
     Arc::new(config)
 }

@@ -1,6 +1,8 @@
 //! Server for gRPC: accepts connections, does the TLS handshake, and passes requests to a door.
 #![allow(clippy::disallowed_methods, reason = "this is the file that accepts sockets and starts tasks for them")]
 
+pub(super) mod dropped;
+
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
@@ -29,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 
+use self::dropped::{OPEN_FILES, dropped_at_limit};
 use super::prefixed::Prefixed;
 use super::{ConnectionCounts, Limits, PREFACE, SIGNING, Throttle, Tls, admit, is_tls, mismatch};
 use crate::link;
@@ -100,11 +103,10 @@ pub async fn serve(
         match accepted {
             Ok((stream, addr)) => match admit(&counts, addr.ip(), &shared.limits) {
                 Some(place) => begin(shared.clone(), stream, addr, place),
-                None if shared.may_log(addr.ip()) => tracing::warn!(
-                    peer = %addr,
-                    "refused a connection: its address reached the limit (limits.rpc_max_conns_per_client)"
-                ),
-                None => {}
+                None if counts.taken() >= shared.limits.max_connections => {
+                    dropped_at_limit("rpc", OPEN_FILES, Some(addr.ip()))
+                }
+                None => dropped_at_limit("rpc", "limits.rpc_max_conns_per_client", Some(addr.ip())),
             },
             Err(error) => {
                 if shared.may_log(IpAddr::from([0, 0, 0, 0])) {
@@ -189,12 +191,8 @@ impl Shared {
             }
             Ok(Ok(Handshake::Closed)) => {}
             Ok(Err(error)) if self.may_log(addr.ip()) => tracing::warn!(peer = %addr, %error, "refused a connection"),
-            Err(_) if self.may_log(addr.ip()) => tracing::warn!(
-                peer = %addr,
-                timeout = ?self.limits.handshake_timeout,
-                "refused a connection: the handshake timed out (limits.rpc_handshake_timeout)"
-            ),
-            Ok(Err(_)) | Err(_) => {}
+            Ok(Err(_)) => {}
+            Err(_) => dropped_at_limit("rpc", "limits.rpc_handshake_timeout", Some(addr.ip())),
         }
     }
 

@@ -15,6 +15,7 @@ use causeway_proto::quota::{QuotaGuard, Quotas};
 use crate::trust::material::Material;
 
 pub use crate::link::verifier::ClientAuth;
+pub use driver::dropped::{OPEN_FILES, dropped_at_limit};
 pub use driver::{accept, serve};
 pub use prefixed::Prefixed;
 

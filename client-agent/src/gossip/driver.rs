@@ -445,6 +445,7 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 let each = if own { CONNECTIONS } else { CONNECTIONS_EACH };
                 let Some(seat) = seats.take(from, 1, each, CONNECTIONS) else {
                     link.counters.refused_connections.fetch_add(1, Relaxed);
+                    causeway_certs::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
                     continue;
                 };
                 let link = Arc::clone(&link);

@@ -1,6 +1,8 @@
 #![allow(clippy::disallowed_methods, reason = "the sockets, clock and tasks of HTTP connections")]
 //! Accepts connections and serves them within their limits.
 
+mod http2;
+
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -11,8 +13,9 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use causeway_certs::link::HTTP2_ALPN;
 use causeway_certs::material::Material;
-use causeway_certs::serve::Prefixed;
+use causeway_certs::serve::{OPEN_FILES, Prefixed, dropped_at_limit};
 use causeway_certs::stream::AnyStream;
 use causeway_proto::bound::Bound;
 use causeway_proto::quota::{QuotaGuard, Quotas};
@@ -32,6 +35,7 @@ use tracing::{debug, warn};
 
 use super::first_request;
 use super::slow_client::{Progress, ServingGuard, TrackedIo};
+use super::stream_limits::{PER_CLIENT, StreamLimits};
 use crate::http::router::driver::Api;
 
 /// Limits of listeners.
@@ -287,6 +291,8 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits, stop: Cancellat
 
 async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: CancellationToken) {
     let slots = Arc::new(Slots::default());
+    let streams = StreamLimits::new(limits.max_connections_per_client.clone(), limits.max_connections);
+    let name = if matches!(listener, Listener::Tls(..)) { "https" } else { "http" };
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -303,17 +309,28 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
             }
         };
         let slot = admit(&slots, ip, &limits);
-        let refusal = if slots.taken() >= limits.max_connections { TOTAL_LIMIT } else { CLIENT_LIMIT };
-        let (api, limits, stop) = (api.of(ip), Arc::clone(&limits), stop.clone());
+        let (refusal, limit) = if slots.taken() >= limits.max_connections {
+            (TOTAL_LIMIT, OPEN_FILES)
+        } else {
+            (CLIENT_LIMIT, PER_CLIENT)
+        };
+        if slot.is_none() {
+            dropped_at_limit(name, limit, ip);
+        }
+
+        let (api, limits, streams, stop) = (api.of(ip), Arc::clone(&limits), streams.clone(), stop.clone());
         connections.spawn(async move {
             match (stream, slot) {
                 (Stream::Tcp(stream), None) => refuse(stream, refusal).await,
                 (Stream::Unix(stream), None) => refuse(stream, refusal).await,
+                // A response would need a handshake, which costs more than the connection.
                 (Stream::Tls(..), None) => {}
                 (Stream::Tcp(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
                 (Stream::Unix(stream), Some(_slot)) => connection(stream, api, limits, stop).await,
                 // Boxed, or the task of every connection would have room for it: 10 kB.
-                (Stream::Tls(stream, tls), Some(_slot)) => Box::pin(https(stream, tls, ip, api, limits, stop)).await,
+                (Stream::Tls(stream, tls), Some(_slot)) => {
+                    Box::pin(https(stream, tls, ip, api, limits, streams, stop)).await
+                }
             }
         });
     }
@@ -328,6 +345,7 @@ async fn https(
     ip: Option<IpAddr>,
     api: Api,
     limits: Arc<Limits>,
+    streams: StreamLimits,
     stop: CancellationToken,
 ) {
     let acceptor = TlsAcceptor::from((tls.current)());
@@ -338,13 +356,20 @@ async fn https(
     match stream {
         Ok(Ok(stream)) => {
             let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+            let served = async {
+                if stream.get_ref().1.alpn_protocol() == Some(HTTP2_ALPN) {
+                    Box::pin(http2::serve(Box::new(stream), ip, api, limits, streams, stop)).await;
+                } else {
+                    connection(Box::new(stream), api, limits, stop).await;
+                }
+            };
             tokio::select! {
-                () = connection(Box::new(stream), api, limits, stop) => {}
+                () = served => {}
                 () = revoked => warn!(?ip, "closed an HTTPS connection: its client certificate is revoked"),
             }
         }
         Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
-        Err(_) => debug!("TLS handshake timed out"),
+        Err(_) => dropped_at_limit("https", "limits.https_handshake_timeout", ip),
     }
 }
 

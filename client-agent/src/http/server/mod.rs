@@ -3,3 +3,4 @@
 pub mod driver;
 pub(crate) mod first_request;
 pub(crate) mod slow_client;
+mod stream_limits;

@@ -56,6 +56,10 @@ impl ConnectionLimit {
         let limits = shared.setup.load().config.tcp;
         let end = stop.child_token();
         let mut table = self.table();
+        if let Some(limit) = table.limit_reached(ip, &limits) {
+            // Either this connection is refused, or an idle one is closed for it.
+            causeway_certs::serve::dropped_at_limit("dns", limit, Some(ip));
+        }
         let Some((id, gone)) = table.admit(Instant::now(), ip, &limits, end.clone()) else {
             self.refused.increment(1);
             return None;

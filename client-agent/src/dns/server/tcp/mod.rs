@@ -59,6 +59,14 @@ fn client(ip: IpAddr) -> IpAddr {
 }
 
 impl<T> ConnectionTable<T> {
+    /// The setting that leaves no room for another connection of this address, if any.
+    pub(crate) fn limit_reached(&self, ip: IpAddr, limits: &TcpLimits) -> Option<&'static str> {
+        if self.by_client.get(&client(ip)).map_or(0, BTreeSet::len) >= limits.per_client.max(1) {
+            return Some("dns_config.tcp_max_connections_per_client");
+        }
+        (self.taken.len() >= limits.connections.max(1)).then_some("dns_config.tcp_max_connections")
+    }
+
     /// Adds a connection. Returns its ID and the handles of connections that must be closed for it. `None`: no idle one could be closed.
     pub(crate) fn admit(&mut self, now: Instant, ip: IpAddr, limits: &TcpLimits, handle: T) -> Option<(u64, Vec<T>)> {
         let client = client(ip);
