@@ -7,12 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+};
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::trust::material::Material;
-use crate::verify::{InvalidTime, Rule, of_datacenter, provider, satisfies, signatures};
+use crate::trust::material::pinned::{self, Pinned};
+use crate::verify::{InvalidTime, Rule, of_datacenter, provider, satisfies, signatures, with_tolerance};
 
 /// Verifies servers.
 #[derive(Debug)]
@@ -61,7 +67,14 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.material.current().verify_server(end_entity, intermediates, now)?;
+        let current = self.material.current();
+        // Only for web servers: members of a federation always need a certificate that an authority issued.
+        if matches!(self.rule, Rule::Host(_)) && current.pinned.contains(end_entity) {
+            with_tolerance(now, |now| pinned::verify(end_entity, now))?;
+            current.revoked.refuse(std::iter::once(end_entity))?;
+        } else {
+            current.verify_server(end_entity, intermediates, now)?;
+        }
         satisfies(&self.rule, end_entity, self.material.domain(), Some(server_name))?;
         self.material.verify_issue_time(end_entity)?;
         Ok(ServerCertVerified::assertion())
@@ -139,6 +152,48 @@ impl ClientVerifier {
     }
 }
 
+/// Verifies web servers, such as those of health checks and of auth methods, against a fixed set of certificates.
+#[derive(Debug)]
+pub struct HostVerifier {
+    roots: RootCertStore,
+    pinned: Pinned,
+}
+
+impl HostVerifier {
+    /// Trusts the certificates in these PEM texts, as authorities and as the certificates of servers. Unreadable ones are skipped.
+    pub fn trusting<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let (mut roots, mut pinned) = (RootCertStore::empty(), Pinned::default());
+        for certificate in texts.into_iter().flat_map(|text| CertificateDer::pem_slice_iter(text).flatten()) {
+            pinned.add(&certificate);
+            roots.add_parsable_certificates([certificate]);
+        }
+        Self { roots, pinned }
+    }
+}
+
+impl ServerCertVerifier for HostVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        if self.pinned.contains(end_entity) {
+            pinned::verify(end_entity, now)?;
+        } else {
+            let algorithms = provider().signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        }
+        verify_server_name(&parsed, server_name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signatures!();
+}
+
 /// Accepts any server, for clients that are configured not to verify (`tls_skip_verify`).
 ///
 /// Does not verify handshake signatures either: they prove only the possession of an unverified certificate's key, and require parsing
@@ -178,5 +233,44 @@ impl ServerCertVerifier for NoVerification {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    /// A certificate for `web.test` as `openssl req -x509` makes it, valid from 2020 to 2030.
+    fn self_signed(purposes: Vec<ExtendedKeyUsagePurpose>) -> rcgen::Certificate {
+        let mut params = CertificateParams::new(["web.test".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
+        params.extended_key_usages = purposes;
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_trusted_certificate_is_accepted_for_its_name_time_and_purpose() {
+        let (trusted, stranger) = (self_signed(Vec::new()), self_signed(Vec::new()));
+        let of_client = self_signed(vec![ExtendedKeyUsagePurpose::ClientAuth]);
+        let verifier = HostVerifier::trusting([trusted.pem().as_bytes(), of_client.pem().as_bytes()]);
+
+        for (certificate, name, year, accepted) in [
+            (&trusted, "web.test", 2025, true),
+            (&trusted, "other.test", 2025, false),
+            (&trusted, "web.test", 2019, false),
+            (&trusted, "web.test", 2031, false),
+            (&stranger, "web.test", 2025, false),
+            (&of_client, "web.test", 2025, false),
+        ] {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
+            let host = ServerName::try_from(name).unwrap();
+            let verdict = verifier.verify_server_cert(certificate.der(), &[], &host, &[], now);
+            assert_eq!(verdict.is_ok(), accepted, "{name} in {year}: {verdict:?}");
+        }
     }
 }

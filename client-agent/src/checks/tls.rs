@@ -3,12 +3,12 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use causeway_certs::link::verifier::NoVerification;
+use causeway_certs::link::verifier::{HostVerifier, NoVerification};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
+use tokio_rustls::rustls::{self, ClientConfig};
 
 /// The TLS configurations of checks.
 #[derive(Clone)]
@@ -32,12 +32,9 @@ impl Tls {
         name: String,
     ) -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
-        let mut roots = RootCertStore::empty();
-        for pem in authorities {
-            roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).filter_map(Result::ok));
-        }
+        let verifier = Arc::new(HostVerifier::trusting(authorities.iter().map(Vec::as_slice)));
         let builder = || ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
-        let verified = builder()?.with_root_certificates(roots);
+        let verified = builder()?.dangerous().with_custom_certificate_verifier(verifier);
         let unverified = builder()?.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification));
         let (verified, unverified) = match own {
             None => (verified.with_no_client_auth(), unverified.with_no_client_auth()),

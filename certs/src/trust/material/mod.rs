@@ -2,6 +2,7 @@
 
 mod driver;
 mod parse;
+pub(crate) mod pinned;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -14,6 +14,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
+use super::pinned::Pinned;
 use crate::error::LoadError;
 use crate::trust::revocation::RevokedCertificates;
 use crate::verify::{self, TOLERANCE};
@@ -31,6 +32,8 @@ pub(crate) struct Current {
     pub(crate) key: Option<Arc<CertifiedKey>>,
     /// Trusted authorities.
     pub(crate) roots: Arc<RootCertStore>,
+    /// The certificates in the files of authorities.
+    pub(crate) pinned: Pinned,
     /// Verifies the chains of clients; `None`: no authority is trusted.
     pub(crate) callers: Option<Arc<dyn ClientCertVerifier>>,
     /// Revoked certificates.
@@ -90,8 +93,10 @@ pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTi
         issuers.add_parsable_certificates(certificates(path, pem).unwrap_or_default().into_iter().skip(1));
     }
     let mut revoked = RevokedCertificates::default();
+    let mut pinned = Pinned::default();
     for (path, pem) in &raw.ca {
         revoked.read(path, pem, &issuers)?;
+        CertificateDer::pem_slice_iter(pem).flatten().for_each(|certificate| pinned.add(&certificate));
     }
     let roots = Arc::new(roots);
     let callers = if roots.is_empty() {
@@ -103,6 +108,7 @@ pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTi
     let mut current = Current {
         key: None,
         roots,
+        pinned,
         callers,
         revoked,
         identities: Vec::new(),

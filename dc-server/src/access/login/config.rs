@@ -55,7 +55,8 @@ pub enum ConfigError {
     Without(&'static str, &'static str),
     #[error("error checking {0}: could not parse CA PEM value successfully")]
     Authority(&'static str),
-    #[error("error checking {0}: {1}")]
+    // Not Consul's "error checking", which Nomad replaces with the claim that the URL is unreachable.
+    #[error("{0} is not accepted: {1}")]
     Url(&'static str, UrlError),
     #[error("error parsing public key JWTValidationPubKeys[{0}]: {1}")]
     Key(usize, KeyError),

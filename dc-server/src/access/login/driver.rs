@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_certs::dial::http1;
 use causeway_certs::link::https_client;
+use causeway_certs::link::verifier::HostVerifier;
 use causeway_certs::material::Material;
 use causeway_proto::redact;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::claims::Claims;
 use super::config::{Cluster, Config, KeySource, Source, fetchable};
@@ -99,7 +99,10 @@ impl std::fmt::Debug for Proxy {
 #[derive(Clone)]
 struct CachedKeys {
     keys: Arc<Vec<Key>>,
+    /// When their fetch began.
     at: Instant,
+    /// When the last fetch for an unknown key began. Logins that need one take turns on this lock.
+    refetched: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 /// Cached keys by their source.
@@ -130,14 +133,40 @@ impl Keys {
             Source::Cluster(cluster) => return self.review(cluster, token).await,
             Source::Set(place) | Source::Discovery { place, .. } => place,
         };
+        let arrived = Instant::now();
         let kept = self.get(place, &config.source, FRESH).await?;
         match verify(config, &jws, &kept, now) {
             Err(LoginError::Jws(JwsError::NoKey)) => {
-                let newer = self.get(place, &config.source, APART).await?;
+                let newer = self.fetched_since(place, &config.source, arrived).await?;
                 if Arc::ptr_eq(&newer, &kept) { Err(JwsError::NoKey.into()) } else { verify(config, &jws, &newer, now) }
             }
             done => done,
         }
+    }
+
+    /// Keys from a fetch that began after `since`, if they can be fetched. Waits until [`APART`] has passed since the last fetch; one fetch
+    /// then serves all logins that waited.
+    async fn fetched_since(
+        &self,
+        place: &KeySource,
+        source: &Source,
+        since: Instant,
+    ) -> Result<Arc<Vec<Key>>, FetchError> {
+        let cached = || self.kept.lock().unwrap_or_else(PoisonError::into_inner).get(place).cloned();
+        let Some(first) = cached() else { return self.get(place, source, APART).await };
+        let mut refetched = first.refetched.lock().await;
+
+        let current = cached().unwrap_or_else(|| first.clone());
+        let last = refetched.map_or(current.at, |attempt| attempt.max(current.at));
+        if last >= since {
+            return Ok(current.keys);
+        }
+
+        tokio::time::sleep_until((last + APART).into()).await;
+        let began = Instant::now();
+        let keys = self.get(place, source, APART).await;
+        *refetched = Some(began);
+        keys
     }
 
     /// Has the cluster's API review a token, and returns the service account.
@@ -184,12 +213,14 @@ impl Keys {
             if let Some(keys) = self.known(place, age) {
                 return Ok(keys);
             }
+            let at = Instant::now();
             let keys = Arc::new(keys_of(place, source, &self.proxy).await?);
             let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
             if kept.len() >= MAX_PLACES {
                 kept.clear();
             }
-            kept.insert(place.clone(), CachedKeys { keys: keys.clone(), at: Instant::now() });
+            let refetched = kept.get(place).map(|old| Arc::clone(&old.refetched)).unwrap_or_default();
+            kept.insert(place.clone(), CachedKeys { keys: keys.clone(), at, refetched });
             Ok(keys)
         };
         let late = |_| Err(failed(&place.url, format!("no answer within {} s", PATIENCE.as_secs())));
@@ -274,12 +305,11 @@ async fn trusting(authorities: &str) -> Result<Arc<ClientConfig>, String> {
         let system = tokio::task::spawn_blocking(Material::system).await.map_err(|e| e.to_string())?;
         return Ok(https_client(&system.map_err(|e| e.to_string())?, None));
     }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities.as_bytes()).filter_map(Result::ok));
+    let verifier = Arc::new(HostVerifier::trusting([authorities.as_bytes()]));
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|e| e.to_string())?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+    Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
 }
 
 async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Bytes, String>
