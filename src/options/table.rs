@@ -370,6 +370,7 @@ options! {
     AUTO_RELOAD_CONFIG = "auto_reload_config", Flag, "false", Some("auto-reload-config"), Used, "Reload when files of the configuration change. Certificates are read again in any case.";
     RAFT_PREVOTE_DISABLED = "raft_prevote_disabled", Flag, "", None, Foreign, "Newer than Consul 1.8: a server asks for a pre-vote in any case.";
     SERVER_REJOIN_AGE_MAX = "server_rejoin_age_max", Duration, "", None, Foreign, "Newer than Consul 1.8: a server may come back however long it was away.";
+    PERF_ENABLE_XDS_LOAD_BALANCING = "performance.enable_xds_load_balancing", Flag, "", None, Foreign, "Newer than Consul 1.8: Causeway has no service mesh, and serves no xDS.";
     PERF_GRPC_KEEPALIVE_INTERVAL = "performance.grpc_keepalive_interval", Duration, "", None, Foreign, "Newer than Consul 1.8: Causeway's own connections have fixed keep-alives.";
     PERF_GRPC_KEEPALIVE_TIMEOUT = "performance.grpc_keepalive_timeout", Duration, "", None, Foreign, "Newer than Consul 1.8: Causeway's own connections have fixed keep-alives.";
     TELEMETRY_ENABLE_HOST_METRICS = "telemetry.enable_host_metrics", Flag, "", None, Foreign, "Newer than Consul 1.8: `/v1/agent/host` shows the machine; metrics do not.";

@@ -33,6 +33,7 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, String> {
             let mut out = serde_json::Map::new();
             for (k, v) in map {
                 let text = match v {
+                    Value::Null => continue,
                     Value::String(s) => s.clone(),
                     Value::Number(n) => n.to_string(),
                     Value::Bool(b) => b.to_string(),
@@ -124,6 +125,7 @@ mod tests {
     fn types() {
         assert_eq!(check(Kind::List, &Value::from("a")), Ok(serde_json::json!(["a"])));
         assert_eq!(check(Kind::Map, &serde_json::json!([{"a": 1}])), Ok(serde_json::json!({"a": "1"})));
+        assert_eq!(check(Kind::Map, &serde_json::json!({"rack": null})), Ok(serde_json::json!({})));
         assert!(check(Kind::Number, &Value::from("x")).is_err());
         assert!(check(Kind::Number, &serde_json::json!(1.5)).is_err());
         assert!(check(Kind::Flag, &Value::from(3)).is_err());

@@ -154,8 +154,8 @@ impl<'a> Lexer<'a> {
 
     fn error(&self, at: usize, what: impl Into<String>) -> HclError {
         let before = self.text.get(..at).unwrap_or(self.text);
-        let line = before.matches('\n').count() + 1;
-        let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
+        let line = before.matches(['\r', '\n']).count() - before.matches("\r\n").count() + 1;
+        let column = before.rsplit(['\r', '\n']).next().unwrap_or_default().chars().count() + 1;
         HclError { line, column, what: what.into() }
     }
 
@@ -164,7 +164,7 @@ impl<'a> Lexer<'a> {
             self.run(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.run(|c| c != '\n');
+                self.run(|c| !matches!(c, '\r' | '\n'));
             } else if rest.starts_with("/*") {
                 let body = rest.get(2..).unwrap_or_default();
                 let length = body.find("*/").ok_or_else(|| self.error(self.at, "this comment is not ended with */"))?;
@@ -594,6 +594,7 @@ mod tests {
             ("a = <<E\n  x\n  E\n", json!({"a": "  x\n  "})),
             ("a = [<<E\nx\nE\n, \"y\"]", json!({"a": ["x\n", "y"]})),
             ("a = <<E\nE", json!({"a": ""})),
+            ("# one\ra = 1 // two\rb = 2\r", json!({"a": 1, "b": 2})),
             ("a = 1\r\nb {\r\n  c = \"d\"\r\n}\r\n", json!({"a": 1, "b": {"c": "d"}})),
             ("a-b_c.d = \"${x \"y\" {}}\"", json!({"a-b_c.d": "${x \"y\" {}}"})),
             ("a = \"\\ud83d\\ude00\\/\" /*/ x */", json!({"a": "\u{1f600}/"})),
@@ -648,6 +649,7 @@ mod tests {
             ("a 1", "line 1, column 3: = or { is expected after a key, not 1"),
             ("a b = 1", "line 1, column 5: = or { is expected after a key, not ="),
             ("a =", "line 1, column 4: a value is expected here, not the end of the text"),
+            ("# one\r\n# two\ra {\r", "line 3, column 3: this { has no }"),
             ("a {\n  b = 1\n", "line 1, column 3: this { has no }"),
             ("a = [1", "line 1, column 5: this [ has no ]"),
             ("a = [1 2]", "line 1, column 8: a comma or ] is expected here, not 2"),
