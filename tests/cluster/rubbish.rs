@@ -153,7 +153,7 @@ fn requests_are_refused_as_consul_refuses_them() {
     check("GET", &format!("/v1/catalog/nodes?filter={}", "%28".repeat(2000)), b"", 500, "nested");
     check("PUT", "/v1/agent/service/register", "[".repeat(100_000).as_bytes(), 400, "Request decode failed");
     check("PUT", "/v1/agent/service/register", b"{\"Name\":\"\xff\xfe\"}", 400, "Request decode failed");
-    check("PUT", "/v1/txn", format!("[{}]", vec!["{}"; 65].join(",")).as_bytes(), 413, "too many operations");
+    check("PUT", "/v1/txn", format!("[{}]", vec!["{}"; 129].join(",")).as_bytes(), 413, "too many operations");
     check("GET", &format!("/v1/kv/{}", &long[..100_000]), b"", 414, "");
     let longer = "x".repeat(1 << 20);
     let header = [("X-Long", longer.as_str())];

@@ -50,7 +50,7 @@ pub fn body(data: &[u8]) {
         Err(error) => return short(&error.0, given),
     };
     let failed = match kind % 12 {
-        1 => txn::decoded(rest, 512 << 10).map(|(request, _)| assert!(request.ops.len() <= 64)).err(),
+        1 => txn::decoded(rest, 512 << 10).map(|(request, _)| assert!(request.ops.len() <= 128)).err(),
         2 => session::decoded(rest, "node").err(),
         3 => match query::decoded(rest) {
             Ok(query) => {

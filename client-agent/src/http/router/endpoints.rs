@@ -373,7 +373,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/snapshot", GET_PUT, Right::Snapshot, later!(snapshot::snapshot), "An archive of the whole state; PUT restores one, whole or not at all.").params(&["dc"]).modes().codes(&[413]).body(BodyLimit::Archive),
     row("/v1/status/leader", GET, Right::Open, later!(status::leader), "Address of the leader.").params(&["dc"]),
     row("/v1/status/peers", GET, Right::Open, later!(status::peers), "Addresses of the servers.").params(&["dc"]),
-    row("/v1/txn", PUT, Right::Servers, later!(txn::apply), "Applies up to 64 operations on keys, nodes, services and checks, all or none; 409 and the errors if none.").params(&["dc"]).spaced().modes().codes(&[409, 413]).body(BodyLimit::Txn),
+    row("/v1/txn", PUT, Right::Servers, later!(txn::apply), "Applies up to 128 operations on keys, nodes, services and checks, all or none; 409 and the errors if none.").params(&["dc"]).spaced().modes().codes(&[409, 413]).body(BodyLimit::Txn),
 ];
 
 /// The endpoint of a path. The longest match wins.

@@ -42,7 +42,7 @@ fn failover(f: &Fields<'_>) -> Result<Failover, DecodeError> {
     let target = |value: &Value| {
         let f = Fields::of(value, false)?;
         f.only(&["Datacenter", "Peer", "Partition", "Namespace"])?;
-        // A peer is a datacenter. The servers refuse a target with both.
+        // A peer is a datacenter. Servers up to 0.2.0 refuse the field `peer`, so it is used only for a target with both.
         Ok(match (f.text("Datacenter")?, f.text("Peer")?) {
             (datacenter, peer) if datacenter.is_empty() => Target { datacenter: peer, peer: datacenter },
             (datacenter, peer) => Target { datacenter, peer },
@@ -397,10 +397,6 @@ mod tests {
         };
         let target = |datacenter: &str, peer: &str| Target { datacenter: datacenter.into(), peer: peer.into() };
         assert_eq!(targets(r#"{"Peer":"dc2"},{"Datacenter":"dc3"}"#), [target("dc2", ""), target("dc3", "")]);
-        assert_eq!(
-            targets(r#"{"Peer":"dc2","Datacenter":"dc3"}"#),
-            [target("dc3", "dc2")],
-            "for the servers to refuse"
-        );
+        assert_eq!(targets(r#"{"Peer":"dc2","Datacenter":"dc3"}"#), [target("dc3", "dc2")]);
     }
 }

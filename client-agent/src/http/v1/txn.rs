@@ -15,7 +15,7 @@ use crate::http::message::failure::Failure;
 use crate::http::message::reply::{NOTICE, Reply};
 
 /// Maximum number of operations in one transaction.
-const MAX_OPS: usize = 64;
+const MAX_OPS: usize = 128;
 /// Verbs of key/value operations that write.
 const KV_WRITES: [&str; 7] = ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
 
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn refusals() {
-        let many = format!("[{}]", vec!["{}"; 65].join(","));
+        let many = format!("[{}]", vec!["{}"; 129].join(","));
         for (text, code, why) in [
             ("{", 400, "Failed to parse body: unexpected EOF"),
             (
@@ -229,7 +229,7 @@ mod tests {
                 400,
                 "Failed to parse body: illegal base64 data at input byte 0",
             ),
-            (many.as_str(), 413, "Transaction contains too many operations (65 > 64)"),
+            (many.as_str(), 413, "Transaction contains too many operations (129 > 128)"),
             (
                 r#"[{"KV":{"Verb":"set","Key":"a","Value":"dnZ2"}}]"#,
                 413,

@@ -303,7 +303,7 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
 pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
     let Some((family, rule)) = rule(path) else { return Err(denied("this method")) };
     let (may, what) = match rule {
-        Rule::Ruling(op) => (rights.named(family, op), "the whole state"),
+        Rule::Ruling(op) => (rights.named(family, op), control_of(family)),
         Rule::Keyring | Rule::Rotation => {
             let named = rights.named(family, Op::Read) || rights.named(family, Op::Write);
             (rights.are_behind_tokens() || named, "the keyring of gossip")
@@ -325,12 +325,19 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
     if may { Ok(()) } else { Err(denied(what)) }
 }
 
+/// Describes a request for control over the datacenter in its refusal, with the setting that allows it.
+fn control_of(family: Family) -> &'static str {
+    match family {
+        Family::Operator => "changing the servers (methods = [\"operator\"])",
+        _ => "the whole state (methods = [\"snapshot\"])",
+    }
+}
+
 /// Control over the datacenter is never implied by exported data, nor by missing `exports`: a gateway key stolen in another
 /// datacenter must not suffice to take over this one.
 fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Result<(), Status> {
     let (op, what) = match rule {
-        Rule::Ruling(op) if family == Family::Operator => (op, "changing the servers"),
-        Rule::Ruling(op) => (op, "the whole state"),
+        Rule::Ruling(op) => (op, control_of(family)),
         // Without tokens any gateway could trigger it repeatedly.
         Rule::Rotation if rights.are_behind_tokens() => return Ok(()),
         Rule::Rotation => (Op::Write, "the keyring of gossip"),

@@ -15,7 +15,9 @@ pub(crate) fn candidates(failover: &Failover, known: Option<&[String]>, own: &st
     let nearest = usize::try_from(failover.nearest_n).unwrap_or(0);
     let nearest = known.unwrap_or_default().iter().take(nearest);
     let named = failover.datacenters.iter().flat_map(|list| &list.values);
-    let targets = failover.targets.iter().map(|target| &target.datacenter);
+    // A peer is a datacenter. As in Consul, it takes precedence in a target with both.
+    let targets =
+        failover.targets.iter().map(|target| if target.peer.is_empty() { &target.datacenter } else { &target.peer });
     let exists = |dc: &&String| **dc != own && known.is_none_or(|known| known.contains(dc));
     let mut all: Vec<String> = Vec::new();
     for dc in nearest.chain(named.chain(targets).filter(exists)) {

@@ -46,9 +46,6 @@ pub(crate) fn check(query: &PreparedQuery) -> Result<(), QueryError> {
     if !failover.targets.is_empty() && (failover.nearest_n > 0 || !datacenters.is_empty()) {
         return Err(field("Targets cannot be populated with NearestN or Datacenters"));
     }
-    if failover.targets.iter().any(|target| !target.peer.is_empty()) {
-        return Err(field("Targets cannot name a Peer here; name its Datacenter"));
-    }
     let lists = [&service.tags, &service.ignore_check_ids].map(|list| list.as_ref().map_or(0, |l| l.values.len()));
     if lists.into_iter().chain([datacenters.len(), failover.targets.len()]).any(|entries| entries > MAX_ENTRIES) {
         return Err(field(format!("a list may have {MAX_ENTRIES} entries")));

@@ -276,6 +276,8 @@ async fn one(call: &Call<'_>, asked: GetRequest) -> Result<Reply, Failure> {
         None if matches!(kind, Kind::Role | Kind::AuthMethod | Kind::BindingRule) => {
             Ok(Reply::empty().status(StatusCode::NOT_FOUND))
         }
+        // Clients of Consul 1.8 look for the last words, later ones for the status.
+        None if kind == Kind::Policy => Err(Failure::not_found("Requested policy does not exist: ACL not found")),
         None => Err(not_found()),
     }
 }
