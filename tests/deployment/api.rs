@@ -14,7 +14,7 @@ use crate::harness::{SOON, wait};
 #[test]
 fn writes_without_effect_say_so_in_the_response_the_output_and_the_log() {
     let deployment = Deployment::shared();
-    let (agent, token) = (deployment.agent("dc2"), deployment.token("dc1"));
+    let (agent, token) = (deployment.agent("dc1"), deployment.token("dc1"));
 
     let splitter = json!({ "Kind": "service-splitter", "Name": "api-idle", "Splits": [{ "Weight": 100 }] });
     let resolver = json!({ "Kind": "service-resolver", "Name": "api-idle", "LoadBalancer": { "Policy": "random" } });
@@ -60,7 +60,7 @@ fn commands_refuse_flags_that_they_would_not_honour() {
     assert_eq!(server.get("/v1/agent/service/api-misplaced", &deployment.token("dc1")).code, 404);
 
     assert!(server.run(&["members", "-datacenter", "dc1"]).contains("dc1-agent"), "its own datacenter is accepted");
-    assert!(server.run(&["catalog", "nodes", "-datacenter", "dc2", "-stale"]).contains("dc2-agent"));
+    assert!(server.run(&["catalog", "services", "-datacenter", "dc2", "-stale"]).contains("web"));
     assert!(!server.run(&["maint", "-help"]).contains("-datacenter"));
 }
 
