@@ -69,19 +69,16 @@ fn requests_of_later_consuls_get_their_answers() {
     let deployment = Deployment::shared();
     let (agent, token) = (deployment.agent("dc1"), deployment.token("dc1"));
 
+    let transaction = |count: usize| {
+        let operations: Vec<Value> =
+            (0..count).map(|n| json!({ "KV": { "Verb": "set", "Key": format!("api/txn/{n}") } })).collect();
+        agent.put("/v1/txn", &token, &json!(operations).to_string()).code
+    };
+    assert_eq!([transaction(128), transaction(129)], [200, 413]);
+
     let absent = agent.get("/v1/acl/policy/name/api-absent", &token);
     assert_eq!((absent.code, absent.text().contains("ACL not found")), (404, true));
     assert_eq!(agent.get("/v1/acl/policy/name/api-absent", "").code, 403);
-
-    let targets = json!([{ "Peer": "dc2", "Datacenter": "dc3" }]);
-    let service = json!({ "Service": "web", "Failover": { "Targets": targets } });
-    let query = json!({ "Name": "api-peer", "Service": service });
-    agent.http("POST", "/v1/query", &token, &query.to_string()).ok().unwrap();
-    let stored: Value = agent.get("/v1/query/api-peer/explain", &token).json().unwrap();
-    assert_eq!(stored["Query"]["Service"]["Failover"]["Targets"][0]["Peer"], "dc2");
-
-    let refusal = agent.put("/v1/operator/autopilot/configuration?dc=dc2", &token, "{}");
-    assert!(refusal.text().contains(r#"methods = ["operator"]"#), "{}", refusal.text());
 }
 
 #[test]

@@ -414,8 +414,8 @@ async fn transactions() {
         (reply.errors[0].op_index, reply.errors[0].what.as_str()),
         (1, "failed to lock key \"l\" due to lock delay")
     );
-    let status = client.apply(TxnRequest { ops: vec![op("set", "k", 0); 65] }).await.unwrap_err();
-    assert_eq!(refusal(&status), (Reason::TooLarge, "Transaction contains too many operations (65 > 64)"));
+    let status = client.apply(TxnRequest { ops: vec![op("set", "k", 0); 129] }).await.unwrap_err();
+    assert_eq!(refusal(&status), (Reason::TooLarge, "Transaction contains too many operations (129 > 128)"));
     let status = client.apply(TxnRequest { ops: vec![op("set", "k", 600_000)] }).await.unwrap_err();
     assert_eq!(Reason::of(&status), Reason::TooLarge);
 }

@@ -86,6 +86,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         version: state.feature_level(),
         last_index: state.index,
         shift: state.shift,
+        restored: state.restored,
         datacenter: state.datacenter().to_string(),
     }))?;
     let i = &state.indexes;
@@ -241,6 +242,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
     let mut state = State {
         index: header.last_index,
         shift: header.shift,
+        restored: header.restored.min(header.last_index),
         feature_level: header.version,
         ..State::of(datacenter.clone())
     };

@@ -359,7 +359,7 @@ pub struct State {
     pub(super) feature_level: u32,
     /// The restore in progress.
     pub(super) staged: Option<Arc<PendingRestore>>,
-    /// Index at which a saved state was restored; 0: not since this server started. Not part of snapshots.
+    /// Index at which a saved state was restored; 0: never.
     pub(super) restored: u64,
     pub(super) indexes: Indexes,
     pub(super) nodes: OrdMap<Name, Arc<NodeRow>>,

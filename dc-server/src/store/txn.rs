@@ -8,8 +8,8 @@ use causeway_proto::txn::{
 
 use super::state::{Refusal, State, Writer};
 
-/// Upper bound on the operations of a transaction (Consul 1.8.7).
-pub const MAX_TXN_OPS: usize = 64;
+/// Upper bound on the operations of a transaction (later Consuls; 1.8.7 has 64). It is checked only before a write is proposed.
+pub const MAX_TXN_OPS: usize = 128;
 
 /// Verbs of any family that change nothing.
 const READS: [&str; 6] = ["get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"];

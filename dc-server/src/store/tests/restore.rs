@@ -83,6 +83,7 @@ fn indexes_never_go_back() {
     // Also across a snapshot of the restored state.
     let again = Store::new();
     again.restore(&mut bytes(&log.state()).as_slice()).unwrap();
+    assert_eq!(again.state().restored_at(), 1_000_002);
     again.advance(log.index + 2);
     assert_eq!(again.state().index(), 1_000_005);
     // Nor does a state saved before decrease the index.
