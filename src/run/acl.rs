@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_agent::acl as agent;
 use causeway_agent::http::call::backend::{Action, TokenBackend};
@@ -183,7 +184,8 @@ impl Acl {
                 datacenter: plan.datacenter.clone(),
                 node: plan.node_name.clone(),
                 down: self.down,
-                ttl: plan.settings.duration(&t::ACL_TOKEN_TTL),
+                // A server has the tokens in its own process, so its agent needs no cache.
+                ttl: if plan.server { Duration::ZERO } else { plan.settings.duration(&t::ACL_TOKEN_TTL) },
                 tokens: self.tokens.clone(),
             };
             agent::Acls::new(door, settings)

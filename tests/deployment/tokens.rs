@@ -1,1 +1,100 @@
 //! Every kind of token gets what it is granted, and nothing once it is revoked.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::fixture::{Deployment, Token};
+use crate::harness::wait;
+
+/// Timeout for a change to take effect everywhere.
+const EFFECT: Duration = Duration::from_secs(60);
+
+fn expect(holds: bool, otherwise: impl std::fmt::Debug) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(format!("{otherwise:?}")) }
+}
+
+/// Writes to the primary datacenter with the management token.
+fn write(deployment: &Deployment, method: &str, path: &str, body: &Value) -> Value {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    deployment.server("dc1").http(method, path, &deployment.token("dc1"), &body).json().unwrap()
+}
+
+/// Changes some fields of a token's policy.
+fn edit_policy(deployment: &Deployment, token: &Token, changes: &Value) {
+    let path = format!("/v1/acl/policy/{}", token.policy_id);
+    let old = write(deployment, "GET", &path, &Value::Null);
+    let mut policy = json!({ "Name": old["Name"], "Rules": old["Rules"] });
+    policy.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    write(deployment, "PUT", &path, &policy);
+}
+
+#[test]
+fn replication_catches_up_after_policies_exchanged_their_names() {
+    let deployment = Deployment::start("renamed-policies");
+    let (management, second) = (deployment.token("dc1"), deployment.server("dc2"));
+    let rules = r#"key_prefix "" { policy = "write" }"#;
+    let [blue, green] = ["blue", "green"].map(|name| {
+        let token = deployment.create_token(rules);
+        edit_policy(&deployment, &token, &json!({ "Name": name }));
+        wait("the name in dc2", EFFECT, || second.get(&format!("/v1/acl/policy/name/{name}"), &management).ok());
+        token
+    });
+    let secret = "7d1c9f00-0000-4000-8000-00000000000a";
+    let local = json!({ "Local": true, "SecretID": secret }).to_string();
+    let local = second.put("/v1/acl/token", &management, &local).json().unwrap();
+    second.put("/v1/kv/a", &blue.secret, "1").ok().unwrap();
+
+    second.kill();
+    edit_policy(&deployment, &blue, &json!({ "Name": "spare" }));
+    edit_policy(&deployment, &green, &json!({ "Name": "blue" }));
+    edit_policy(&deployment, &blue, &json!({ "Name": "green", "Rules": "" }));
+    let twin = write(&deployment, "PUT", "/v1/acl/token", &json!({ "SecretID": secret }));
+    second.start();
+
+    wait("the withdrawn permission to end in dc2", EFFECT, || {
+        let answer = second.put("/v1/kv/a", &blue.secret, "2");
+        expect(answer.code == 403, answer.text())
+    });
+    assert_eq!(second.get("/v1/acl/policy/name/blue", &management).json().unwrap()["ID"], green.policy_id.as_str());
+
+    // Only the token with a local token's secret is left out, and both are named until one is deleted.
+    let [twin, local] = [&twin, &local].map(|token| token["AccessorID"].as_str().unwrap());
+    let named = format!("token {twin} (local token {local})");
+    wait("the conflict in the status and the log", EFFECT, || {
+        let status = second.get("/v1/acl/replication", &management).text();
+        expect(status.contains(&named) && second.log().contains(&named), &status)
+    });
+    second.http("DELETE", &format!("/v1/acl/token/{local}"), &management, "").ok().unwrap();
+    wait("the last token", EFFECT, || {
+        let tokens = second.get("/v1/acl/tokens", &management).text();
+        expect(tokens.contains(twin), &tokens)
+    });
+}
+
+#[test]
+fn no_endpoint_of_a_server_honours_a_deleted_or_emptied_policy() {
+    let deployment = Deployment::shared();
+    let paths = ["/v1/operator/raft/configuration", "/v1/agent/self", "/v1/agent/metrics"];
+    for is_deleted in [true, false] {
+        let token = deployment
+            .create_token(r#"operator = "read" agent_prefix "" { policy = "read" } key "x" { policy = "read" }"#);
+        let servers = [deployment.servers("dc1"), deployment.servers("dc2")].concat();
+        for server in &servers {
+            assert_eq!(paths.map(|path| server.get(path, &token.secret).code), [200; 3], "{}", server.name);
+        }
+
+        if is_deleted {
+            write(&deployment, "DELETE", &format!("/v1/acl/policy/{}", token.policy_id), &Value::Null);
+        } else {
+            edit_policy(&deployment, &token, &json!({ "Rules": "" }));
+        }
+        for server in &servers {
+            wait("the change to reach this server's store", EFFECT, || {
+                let answer = server.get("/v1/kv/x?stale", &token.secret);
+                expect(answer.code == 403, answer.code)
+            });
+            assert_eq!(paths.map(|path| server.get(path, &token.secret).code), [403; 3], "{}", server.name);
+        }
+    }
+}
