@@ -131,6 +131,9 @@ pub(super) async fn start(
     let views = Views::start(door.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
     views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
     views.set_token(acl.tokens.dns().map(|token| token.to_string()));
+    if let Some(acls) = &acls {
+        views.check_token_with(acls.clone());
+    }
     if let Some(dir) = &plan.data_dir {
         views.save_in(dir.join("remote-views")).await;
     }

@@ -1,11 +1,13 @@
 //! Resolves tokens at the servers and caches their rights.
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock")]
 
+mod watch;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens, compile};
+use causeway_proto::access::{ResolvedToken, TokenKind, Tokens};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
 use causeway_proto::door::Door;
@@ -14,7 +16,7 @@ use causeway_proto::rejection::{Reason, is_acl_not_bootstrapped};
 use ring::digest::{SHA256, digest};
 use tonic::Status;
 
-use super::{AclError, DownPolicy, Settings, TokenIdentity, recovery};
+use super::{AclError, DownPolicy, Permissions, Settings, TokenIdentity, recovery};
 
 /// Maximum number of cached tokens.
 const MAX_TOKENS: usize = 4096;
@@ -32,8 +34,16 @@ fn key(secret: Option<&str>) -> [u8; 32] {
     key
 }
 
+/// A valid token.
+#[derive(Clone)]
+struct Known {
+    /// Its permissions in this datacenter.
+    identity: Arc<TokenIdentity>,
+    token: Arc<ResolvedToken>,
+}
+
 struct CacheEntry {
-    who: Result<Arc<TokenIdentity>, AclError>,
+    who: Result<Known, AclError>,
     at: Instant,
     /// Expiry of the token.
     until: Option<Instant>,
@@ -84,24 +94,38 @@ impl Acls {
         {
             return Ok(inner.recovery.clone());
         }
-        let mut cached = None;
+        self.lookup(secret, inner.settings.ttl).await.map(|known| known.identity)
+    }
+
+    /// The permissions with which a token reads this and other datacenters. The servers are asked if the cache is older than `max_age`, or
+    /// than its TTL.
+    pub async fn permissions(&self, secret: Option<&str>, max_age: Duration) -> Result<Permissions, AclError> {
+        let max_age = max_age.min(self.0.settings.ttl);
+        let here = self.lookup(secret, max_age).await?.token;
+        let elsewhere = if here.is_local() { self.lookup(None, max_age).await?.token } else { Arc::clone(&here) };
+        Ok(Permissions { here, elsewhere })
+    }
+
+    async fn lookup(&self, secret: Option<&str>, max_age: Duration) -> Result<Known, AclError> {
+        let (settings, key) = (&self.0.settings, key(secret));
+        let mut before = None;
         if let Some(entry) = self.cache().get(&key) {
-            let ttl = if entry.who.is_ok() { inner.settings.ttl } else { UNKNOWN_TTL };
             if entry.until.is_some_and(|until| until <= Instant::now()) {
                 return Err(AclError::NotFound);
             }
-            if entry.at.elapsed() < ttl {
+            if entry.at.elapsed() < if entry.who.is_ok() { max_age } else { UNKNOWN_TTL } {
                 return entry.who.clone();
             }
-            cached = entry.who.clone().ok();
+            before = entry.who.clone().ok();
         }
+
         let late = || Err(Reason::Deadline.status("no server says in time what this token may do"));
         match tokio::time::timeout(SERVER_TIMEOUT, self.ask(secret)).await.unwrap_or_else(|_| late()) {
             Ok(reply) => {
                 let now = Instant::now();
                 let until =
                     (reply.expires_in_ms > 0).then(|| now.checked_add(Duration::from_millis(reply.expires_in_ms)));
-                let who = self.identify(&reply);
+                let who = self.identify(reply, before);
                 self.remember(key, CacheEntry { who: who.clone(), at: now, until: until.flatten() });
                 who
             }
@@ -111,9 +135,12 @@ impl Acls {
                 Err(why)
             }
             // No server answered.
-            Err(status) => cached
-                .filter(|_| inner.settings.down == DownPolicy::Extend)
-                .ok_or_else(|| AclError::Unanswered(Reason::of(&status), status.message().to_owned())),
+            Err(status) => {
+                let holds =
+                    |entry: &&CacheEntry| settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl;
+                let cached = self.cache().get(&key).filter(holds).and_then(|entry| entry.who.clone().ok());
+                cached.ok_or_else(|| AclError::Unanswered(Reason::of(&status), status.message().to_owned()))
+            }
         }
     }
 
@@ -146,6 +173,10 @@ impl Acls {
         match client.resolve(meta.request(ResolveRequest::default())).await {
             // A follower may not have a new token yet.
             Err(status) if Reason::of(&status) == Reason::Denied => {
+                // If it was deleted instead, the cache must not stand in for a leader that does not answer.
+                if !is_acl_not_bootstrapped(&status) {
+                    self.cache().remove(&key(secret));
+                }
                 let meta = Meta { consistency: Consistency::Default, ..meta };
                 client.resolve(meta.request(ResolveRequest::default())).await.map(tonic::Response::into_inner)
             }
@@ -153,19 +184,22 @@ impl Acls {
         }
     }
 
-    fn identify(&self, reply: &ResolveReply) -> Result<Arc<TokenIdentity>, AclError> {
+    /// `before`: the cached token, whose rules need not be parsed again if it is unchanged.
+    fn identify(&self, reply: ResolveReply, before: Option<Known>) -> Result<Known, AclError> {
         if !reply.enabled {
             return Err(AclError::Disabled);
         }
-        let default = if reply.default_allow { DefaultPolicy::Allow } else { DefaultPolicy::Deny };
-        let dc = &self.0.settings.datacenter;
-        let authorizer = compile(dc, &reply.policies, &reply.service_identities, &reply.node_identities, default)
-            .map_err(|error| {
-                tracing::error!(accessor = reply.accessor_id, %error, "cannot parse the rules of a token; refusing the token");
-                AclError::NotFound
-            })?;
-        let authorizer = authorizer.of_token(&reply.accessor_id);
-        Ok(Arc::new(TokenIdentity { accessor: reply.accessor_id.clone(), local: reply.local, authorizer }))
+        let token = ResolvedToken::new(reply);
+        if let Some(unchanged) = before.filter(|before| before.token.version() == token.version()) {
+            return Ok(unchanged);
+        }
+
+        let authorizer = token.authorizer(&self.0.settings.datacenter).map_err(|error| {
+            tracing::error!(accessor = token.accessor(), %error, "cannot parse the rules of a token; refusing the token");
+            AclError::NotFound
+        })?;
+        let identity = TokenIdentity { accessor: token.accessor().to_owned(), local: token.is_local(), authorizer };
+        Ok(Known { identity: Arc::new(identity), token: Arc::new(token) })
     }
 
     fn remember(&self, key: [u8; 32], new: CacheEntry) {
@@ -208,6 +242,9 @@ mod tests {
         asked: AtomicUsize,
     }
 
+    /// A value of `down`: the token was deleted, and then the leader was lost.
+    const DELETED_WITHOUT_LEADER: u8 = 2;
+
     struct Fake(Arc<Servers>);
 
     #[tonic::async_trait]
@@ -218,6 +255,10 @@ mod tests {
                 return Err(Reason::Unreachable.status("down"));
             }
             let meta = Meta::read(request.metadata().as_ref());
+            if self.0.down.load(Ordering::SeqCst) == DELETED_WITHOUT_LEADER {
+                let reason = if meta.consistency == Consistency::Stale { Reason::Denied } else { Reason::NoLeader };
+                return Err(reason.status(""));
+            }
             let rules = match meta.token.as_deref() {
                 Some("good") => "agent_prefix \"\" { policy = \"write\" }",
                 None => "",
@@ -286,6 +327,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_token_that_a_follower_no_longer_has_is_not_extended() {
+        let (acls, servers) = agent(DownPolicy::Extend, Duration::ZERO);
+        assert!(acls.resolve(Some("good")).await.is_ok());
+        servers.down.store(DELETED_WITHOUT_LEADER, Ordering::SeqCst);
+        assert!(acls.resolve(Some("good")).await.is_err());
+    }
+
+    #[tokio::test]
     async fn a_token_that_came_before_the_first_one_is_told_so() {
         let (acls, _) = agent(DownPolicy::Extend, Duration::from_secs(30));
         for _ in 0..2 {
@@ -306,12 +355,12 @@ mod tests {
     #[tokio::test]
     async fn the_last_token_is_remembered_however_many_came_before() {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::from_secs(30));
-        let who = acls.resolve(Some("good")).await.unwrap();
+        let who = acls.lookup(Some("good"), Duration::ZERO).await.unwrap();
         acls.cache().clear();
         for n in 0..=MAX_TOKENS {
             let mut key = [0; 32];
             key[..8].copy_from_slice(&n.to_be_bytes());
-            acls.remember(key, CacheEntry { who: Ok(Arc::clone(&who)), at: Instant::now(), until: None });
+            acls.remember(key, CacheEntry { who: Ok(who.clone()), at: Instant::now(), until: None });
         }
         let before = servers.asked.load(Ordering::SeqCst);
         for _ in 0..10 {

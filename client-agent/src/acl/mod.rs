@@ -1,6 +1,7 @@
 //! Access control for data of this agent: services, members and events. The servers check all other requests.
 
 mod driver;
+mod permissions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use causeway_proto::access::{Access, Authorizer, DefaultPolicy, Kind, NOT_BOOTST
 use causeway_proto::rejection::Reason;
 
 pub use driver::Acls;
+pub use permissions::{Authorizers, Permissions, TokenState};
 
 /// Handling of cached tokens while no server answers (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 mod follow;
 pub(super) mod outage;
+mod token;
 mod written;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use causeway_proto::jobs;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::trace::Trace;
 use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -29,9 +31,10 @@ use self::outage::Outages;
 use super::expiring_cache::ExpiringCache;
 use super::reverse::{Catalog, Owners, Reverse};
 use super::saved::driver::{SAVE_EVERY, SavedFile};
-use super::table::{LiveValue, Slot, Table, ViewVersion};
+use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
 use super::view::{Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView};
 use super::{ViewError, ViewValue};
+use crate::acl::TokenState;
 
 /// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one to three days.
 const STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
@@ -73,6 +76,9 @@ struct Inner {
     /// Indexes of this agent's own writes, by the key of their service.
     written: Mutex<ExpiringCache<u64>>,
     token: ArcSwapOption<String>,
+    /// Notified when the token is replaced by another one.
+    token_replaced: Notify,
+    token_state: watch::Sender<TokenState>,
     services: Table<ServiceView>,
     nodes: Table<NodeView>,
     names: Table<NamesView>,
@@ -128,6 +134,12 @@ impl std::fmt::Debug for Views {
 impl Views {
     /// Starts with no view. `datacenter` is the agent's own; `door` leads to its servers. All streams end with `stop`.
     pub fn start(door: Door, datacenter: String, limits: Limits, stop: CancellationToken) -> Self {
+        let views = Self::new(door, datacenter, limits, stop, Handle::current());
+        views.0.tasks.spawn(report_metrics(views.0.clone()));
+        views
+    }
+
+    fn new(door: Door, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
         let most = limits.views;
         let started = Instant::now();
         let inner = Arc::new(Inner {
@@ -135,6 +147,8 @@ impl Views {
             datacenter: datacenter.to_lowercase(),
             written: Mutex::new(ExpiringCache::new(4096)),
             token: ArcSwapOption::empty(),
+            token_replaced: Notify::new(),
+            token_state: watch::Sender::new(TokenState::Unchecked),
             services: Table::new(most),
             nodes: Table::new(most),
             names: Table::new(most.min(1024)),
@@ -149,10 +163,9 @@ impl Views {
             tasks: Tasks::new(),
             limits,
             stop,
-            home: Handle::current(),
+            home,
         });
-        inner.tasks.spawn(sweep(inner.clone()));
-        inner.tasks.spawn(report_metrics(inner.clone()));
+        inner.tasks.spawn_on(sweep(inner.clone()), &inner.home);
         inner.tasks.close();
         Self(inner, None)
     }
@@ -167,7 +180,9 @@ impl Views {
     pub fn set_token(&self, token: Option<String>) {
         let token = token.map(Arc::new);
         // Before its version changes, so that views with the new version are read with the new token.
-        self.0.token.store(token.clone());
+        if self.0.token.swap(token.clone()) != token {
+            self.0.token_replaced.notify_one();
+        }
         self.0.saved.set_token(token.as_deref().map(String::as_str));
         self.0.services.drop_where(|_| true);
         self.0.nodes.drop_where(|_| true);
@@ -543,15 +558,18 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Saves the views of other datacenters periodically, and once more at shutdown.
+/// Saves the views of other datacenters periodically, when the permissions of the token change, and once more at shutdown.
 async fn save(inner: Arc<Inner>) {
+    let mut token_state = inner.token_state.subscribe();
     loop {
-        let goes_on = inner.stop.run_until_cancelled(sleep(SAVE_EVERY)).await.is_some();
+        let goes_on = inner.stop.run_until_cancelled(timeout(SAVE_EVERY, token_state.changed())).await.is_some();
+        let token = token_state.borrow_and_update().clone();
         let inner = inner.clone();
         let write = move || {
             copy_all::<ServiceContent>(&inner);
             copy_all::<NodeContent>(&inner);
             copy_all::<NamesContent>(&inner);
+            inner.saved.discard_unreadable(&token);
             inner.saved.write(Instant::now(), !goes_on);
         };
         let _ = tokio::task::spawn_blocking(write).await;
@@ -563,17 +581,20 @@ async fn save(inner: Arc<Inner>) {
 
 fn copy_all<C: Topic>(inner: &Inner) {
     let mut all = Vec::new();
-    C::table(inner).each(|key, slot| all.extend(slot.live().map(|live| (key.to_owned(), live, slot.token_version))));
-    for (key, live, token_version) in all {
-        copy::<C>(inner, &key, &live, token_version);
+    C::table(inner).each(|key, slot| {
+        let reader = slot.reader();
+        all.extend(slot.live().map(|live| (key.to_owned(), live, reader)));
+    });
+    for (key, live, reader) in all {
+        copy::<C>(inner, &key, &live, reader);
     }
 }
 
-/// Copies a view to the saved ones if it belongs to another datacenter. `token_version`: that of its slot.
-fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Seen>, token_version: u64) {
+/// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
+fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Seen>, reader: Reader) {
     if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
         let age = live.age(Instant::now()).unwrap_or_default();
-        inner.saved.learn(C::KIND, key, live.index, age, C::whole(&live.value), token_version);
+        inner.saved.learn(C::KIND, key, live.index, age, C::whole(&live.value), reader);
     }
 }
 

@@ -17,6 +17,8 @@ pub(crate) mod fake;
 #[cfg(test)]
 mod outage_tests;
 #[cfg(test)]
+mod revocation_tests;
+#[cfg(test)]
 mod tests;
 
 pub use driver::{Limits, Lookup, Views};

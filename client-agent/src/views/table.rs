@@ -128,6 +128,15 @@ enum Progress {
     Failed(ViewError),
 }
 
+/// The token that may read the content of a view.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reader {
+    /// Which of the agent's tokens it is: a number that changes when the agent gets another one.
+    pub(super) token_version: u64,
+    /// Version of its permissions; 0: unknown.
+    pub(super) permissions: u64,
+}
+
 /// One view as lookups see it.
 pub(super) struct Slot<T> {
     pub(super) view_version: Arc<ViewVersion>,
@@ -135,7 +144,9 @@ pub(super) struct Slot<T> {
     progress: watch::Sender<Progress>,
     pub(super) cancel: CancellationToken,
     /// Version of the agent's token when the view was opened.
-    pub(super) token_version: u64,
+    token_version: u64,
+    /// See [`Reader::permissions`].
+    permissions: AtomicU64,
 }
 
 impl<T> Slot<T> {
@@ -158,7 +169,17 @@ impl<T> Slot<T> {
             progress: watch::Sender::new(Progress::Waiting),
             cancel,
             token_version,
+            permissions: AtomicU64::new(0),
         }
+    }
+
+    pub(super) fn reader(&self) -> Reader {
+        Reader { token_version: self.token_version, permissions: self.permissions.load(Ordering::Acquire) }
+    }
+
+    /// Records that this version of the token's permissions allows the content.
+    pub(super) fn set_permissions(&self, version: u64) {
+        self.permissions.store(version, Ordering::Release);
     }
 
     pub(super) fn live(&self) -> Option<LiveValue<T>> {

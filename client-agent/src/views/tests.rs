@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, instance};
 use super::saved::driver::SavedFile;
+use super::table::Reader;
 use super::{Limits, Lookup, ViewError, Views};
 use crate::PATIENCE;
 
@@ -300,7 +301,14 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         before.open(file.clone(), None);
         let upsert = vec![instance("saved", "10.2.0.9", "w1", "Web", 80)];
         let content = Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() });
-        before.learn(TopicKind::ServiceHealth, "dc2/web", 7, minutes(60), content, before.token_version());
+        before.learn(
+            TopicKind::ServiceHealth,
+            "dc2/web",
+            7,
+            minutes(60),
+            content,
+            Reader { token_version: before.token_version(), permissions: 0 },
+        );
         before.write(Instant::now(), true);
 
         let s = stage();

@@ -1,6 +1,8 @@
 //! Service `Acl`. The router has authorised the caller ([`crate::access::acl::authorize`]).
 
-use causeway_proto::access::{ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, TokenKind};
+use causeway_proto::access::{
+    ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken, TokenKind,
+};
 use causeway_proto::acl::acl_server::Acl;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
@@ -14,7 +16,7 @@ use causeway_proto::rejection::{Reason, acl_disabled};
 use causeway_proto::uuid::random as uuid_v4;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id};
+use super::{Log, Service, call_id, time_left};
 use crate::access::acl::copies::given;
 use crate::access::acl::driver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::primary::{MoveError, ready};
@@ -82,6 +84,51 @@ impl<L: Log> Service<L> {
         let asks = matches!(Credential::of(meta), Credential::Secret(_));
         let secret = if asks { acls.secret_of(meta, &token.accessor_id).await } else { None };
         token.secret_id = secret.unwrap_or_else(|| HIDDEN.to_owned());
+    }
+
+    /// The policies and identities of the token that a request asks about.
+    async fn permissions(
+        &self,
+        acls: &Acls,
+        meta: &Meta,
+        request: &Request<ResolveRequest>,
+    ) -> Result<ResolveReply, Status> {
+        let who = match request.get_ref().derived.as_slice() {
+            [] => acls.resolve(Credential::of(meta)).await?,
+            derived => {
+                let asker = request.extensions().get::<Neighbour>().ok_or_else(not_found)?;
+                let derived = DerivedToken::from_bytes(derived).ok_or_else(not_found)?;
+                acls.derived_for(&asker.datacenter, &derived).ok_or_else(not_found)?
+            }
+        };
+        if who.local && meta.from.is_some() {
+            return Err(not_found());
+        }
+
+        let expires_in_ms = if who.expires_ms == 0 { 0 } else { who.expires_ms.saturating_sub(now_ms()).max(1) };
+        let default_allow = acls.settings().default == DefaultPolicy::Allow;
+        if let Some(told) = &who.told {
+            return Ok(ResolveReply { expires_in_ms, default_allow, enabled: true, ..ResolveReply::clone(told) });
+        }
+
+        let state = self.store.state();
+        let token = state.acl_token(&who.accessor);
+        let held = token.map(|token| holdings(&state, token)).unwrap_or_default();
+        let modify_index = token.map_or(0, |token| {
+            let roles = token.roles.iter().filter_map(|link| state.acl_role(&link.id));
+            roles.map(|role| role.modify_index).fold(token.modify_index, u64::max)
+        });
+        Ok(ResolveReply {
+            accessor_id: who.accessor.clone(),
+            local: who.local,
+            service_identities: held.services,
+            node_identities: held.nodes,
+            expires_in_ms,
+            default_allow,
+            enabled: true,
+            policies: held.policies.iter().map(|it| causeway_proto::acl::Policy::clone(it)).collect(),
+            modify_index,
+        })
     }
 
     /// The written item from the store: after a retry, the one that the first attempt created.
@@ -351,35 +398,26 @@ impl<L: Log> Acl for Service<L> {
     async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveReply>, Status> {
         let Some(acls) = &self.acls else { return Ok(Response::new(ResolveReply::default())) };
         let meta = Meta::read(request.metadata().as_ref());
-        let who = match request.get_ref().derived.as_slice() {
-            [] => acls.resolve(Credential::of(&meta)).await?,
-            derived => {
-                let asker = request.extensions().get::<Neighbour>().ok_or_else(not_found)?;
-                let derived = DerivedToken::from_bytes(derived).ok_or_else(not_found)?;
-                acls.derived_for(&asker.datacenter, &derived).ok_or_else(not_found)?
+        let known = request.get_ref().known_version;
+        if meta.min_index == 0 || known == 0 {
+            return self.permissions(acls, &meta, &request).await.map(Response::new);
+        }
+
+        let wait = meta.wait_time(0.0);
+        let wait = time_left(request.metadata().as_ref()).map_or(wait, |left| wait.min(left));
+        let mut timeout = std::pin::pin!(tokio::time::sleep(wait));
+        loop {
+            let mut changes = self.store.watch(&[Topic::Acls]);
+            let reply = self.permissions(acls, &meta, &request).await?;
+            if ResolvedToken::new(reply.clone()).version() == known {
+                tokio::select! {
+                    () = changes.changed() => continue,
+                    () = &mut timeout => {}
+                    () = self.stop.cancelled() => {}
+                }
             }
-        };
-        if who.local && meta.from.is_some() {
-            return Err(not_found());
+            return Ok(Response::new(reply));
         }
-        let expires_in_ms = if who.expires_ms == 0 { 0 } else { who.expires_ms.saturating_sub(now_ms()).max(1) };
-        let default_allow = acls.settings().default == DefaultPolicy::Allow;
-        if let Some(told) = &who.told {
-            let told = ResolveReply::clone(told);
-            return Ok(Response::new(ResolveReply { expires_in_ms, default_allow, enabled: true, ..told }));
-        }
-        let state = self.store.state();
-        let held = state.acl_token(&who.accessor).map(|token| holdings(&state, token)).unwrap_or_default();
-        Ok(Response::new(ResolveReply {
-            accessor_id: who.accessor.clone(),
-            local: who.local,
-            service_identities: held.services,
-            node_identities: held.nodes,
-            expires_in_ms,
-            default_allow,
-            enabled: true,
-            policies: held.policies.iter().map(|it| causeway_proto::acl::Policy::clone(it)).collect(),
-        }))
     }
 
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<ItemReply>, Status> {

@@ -116,6 +116,13 @@ impl Authorizer {
         rule.map_or_else(|| self.by_default(), |access| access.grants(needed))
     }
 
+    /// Whether every name of this kind may be read.
+    pub fn reads_all(&self, kind: Kind) -> bool {
+        let Some(names) = self.names.get(&kind) else { return self.by_default() };
+        let covers_all = self.by_default() || names.prefix.contains_key("");
+        covers_all && names.exact.values().chain(names.prefix.values()).all(|access| access.grants(Access::Read))
+    }
+
     /// Tokens, policies and roles. Never allowed by default.
     pub fn acl(&self, needed: Access) -> bool {
         self.acl.is_some_and(|access| access.grants(needed))

@@ -6,6 +6,7 @@
 mod authorizer;
 mod derived;
 mod permission;
+mod resolved;
 mod rules;
 mod template;
 mod tokens;
@@ -13,6 +14,7 @@ mod tokens;
 pub use authorizer::{Authorizer, DefaultPolicy, node_identity, service_identity};
 pub use derived::DerivedToken;
 pub use permission::Permission;
+pub use resolved::ResolvedToken;
 pub use rules::{Access, GLOBAL_MANAGEMENT, Kind, RuleError, Ruleset};
 pub use template::{TEMPLATES, Template, TemplateError};
 pub use tokens::{Secret, TokenKind, Tokens};

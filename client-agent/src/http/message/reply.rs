@@ -167,6 +167,11 @@ impl BufferedReply {
     pub(crate) fn size(&self) -> usize {
         self.body.len()
     }
+
+    /// Whether both have the same body.
+    pub(crate) fn has_same_body(&self, other: &Self) -> bool {
+        self.body == other.body
+    }
 }
 
 impl Reply {

@@ -19,7 +19,9 @@ use super::super::table::Slot;
 use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
 use super::super::{MAX_MESSAGE, ViewError};
 use super::outage::{Outage, PACE};
+use super::token::recheck;
 use super::{Inner, Topic, copy, fact_key, key, lock};
+use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
 const ABSENCE_KEPT: Duration = Duration::from_secs(1);
@@ -57,13 +59,38 @@ pub(super) async fn keep<C: Topic>(
     mut trace: Option<Trace>,
 ) {
     let Subject { dc, key, spelled } = subject;
-    let saved = (dc != inner.datacenter).then(|| inner.saved.recall(C::KIND, &key, inner.stale_limit())).flatten();
-    let mut machine = saved.map_or_else(Machine::<C>::new, |(event, heard)| Machine::restored(event, heard));
+    let is_remote = dc != inner.datacenter;
+    let mut token_state = inner.token_state.subscribe();
+    let mut token = TokenState::Unchecked;
+    let mut machine = Machine::<C>::new();
+    if is_remote {
+        let resolved = async { drop(token_state.wait_for(|state| *state != TokenState::Pending).await) };
+        slot.cancel.run_until_cancelled(resolved).await;
+        token = token_state.borrow_and_update().clone();
+        if let Some((event, heard, permissions)) = inner.saved.recall(C::KIND, &key, inner.stale_limit()) {
+            machine = Machine::restored(event, heard);
+            slot.set_permissions(permissions);
+        }
+        if !recheck(&token, &dc, &slot, &machine) {
+            machine = Machine::new();
+            slot.set_permissions(token.version().unwrap_or_default());
+        }
+    }
+
     let (mut attempt, mut unanswered) = (0_u32, 0_u32);
     let born = Instant::now();
     let mut heard = born;
     let mut outage: Option<Arc<Outage>> = None;
     loop {
+        if is_remote && *token_state.borrow() != token {
+            token = token_state.borrow_and_update().clone();
+            if !recheck(&token, &dc, &slot, &machine) {
+                C::table(&inner).remove(&key, &slot);
+                slot.fail(ViewError::Denied);
+                return;
+            }
+        }
+
         // Only the first stream belongs to the trace of that lookup.
         let trace = trace.take().unwrap_or_else(|| Trace::begin(rand::random(), rand::random())).child(rand::random());
         let (id, own) = (trace.id(), trace.span());
@@ -80,12 +107,14 @@ pub(super) async fn keep<C: Topic>(
                 if inner.stop.is_cancelled()
                     && let Some(live) = slot.live()
                 {
-                    copy::<C>(&inner, &key, &live, slot.token_version);
+                    copy::<C>(&inner, &key, &live, slot.reader());
                 }
                 C::table(&inner).remove(&key, &slot);
                 slot.fail(ViewError::Stopped);
                 return;
             }
+            // It subscribes again, since gateways keep their copies for one version of the permissions.
+            _ = token_state.changed(), if is_remote => continue,
             end = follow.instrument(span) => end,
         };
         let (error, removed) = match end {
@@ -103,7 +132,10 @@ pub(super) async fn keep<C: Topic>(
             }
             End::Broken(error) => (error, false),
         };
-        let is_outage = dc != inner.datacenter && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
+        if error == ViewError::Denied {
+            inner.saved.forget(C::KIND, &key);
+        }
+        let is_outage = is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
         // If a gateway had a newer copy of this view, it may have those of the others. The same copy again is no news.
         let is_newer = age_before.saturating_sub(age_then(&machine)) > BEHIND;
         if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
@@ -115,6 +147,8 @@ pub(super) async fn keep<C: Topic>(
         }
         let lasting = match &error {
             ViewError::Denied => true,
+            // Without a valid token, content is served only as long as its stream is up.
+            _ if !token.may_read_copies() && machine.is_whole() => true,
             ViewError::NoPath(_) => removed || !machine.is_whole() || heard.elapsed() > LEFT_AFTER,
             ViewError::Unreachable(_) => !machine.is_whole(),
             _ => !machine.is_whole() && born.elapsed() > PATIENCE,
@@ -136,11 +170,17 @@ pub(super) async fn keep<C: Topic>(
             backoff(attempt, rand::random())
         };
         // A view without content does not queue, since a lookup waits for it.
-        if is_outage && machine.is_whole() {
-            let outage = outage.get_or_insert_with(|| inner.outages.of(&dc));
-            slot.cancel.run_until_cancelled(outage.wait(pause, rand::random())).await;
-        } else {
-            slot.cancel.run_until_cancelled(sleep(pause)).await;
+        let queue = (is_outage && machine.is_whole()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
+        let retry = async {
+            match queue {
+                Some(outage) => outage.wait(pause, rand::random()).await,
+                None => sleep(pause).await,
+            }
+        };
+        tokio::select! {
+            () = slot.cancel.cancelled() => {}
+            _ = token_state.changed(), if is_remote => {}
+            () = retry => {}
         }
     }
 }
@@ -159,10 +199,11 @@ async fn follow<C: Topic>(
     outage: &mut Option<Arc<Outage>>,
 ) -> End {
     let is_remote = dc != inner.datacenter;
+    let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
         // Content cached by the gateways is better than none, and than older content.
-        last_known: machine.replaceable(clock::now()).filter(|_| is_remote).map(|age| age.min(inner.stale_limit())),
+        last_known: machine.replaceable(clock::now()).filter(|_| takes_copies).map(|age| age.min(inner.stale_limit())),
         token: inner.token.load().as_deref().cloned(),
         consistency: Consistency::Stale,
         trace: Some(trace),

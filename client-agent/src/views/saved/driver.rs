@@ -15,6 +15,8 @@ use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
 use prost::Message;
 
 use super::{MAX_BYTES, ViewCopies};
+use crate::acl::TokenState;
+use crate::views::table::Reader;
 
 /// Interval between two saves, which write only if something changed.
 pub(in crate::views) const SAVE_EVERY: Duration = Duration::from_secs(15);
@@ -90,10 +92,22 @@ impl SavedFile {
         self.token_version.load(Ordering::Acquire)
     }
 
-    /// The saved content of a view, and when it was last known to be current, by [`clock::now`].
-    pub(in crate::views) fn recall(&self, kind: TopicKind, key: &str, most: Duration) -> Option<(ViewEvent, Instant)> {
-        let (event, age) = self.lock().saved.recall(kind, key, unix_ms(), most)?;
-        Some((event, clock::now().checked_sub(age)?))
+    /// The saved content of a view, when it was last known to be current, by [`clock::now`], and the version of the permissions
+    /// that allow it.
+    pub(in crate::views) fn recall(
+        &self,
+        kind: TopicKind,
+        key: &str,
+        most: Duration,
+    ) -> Option<(ViewEvent, Instant, u64)> {
+        let state = self.lock();
+        let (event, age) = state.saved.recall(kind, key, unix_ms(), most)?;
+        Some((event, clock::now().checked_sub(age)?, state.saved.permissions(kind, key)))
+    }
+
+    /// Discards the views that the token may no longer read, so that they are gone also after a start without servers.
+    pub(in crate::views) fn discard_unreadable(&self, token: &TokenState) {
+        self.lock().saved.discard_unreadable(token);
     }
 
     /// Forgets a view whose subject no longer exists.
@@ -109,14 +123,14 @@ impl SavedFile {
         index: u64,
         age: Duration,
         content: Change,
-        token_version: u64,
+        Reader { token_version, permissions }: Reader,
     ) {
         let event = ViewEvent { index, reset: true, complete: true, change: Some(content) }.encode_to_vec();
         let heard_unix_ms = unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
         if token_version == self.token_version() {
-            state.saved.learn(SavedView { kind: kind.into(), key: key.to_owned(), heard_unix_ms, event });
+            state.saved.learn(SavedView { kind: kind.into(), key: key.to_owned(), heard_unix_ms, event, permissions });
         }
     }
 
@@ -155,7 +169,7 @@ mod tests {
         let saved = SavedFile::default();
         let is_saved_after = |token_version| {
             let (kind, content) = (TopicKind::ServiceHealth, ServiceContent::whole(&ServiceView::default()));
-            saved.learn(kind, "dc2/web", 7, Duration::ZERO, content, token_version);
+            saved.learn(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
             saved.recall(kind, "dc2/web", Duration::from_secs(3600)).is_some()
         };
         saved.set_token(Some("old"));
@@ -173,7 +187,14 @@ mod tests {
         let saved = SavedFile::default();
         saved.open(path.clone(), None);
         let content = ServiceContent::whole(&ServiceView::default());
-        saved.learn(TopicKind::ServiceHealth, "dc2/web", 7, Duration::ZERO, content, saved.token_version());
+        saved.learn(
+            TopicKind::ServiceHealth,
+            "dc2/web",
+            7,
+            Duration::ZERO,
+            content,
+            Reader { token_version: saved.token_version(), permissions: 0 },
+        );
         // A file where the folder should be.
         std::fs::write(&dir, "").unwrap();
         let start = Instant::now();

@@ -10,6 +10,8 @@ use std::time::Duration;
 use causeway_proto::view::{SavedView, SavedViews, TopicKind, ViewEvent};
 use prost::Message;
 
+use crate::acl::TokenState;
+
 /// Limits on the number and bytes of saved views. The ones that were current the longest ago are evicted.
 const MAX_VIEWS: usize = 4096;
 const MAX_BYTES: usize = 64 << 20;
@@ -46,7 +48,8 @@ impl ViewCopies {
 
     fn learn(&mut self, view: SavedView) {
         let key = (view.kind, view.key.clone());
-        let same = self.views.get(&key).is_some_and(|old| old.event == view.event);
+        let same =
+            self.views.get(&key).is_some_and(|old| old.event == view.event && old.permissions == view.permissions);
         self.changed |= !same;
         self.remove(&key);
         self.bytes += view.event.len();
@@ -71,6 +74,27 @@ impl ViewCopies {
         self.remove(&key);
     }
 
+    /// Removes the views that the token may no longer read.
+    fn discard_unreadable(&mut self, token: &TokenState) {
+        // Without an answer of the servers nothing is known to be revoked.
+        if matches!(token, TokenState::Pending | TokenState::Unconfirmed) {
+            return;
+        }
+        let is_readable = |view: &SavedView| {
+            let datacenter = view.key.split('/').next().unwrap_or_default();
+            token.may_read_copy(datacenter, view.permissions, || ViewEvent::decode(view.event.as_slice()).ok()?.change)
+        };
+        let unreadable: Vec<_> =
+            self.views.iter().filter(|(_, view)| !is_readable(view)).map(|(key, _)| key.clone()).collect();
+        self.changed |= !unreadable.is_empty();
+        unreadable.iter().for_each(|key| self.remove(key));
+    }
+
+    /// The version of the permissions that allow the content of a view; 0: unknown.
+    fn permissions(&self, kind: TopicKind, key: &str) -> u64 {
+        self.views.get(&(kind.into(), key.to_owned())).map_or(0, |view| view.permissions)
+    }
+
     /// The content of a view and its age, if that is at most `most`.
     fn recall(&self, kind: TopicKind, key: &str, now_unix_ms: u64, most: Duration) -> Option<(ViewEvent, Duration)> {
         let view = self.views.get(&(kind.into(), key.to_owned()))?;
@@ -90,7 +114,13 @@ mod tests {
 
     fn view(name: &str, heard_unix_ms: u64, index: u64) -> SavedView {
         let event = ViewEvent { index, ..ViewEvent::default() }.encode_to_vec();
-        SavedView { kind: TopicKind::ServiceHealth.into(), key: format!("dc2/{name}"), heard_unix_ms, event }
+        SavedView {
+            kind: TopicKind::ServiceHealth.into(),
+            key: format!("dc2/{name}"),
+            heard_unix_ms,
+            event,
+            permissions: 0,
+        }
     }
 
     #[test]

@@ -413,7 +413,7 @@ impl Acls {
         let (token, request) = match shown {
             Credential::Secret(secret) => (secret.to_owned(), ResolveRequest::default()),
             // An older release looks up the call's token, and will not find this one.
-            _ => (key.text(), ResolveRequest { derived: key.as_bytes().to_vec() }),
+            _ => (key.text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
         };
         let meta = Meta { datacenter: Some(primary.to_owned()), token: Some(token), hops: 1, ..Meta::default() };
         let gateways = &inner.gateways;

@@ -23,6 +23,7 @@ use tonic::body::Body;
 
 use super::freshness::{Freshness, SILENCE, is_late};
 use super::last_known::LastKnown;
+use super::token::{self, TokenVersion};
 use super::topic::{Next, Position, Topic};
 use super::wire::Splitter;
 use super::{ViewKey, wire};
@@ -134,6 +135,8 @@ impl Shared {
 struct Inner {
     /// Calls to other datacenters.
     away: Door,
+    /// The servers of this datacenter, which resolve tokens; `None`: access control is off.
+    servers: Option<Door>,
     topics: Mutex<HashMap<ViewKey, Arc<Shared>>>,
     subscribers: AtomicUsize,
     bytes: Mutex<KeptBytes>,
@@ -173,13 +176,27 @@ fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
 }
 
 impl ViewMultiplexer {
-    pub(crate) fn new(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken) -> Self {
-        Self::with_clock(away, bounds, tasks, stop, causeway_certs::clock::now)
+    pub(crate) fn new(
+        away: Door,
+        servers: Option<Door>,
+        bounds: Bounds,
+        tasks: Tasks,
+        stop: CancellationToken,
+    ) -> Self {
+        Self::with_clock(away, servers, bounds, tasks, stop, causeway_certs::clock::now)
     }
 
-    fn with_clock(away: Door, bounds: Bounds, tasks: Tasks, stop: CancellationToken, clock: fn() -> Instant) -> Self {
+    fn with_clock(
+        away: Door,
+        servers: Option<Door>,
+        bounds: Bounds,
+        tasks: Tasks,
+        stop: CancellationToken,
+        clock: fn() -> Instant,
+    ) -> Self {
         Self(Arc::new(Inner {
             away,
+            servers,
             topics: Mutex::default(),
             subscribers: AtomicUsize::new(0),
             bytes: Mutex::default(),
@@ -212,7 +229,10 @@ impl ViewMultiplexer {
             let request = http::Request::from_parts(head.clone(), Body::new(Full::new(ask.clone())));
             inner.away.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
         };
-        let Some(key) = ViewKey::of(&meta, &ask) else { return alone(&ask).await };
+        let Some(mut key) = ViewKey::of(&meta, &ask) else { return alone(&ask).await };
+        if let Some(servers) = &inner.servers {
+            key.version = Box::pin(token::resolve(servers, meta.token.as_deref())).await;
+        }
         let Some((seat, begun)) = inner.subscribe(&key)? else { return alone(&ask).await };
         let content_with = meta.last_known.map(|most| (key.clone(), most));
         if begun {
@@ -405,6 +425,8 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
     };
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
     match Reason::of(&status) {
+        // It could not be told later whether such a token was deleted or changed.
+        _ if key.version == TokenVersion::Unknown => {}
         Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
             let heard = lock(&shared.freshness).confirmed;
             lock(&inner.last_known).learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
@@ -680,7 +702,8 @@ mod tests {
             async move { Ok(response.await.unwrap()) }
         });
         let bounds = Bounds { topics: 1, subscribers: 4, bytes: 1 << 20 };
-        let views = ViewMultiplexer::with_clock(away, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
+        let views =
+            ViewMultiplexer::with_clock(away, None, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
         (views, Server(asked))
     }
 

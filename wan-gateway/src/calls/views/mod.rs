@@ -7,11 +7,14 @@
 pub(crate) mod driver;
 mod freshness;
 mod last_known;
+mod token;
 pub mod topic;
 pub mod wire;
 
 use bytes::Bytes;
 use causeway_proto::meta::Meta;
+
+use self::token::TokenVersion;
 
 /// Identifies a shared stream; subscriptions with equal keys receive the same events.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -19,6 +22,8 @@ pub(crate) struct ViewKey {
     pub(crate) datacenter: String,
     /// ACL token, which may affect what is visible.
     token: Option<String>,
+    /// Its permissions when the stream was requested. Once they change, the token gets nothing that was read before.
+    version: TokenVersion,
     /// The encoded request, which names the topic.
     ask: Bytes,
 }
@@ -27,7 +32,12 @@ impl ViewKey {
     /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message or names no datacenter.
     pub(crate) fn of(meta: &Meta, ask: &Bytes) -> Option<Self> {
         let datacenter = meta.datacenter.clone()?;
-        (ask.len() >= wire::PREFIX).then(|| Self { datacenter, token: meta.token.clone(), ask: ask.clone() })
+        (ask.len() >= wire::PREFIX).then(|| Self {
+            datacenter,
+            token: meta.token.clone(),
+            version: TokenVersion::Unchecked,
+            ask: ask.clone(),
+        })
     }
 }
 

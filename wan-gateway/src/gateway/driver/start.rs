@@ -382,7 +382,8 @@ impl Common {
         let bounds = Bounds { topics: limits.views, subscribers: limits.view_subscribers, bytes: limits.view_bytes };
         let removed = self.removals.removed();
         let remote = remote_door(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(secrets), removed);
-        ViewMultiplexer::new(remote, bounds, self.context.tasks.clone(), self.context.stop.clone())
+        let servers = self.config.access.is_some().then(|| self.servers.clone());
+        ViewMultiplexer::new(remote, servers, bounds, self.context.tasks.clone(), self.context.stop.clone())
     }
 
     /// Starts to accept connections, where there are sockets for that.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::coalesce::QueryKey;
-use crate::acl::TokenIdentity;
+use crate::acl::Permissions;
 use crate::http::message::reply::BufferedReply;
 
 /// Limits on the stored responses, in bytes and in number. The least recently used one is evicted.
@@ -19,8 +19,8 @@ const MAX_ANSWERS: usize = 4096;
 
 struct Entry {
     answer: BufferedReply,
-    /// Identity that it was read with; `None`: access control is off.
-    who: Option<Arc<TokenIdentity>>,
+    /// Permissions that it was read with; `None`: access control is off.
+    who: Option<Permissions>,
     at: Instant,
     /// Sequence number of its last use; the key in `by_use`.
     used: u64,
@@ -43,7 +43,12 @@ impl Answers {
         }
     }
 
-    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, who: Option<Arc<TokenIdentity>>) {
+    /// The stored response, whoever may read it.
+    fn peek(&self, read: &QueryKey) -> Option<BufferedReply> {
+        self.entries.get(read).map(|entry| entry.answer.clone())
+    }
+
+    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, who: Option<Permissions>) {
         self.remove(&read);
         if answer.size() > MAX_BYTES / 4 {
             return;
@@ -64,10 +69,13 @@ impl Answers {
         &mut self,
         now: Instant,
         read: &QueryKey,
-        who: Option<&TokenIdentity>,
+        who: Option<&Permissions>,
         most: Duration,
     ) -> Option<(BufferedReply, Duration)> {
-        let entry = self.entries.get_mut(read).filter(|entry| entry.who.as_deref() == who)?;
+        let entry = self.entries.get_mut(read).filter(|entry| match (&entry.who, who) {
+            (Some(then), Some(now)) => then.are_same(now),
+            (then, now) => then.is_none() && now.is_none(),
+        })?;
         let age = now.saturating_duration_since(entry.at);
         self.uses += 1;
         if let Some(read) = self.by_use.remove(&entry.used) {
@@ -81,7 +89,8 @@ impl Answers {
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "any instant does")]
 mod tests {
-    use causeway_proto::access::{Authorizer, DefaultPolicy, Ruleset};
+    use causeway_proto::access::ResolvedToken;
+    use causeway_proto::acl::ResolveReply;
 
     use super::*;
     use crate::http::message::params::Params;
@@ -98,13 +107,16 @@ mod tests {
     #[test]
     fn an_answer_is_for_the_same_rights_and_not_for_ever() {
         let (mut answers, t) = (Answers::default(), Instant::now());
-        let authorizer = Authorizer::new(&Ruleset::default(), DefaultPolicy::Deny);
         let who = |accessor: &str| {
-            Arc::new(TokenIdentity { accessor: accessor.to_owned(), local: false, authorizer: authorizer.clone() })
+            let token = Arc::new(ResolvedToken::new(ResolveReply {
+                accessor_id: accessor.to_owned(),
+                ..ResolveReply::default()
+            }));
+            Permissions { here: Arc::clone(&token), elsewhere: token }
         };
         answers.keep(t, read("a"), answer(1), Some(who("ann")));
         let later = t + Duration::from_secs(60);
-        let mut get = |who: Option<&TokenIdentity>, most| {
+        let mut get = |who: Option<&Permissions>, most| {
             answers.get(later, &read("a"), who, Duration::from_secs(most)).map(|(_, age)| age.as_secs())
         };
         assert_eq!(get(Some(&who("ann")), 60), Some(60));
