@@ -40,6 +40,9 @@ const POLITE: Duration = Duration::from_millis(300);
 /// Time after its deadline when an attempt without a result counts as failed.
 const SLACK: Duration = Duration::from_secs(2);
 
+/// Addresses that are dialled at a time for the gateways of one datacenter that never answered, and may be invented.
+pub(super) const NEW_ADDRESSES: usize = 4;
+
 /// Head start of QUIC over TCP.
 const BEFORE_TCP: Duration = Duration::from_millis(300);
 /// Interval at which each transport is restarted within an attempt during an outage. QUIC resends its first packet only after 0.3, 0.9 and
@@ -248,12 +251,32 @@ impl Dialing {
         Effect::Dial {
             key: self.target.key.clone(),
             attempt,
-            addresses: self.target.addresses.clone(),
+            addresses: self.addresses(),
             expect: self.target.learnt.as_ref().map(|(dc, _)| dc.clone()),
             gateway: self.target.learnt.as_ref().map(|(_, gateway)| gateway.clone()),
             ways: self.transports(),
             deadline: self.deadline,
         }
+    }
+
+    /// Whether the target is only known from gossip, and may be invented.
+    fn is_unproven(&self) -> bool {
+        self.target.learnt.is_some() && !self.answered
+    }
+
+    /// The addresses of the next attempt, or of the one in flight. Those of an unproven target take turns.
+    fn addresses(&self) -> Vec<String> {
+        let all = &self.target.addresses;
+        if !self.is_unproven() || all.len() <= NEW_ADDRESSES {
+            return all.clone();
+        }
+        let first = (self.failures as usize % all.len()) * NEW_ADDRESSES % all.len();
+        all.iter().cycle().skip(first).take(NEW_ADDRESSES).cloned().collect()
+    }
+
+    /// The part of [`NEW_ADDRESSES`] that an attempt takes.
+    pub(super) fn new_addresses(&self) -> usize {
+        if self.is_unproven() { self.target.addresses.len().min(NEW_ADDRESSES) } else { 0 }
     }
 
     /// Transports to race. QUIC has a head start, unless another one connected last or the last attempt failed.
@@ -294,7 +317,7 @@ impl Dialing {
         let outage = *self.outage.get_or_insert(now);
         let silent = now.saturating_duration_since(outage);
         let max = match silent {
-            _ if self.target.learnt.is_some() && !self.answered => (silent / 4).clamp(PAUSE_NEW, PAUSE_NEVER),
+            _ if self.is_unproven() => (silent / 4).clamp(PAUSE_NEW, PAUSE_NEVER),
             _ if silent < OLD => PAUSE_MAX,
             _ => PAUSE_OLD,
         };

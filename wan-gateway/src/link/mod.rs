@@ -985,7 +985,10 @@ impl Links {
     /// Starts attempts in this order; those beyond a limit stay queued.
     fn start(&mut self, now: Instant, ready: impl Iterator<Item = String>) {
         let (mut all, mut new, mut each) = (0, 0, BTreeMap::<String, usize>::new());
-        for (datacenter, answered) in self.dialings.values().filter_map(Dialing::under_way) {
+        let mut new_addresses = BTreeMap::<String, usize>::new();
+        for dialing in self.dialings.values() {
+            let Some((datacenter, answered)) = dialing.under_way() else { continue };
+            *new_addresses.entry(datacenter.to_owned()).or_default() += dialing.new_addresses();
             all += 1;
             new += usize::from(!answered);
             *each.entry(datacenter.to_owned()).or_default() += 1;
@@ -993,11 +996,14 @@ impl Links {
         for key in ready {
             let Some(dialing) = self.dialings.get_mut(&key) else { continue };
             if let Some((datacenter, _)) = dialing.target.learnt.clone() {
+                let addresses = new_addresses.entry(datacenter.clone()).or_default();
                 let there = each.entry(datacenter).or_default();
+                let wanted = dialing.new_addresses();
+                let is_full = *there >= DIALS_EACH || wanted > 0 && *addresses + wanted > dial::NEW_ADDRESSES;
                 let answered = dialing.ready(now).is_some_and(|(answered, _)| answered);
-                if all >= DIALS || *there >= DIALS_EACH || !answered && new >= DIALS_NEW {
+                if all >= DIALS || is_full || !answered && new >= DIALS_NEW {
                     if dialing.queue()
-                        && *there >= DIALS_EACH
+                        && is_full
                         && let Some(datacenter) = dialing.datacenter()
                     {
                         self.effects.push(Effect::Queued(datacenter.to_owned()));
@@ -1007,6 +1013,7 @@ impl Links {
                 all += 1;
                 new += usize::from(!answered);
                 *there += 1;
+                *addresses += wanted;
             }
             dialing.start(now, &mut self.attempts);
             self.effects.push(dialing.effect());

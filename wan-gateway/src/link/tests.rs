@@ -673,6 +673,28 @@ fn gateways_that_never_answer_are_dialled_a_few_at_a_time_and_ever_less_often() 
     assert!(dials(vec![target("b:1")], ms(600_000)).2.len() > 200);
 }
 
+#[test]
+fn addresses_of_gateways_that_never_answered_are_dialled_in_turns() {
+    let with_addresses = |gateway: &str| Target {
+        addresses: (0..15).map(|n| format!("{gateway}-{n}:1")).collect(),
+        ..learnt("b", gateway)
+    };
+    let many = (0..100).map(|n| with_addresses(&format!("g{n}"))).collect();
+    assert_eq!(dials(many, ms(60_000)).1, 1, "one attempt takes all addresses that a datacenter may have dialled");
+
+    let (mut links, t0) = start();
+    links.handle(t0, Event::Targets(vec![with_addresses("g")]));
+    let mut dialled = std::collections::BTreeSet::new();
+    run(&mut links, t0, t0 + ms(10_000), |links, now, effect| {
+        if let Effect::Dial { key, attempt, addresses, .. } = effect {
+            assert_eq!(addresses.len(), dial::NEW_ADDRESSES);
+            dialled.extend(addresses);
+            links.handle(now, Event::DialFailed { key, attempt, why: "no answer".into() });
+        }
+    });
+    assert_eq!(dialled.len(), 15);
+}
+
 /// A datacenter that was linked before is linked again as soon as it is back, whatever gateways were invented meanwhile.
 #[test]
 fn made_up_gateways_keep_no_known_one_waiting() {
