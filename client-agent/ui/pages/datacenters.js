@@ -78,7 +78,7 @@ export function Datacenters() {
   const at = Date.parse(time);
   const { all, answer, history } = useThen(from === config.datacenter ? '' : from, at);
   const own = useFederation().all;
-  const writes = useMayWrite('operator');
+  const admits = [useMayWrite('operator'), useMayWrite('acl')].every(Boolean);
   const [adding, add] = useState(false);
   const gateway = from ? '' : answer?.data?.Gateway;
   const rows = [...all].sort((a, b) => byTone(tone(a), tone(b)));
@@ -95,7 +95,7 @@ export function Datacenters() {
       <label class="field">at
         <input type="range" min=${-BACK} max="0" value=${-minutes} aria-valuetext=${minutes ? `${minutes} minutes ago` : 'now'} onInput=${(/** @type {any} */ event) => back(-event.target.value)} />
         <output>${minutes ? `${minutes} min ago` : 'now'}</output></label>`}
-      ${writes && !from && html`<button type="button" onClick=${() => add(true)}>Add a datacenter</button>`}</header>
+      ${admits && !from && html`<button type="button" onClick=${() => add(true)}>Add a datacenter</button>`}</header>
     ${!Number.isNaN(at) && html`<p class="note warn">As it was at ${new Date(at).toLocaleString()}. <button type="button" onClick=${() => back(0)}>Show it as it is</button></p>`}
     ${from && answer && !answer.data
       ? html`<p class="note" role="alert">${from} does not tell how it sees the others: ${answer.error}</p>`

@@ -1,5 +1,6 @@
 //! `/v1/federation/*`: the datacenters that this one knows, and commands for the gateway.
 
+mod admission;
 mod connections;
 mod renewal;
 mod replicas;
@@ -186,6 +187,7 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
     if datacenter.is_empty() {
         return Err(Failure::bad("Missing Datacenter: the name that the new datacenter will have"));
     }
+    admission::must_certify(call, &datacenter).await?;
     let lifetime = match fields.text("Expires").map_err(malformed)?.as_str() {
         "" => None,
         text => Some(duration::parse(text).map_err(|e| Failure::bad(format!("Expires {text:?}: {e}")))?),
@@ -236,6 +238,7 @@ pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn readmit(call: &Call<'_>) -> Result<Reply, Failure> {
+    admission::must_admit(call)?;
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
     let done = port.readmit(datacenter, call.params.has("old-certificates")).await?;
