@@ -238,7 +238,7 @@ pub(crate) fn of_datacenter(leaf: &CertificateDer<'_>, domain: &str, own: &str) 
 }
 
 /// Datacenters in which a certificate has roles, in lower case.
-pub(crate) fn datacenters_of(leaf: &CertificateDer<'_>, domain: &str) -> Vec<String> {
+pub fn datacenters_of(leaf: &CertificateDer<'_>, domain: &str) -> Vec<String> {
     let domain = domain.to_ascii_lowercase();
     let names = dns_names(leaf);
     let mut has: Vec<String> =

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 
 use causeway_agent::http::call::backend::Notice;
 use causeway_certs::agents::renewal;
-use causeway_certs::files;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
+use causeway_certs::{files, succession};
 use causeway_proto::backoff;
 use causeway_proto::door::Door;
 use causeway_proto::federation::directory_client::DirectoryClient;
@@ -45,13 +45,58 @@ pub(super) fn start(shared: &Shared, door: &Door) -> Notice {
         let Some(file) = material.files().cert.filter(|file| Some(file) != made) else { continue };
         // Certificates without a role in the federation are managed by other tools.
         if !material.identities().is_empty() && known.insert(file) {
-            shared.spawn(keep(Arc::clone(material), door.clone()));
+            shared.spawn(keep(Certificate::InUse(Arc::clone(material)), door.clone()));
         }
+    }
+    if let Some(command_line) = CommandLine::of(shared) {
+        shared.spawn(keep(Certificate::CommandLine(command_line), door.clone()));
     }
     let notice = Notice::default();
     let all = [&materials.rpc, &materials.gateway, &materials.https, &materials.dns].into_iter().flatten().cloned();
     shared.spawn(announce(plan.node_name.clone(), all.collect(), shared.to_do.subscribe(), Arc::clone(&notice)));
     notice
+}
+
+/// The command line's certificate, which `federation create` and `federation join` write beside that of the servers.
+#[derive(Clone)]
+pub(super) struct CommandLine {
+    server: Arc<Material>,
+    /// File name without `.pem`.
+    name: String,
+}
+
+impl CommandLine {
+    /// `None`: this node is no server, or has no certificate.
+    pub(super) fn of(shared: &Shared) -> Option<Self> {
+        let plan = &shared.plan;
+        let server = shared.materials.rpc.clone().filter(|_| plan.server)?;
+        Some(Self { server, name: format!("{}-cli-{}-0", plan.datacenter, plan.domain) })
+    }
+
+    /// Reads its files, which the node does not need, and which operators may add or remove at any time. `None`: they are missing or
+    /// cannot be used.
+    pub(super) async fn load(&self) -> Option<Arc<Material>> {
+        let Self { server, name } = self.clone();
+        let load = move || {
+            let Files { ca, cert: Some(own), .. } = server.files() else { return None };
+            let [cert, key] = ["", "-key"].map(|suffix| own.with_file_name(format!("{name}{suffix}.pem")));
+            if !cert.exists() {
+                return None;
+            }
+            Material::load(Files { ca, cert: Some(cert), key: Some(key) }, server.domain())
+                .inspect_err(
+                    |error| tracing::warn!(%error, "cannot read the command line's certificate, so it is not renewed"),
+                )
+                .ok()
+        };
+        tokio::task::spawn_blocking(load).await.ok().flatten()
+    }
+}
+
+/// A certificate that this node keeps valid.
+enum Certificate {
+    InUse(Arc<Material>),
+    CommandLine(CommandLine),
 }
 
 /// Updates the notice for operators: `to_do`, otherwise the certificate that expires first.
@@ -79,9 +124,17 @@ async fn announce(
     }
 }
 
-async fn keep(material: Arc<Material>, door: Door) {
+async fn keep(certificate: Certificate, door: Door) {
     let (mut failures, mut told) = (0, String::new());
     loop {
+        let material = match &certificate {
+            Certificate::InUse(material) => Some(Arc::clone(material)),
+            Certificate::CommandLine(command_line) => command_line.load().await,
+        };
+        let Some(material) = material else {
+            tokio::time::sleep(LOOK).await;
+            continue;
+        };
         let due = renewal(material.not_before(), material.not_after());
         let now = SystemTime::now();
         let valid = material.not_after().duration_since(now).unwrap_or_default();
@@ -93,7 +146,7 @@ async fn keep(material: Arc<Material>, door: Door) {
             tokio::time::sleep(left.min(LOOK)).await;
             continue;
         }
-        match renew(&material, &door).await {
+        match renew(&material, &door, None).await {
             Ok(()) => tracing::info!(%material, "renewed a certificate"),
             Err(why) => {
                 let why = why.to_string();
@@ -111,7 +164,7 @@ async fn keep(material: Arc<Material>, door: Door) {
 /// Reason of a failed renewal.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RenewError {
-    /// No gateway has the authority's key: an operator must renew the certificate.
+    /// No gateway has the authority's key, or none renews such a certificate: an operator must do it.
     #[error("{0}")]
     NoKey(String),
     /// A temporary error.
@@ -125,8 +178,8 @@ impl From<String> for RenewError {
     }
 }
 
-/// Renews a certificate, and replaces its file.
-pub(super) async fn renew(material: &Arc<Material>, door: &Door) -> Result<(), RenewError> {
+/// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see [`succession`].
+pub(super) async fn renew(material: &Arc<Material>, door: &Door, voucher: Option<&[u8]>) -> Result<(), RenewError> {
     let files = material.files();
     let (Some(cert), Some(key)) = (files.cert.clone(), files.key.clone()) else {
         return Err("no certificate is configured".to_owned().into());
@@ -134,7 +187,8 @@ pub(super) async fn renew(material: &Arc<Material>, door: &Door) -> Result<(), R
     let certificate = material.shown();
     let pem = tokio::fs::read_to_string(&key).await.map_err(|e| format!("{}: {e}", key.display()))?;
     let request = KeyRequest::new(Some(&pem)).map_err(|e| format!("{}: {e}", key.display()))?;
-    let mut renewed = ask(door, &RenewRequest { certificate, csr: request.csr }).await?;
+    let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
+    let mut renewed = ask(door, &RenewRequest { certificate, csr: request.csr, proof }).await?;
     if cert == key {
         renewed.push_str(&request.key_pem);
     }
@@ -163,7 +217,8 @@ async fn ask(door: &Door, request: &RenewRequest) -> Result<String, RenewError> 
         match timeout(TIME, directory.renew(meta.request(request.clone()))).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
             Ok(Err(status)) => {
-                nobody &= Reason::of(&status) == Reason::NoPath;
+                // Gateways of release 0.2.0 find the command line's certificate invalid.
+                nobody &= matches!(Reason::of(&status), Reason::NoPath | Reason::Invalid);
                 refused.push(format!("{at}: {}", status.message()));
             }
             Err(_) => {
@@ -218,16 +273,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_renewed_file_keeps_its_group() {
         let dir = std::env::temp_dir().join(format!("causeway-renewal-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
         let made = causeway_certs::tls::issue_for_dev(&dir, "consul", &["dc1"]).unwrap().remove(0).agent;
         let cert = made.cert.clone().unwrap();
         let group = 12_345;
-        if std::os::unix::fs::chown(&cert, None, Some(group)).is_err() {
-            eprintln!("skipped: only root can give a file to any group");
-            return;
-        }
+        std::os::unix::fs::chown(&cert, None, Some(group)).expect("only root can give a file to any group");
         let renewed = std::fs::read_to_string(&cert).unwrap() + "\n";
         let material = Material::load(made.clone(), "consul").unwrap();
         take(&material, &made, &cert, &renewed).unwrap();

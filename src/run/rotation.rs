@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::reload::Reloader;
-use super::renewal::RenewError;
+use super::renewal::{CommandLine, RenewError};
 use super::{acl, gateway, renewal};
 use crate::options::table as t;
 use crate::plan::Plan;
@@ -82,14 +82,19 @@ impl Rotation {
 
     /// Materials whose certificate this authority issued. They must be renewed before it is removed, by hand if no gateway can: without
     /// the authority they no longer load. Excludes agents' certificates from the servers, which have another authority.
-    fn issued_by(&self, authority: &CertificateDer<'_>) -> Vec<Arc<Material>> {
+    async fn issued_by(&self, authority: &CertificateDer<'_>) -> Vec<Arc<Material>> {
+        let mut all = self.materials();
+        if let Some(command_line) = CommandLine::of(&self.reloader.shared) {
+            all.extend(command_line.load().await);
+        }
+
         let made = self.reloader.shared.plan.asks.as_ref().map(|asks| &asks.file);
         let counts = |material: &Arc<Material>| {
             material.is_issued_by(authority)
                 && (!material.identities().is_empty() || material.trusts(authority))
                 && material.files().cert.as_ref() != made
         };
-        self.materials().into_iter().filter(counts).collect()
+        all.into_iter().filter(counts).collect()
     }
 
     /// Reloads changed files of authorities.
@@ -133,7 +138,7 @@ impl Rotation {
     }
 
     /// Renews certificates in the background, unless a renewal is in progress.
-    fn renew(&self, materials: Vec<Arc<Material>>) {
+    fn renew(&self, materials: Vec<Arc<Material>>, voucher: Vec<u8>) {
         if self.renewing.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -142,7 +147,7 @@ impl Rotation {
         self.reloader.shared.spawn(async move {
             let (mut known, mut nobody) = (BTreeSet::new(), false);
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
-                match renewal::renew(&material, &door).await {
+                match renewal::renew(&material, &door, Some(&voucher)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
                     Err(why) => {
                         nobody |= matches!(why, RenewError::NoKey(_));
@@ -186,7 +191,7 @@ impl Rotation {
         let done = match step {
             Step::Unspecified => return Err(KeyringError::Unsigned),
             Step::Trust => trusting.iter().all(|material| material.trusts(&new)),
-            Step::Renew => self.issued_by(&old).is_empty(),
+            Step::Renew => self.issued_by(&old).await.is_empty(),
             Step::Retire => trusting.is_empty(),
         };
         if done {
@@ -208,7 +213,7 @@ impl Rotation {
                 return Err(KeyringError::OldKey);
             }
         }
-        let of = self.issued_by(&old);
+        let of = self.issued_by(&old).await;
         let rewritten = match step {
             Step::Trust => {
                 let pem = String::from_utf8(change.new.clone()).map_err(|_| KeyringError::Unsigned)?;
@@ -217,7 +222,7 @@ impl Rotation {
             Step::Retire if of.is_empty() => self.rewrite(move |text| succession::remove(text, &old)).await,
             _ => {
                 let pending = self.pending(&of);
-                self.renew(of);
+                self.renew(of, change.voucher.clone());
                 return Err(pending);
             }
         };

@@ -275,7 +275,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
             count += 1;
         }
     }
-    assert_eq!(count, 4, "of the server and of the gateway, with their keys: {told}");
+    assert_eq!(count, 6, "of the server, the gateway and the command line, with their keys: {told}");
     let done = site.run(rotate);
     assert!(done.contains("dc1: 1 members trust the new authority alone"), "{done}");
     site.run("causeway kv get hello");

@@ -157,7 +157,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
     let made = run(&strange, &format!("causeway federation create dc3={} dc1={}", at(4), at(1)));
     assert!(made.status.success(), "{}", said(&made));
     let no_certificate = "unset CONSUL_CLIENT_CERT CONSUL_CLIENT_KEY;";
-    let file = |name: &str| strange.join(format!("dc1/dc1-server-consul-0{name}.pem")).display().to_string();
+    let file = |name: &str| strange.join(format!("dc1/dc1-cli-consul-0{name}.pem")).display().to_string();
     let other = format!("CONSUL_CLIENT_CERT={} CONSUL_CLIENT_KEY={}", file(""), file("-key"));
     for how in [no_certificate, other.as_str()] {
         for text in ask(how) {

@@ -27,6 +27,13 @@ impl Authority {
         self.reissue(certificate, csr, domain, now)
     }
 
+    /// Whether this authority signed the certificate, which may have expired since.
+    pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
+        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+        let valid_from = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
+        self.accepts(certificate, SystemTime::UNIX_EPOCH + Duration::from_secs(valid_from)).is_ok()
+    }
+
     /// As [`Authority::renew`], for a certificate that the caller has verified, and that another authority may have issued.
     pub fn reissue(
         &self,
@@ -46,7 +53,7 @@ impl Authority {
     }
 }
 
-/// The command that creates a similar certificate; `None`: it names no server, gateway or agent of the domain.
+/// The command that creates a similar certificate; `None`: it names no server, gateway, agent or command line of the domain.
 pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let subject = subject(der, &certificate, domain).ok()?;
@@ -76,9 +83,6 @@ fn life(certificate: &X509Certificate<'_>) -> Duration {
 
 /// Reads the subject of a certificate.
 fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: &str) -> Result<Subject, IssueError> {
-    let Some(identity) = verify::identities_of(der, domain).into_iter().next() else {
-        return Err(IssueError(format!("the certificate names no server, gateway or agent of {domain}")));
-    };
     let (mut additional_dns, mut additional_ips) = (Vec::new(), Vec::new());
     if let Ok(Some(names)) = certificate.subject_alternative_name() {
         for name in &names.value.general_names {
@@ -89,12 +93,25 @@ fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: 
             }
         }
     }
-    let kind = match identity.role {
-        Role::Server => Kind::Server,
-        Role::Gateway => Kind::Gateway,
-        Role::Agent => Kind::Client,
+
+    let domain = domain.to_ascii_lowercase();
+    let of_node = verify::identities_of(der, &domain).into_iter().next().map(|identity| {
+        let kind = match identity.role {
+            Role::Server => Kind::Server,
+            Role::Gateway => Kind::Gateway,
+            Role::Agent => Kind::Client,
+        };
+        (kind, identity.datacenter)
+    });
+    let of_command_line = || {
+        let is_named = |datacenter: &String| {
+            additional_dns.iter().any(|name| name.eq_ignore_ascii_case(&format!("cli.{datacenter}.{domain}")))
+        };
+        verify::datacenters_of(der, &domain).into_iter().find(is_named).map(|datacenter| (Kind::Cli, datacenter))
     };
-    let (datacenter, domain) = (identity.datacenter, identity.domain);
+    let Some((kind, datacenter)) = of_node.or_else(of_command_line) else {
+        return Err(IssueError(format!("the certificate names no server, gateway, agent or command line of {domain}")));
+    };
     Ok(Subject { kind, datacenter, domain, node: None, additional_dns, additional_ips })
 }
 
@@ -181,7 +198,7 @@ mod tests {
         assert_eq!(said.as_deref(), Some(wanted));
         let said = of(Kind::Client, "example", &[], &[]);
         assert_eq!(said.as_deref(), Some("causeway tls cert create -client -dc dc2 -domain example"));
-        assert_eq!(of(Kind::Cli, "consul", &[], &[]), None);
+        assert_eq!(of(Kind::Cli, "consul", &[], &[]).as_deref(), Some("causeway tls cert create -cli -dc dc2"));
     }
 
     /// Simulates weekly renewals from `federation create` to the expiry of the authority.

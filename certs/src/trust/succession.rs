@@ -1,14 +1,20 @@
 //! Rotation of the authority: first all members trust both, then the new one issues all certificates, then the old one is no longer
 //! trusted. The old authority signs each step; files of authorities are edited as text. Pure.
+//!
+//! The old key may be stolen, so a certificate of the old authority does not suffice to get one of the new. Each datacenter receives a
+//! [`voucher`] that is derived from the new key, and passes it to its members by gossip. A member adds a [`proof`] of it to its request.
 
+use ring::hmac;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::material::Material;
 use super::signed_statement::{self, Signature};
 use crate::issue::authority::{Authority, IssueError};
+use crate::verify::datacenters_of;
 
 const PURPOSE: &str = "successor of the authority";
+const VOUCHERS: &str = "vouchers for renewals";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
@@ -25,6 +31,26 @@ pub fn sign(authority: &Authority, step: i32, old: &[u8], new: &[u8]) -> Result<
 /// Whether a trusted authority signed the step.
 pub fn verify(material: &Material, step: i32, old: &[u8], new: &[u8], signature: &Signature) -> bool {
     signed_statement::verify(material, PURPOSE, &body(step, old, new), signature)
+}
+
+/// The secret with which members of a datacenter have their certificates renewed by this new authority.
+pub fn voucher(new: &Authority, datacenter: &str) -> Vec<u8> {
+    let key = signed_statement::derived(new, VOUCHERS);
+    hmac::sign(&key, datacenter.to_ascii_lowercase().as_bytes()).as_ref().to_vec()
+}
+
+/// Proves that the holder of a voucher wants this certificate (DER) renewed. The proof is useless for any other certificate, so it may
+/// be sent to every datacenter in search of the authority's key.
+pub fn proof(voucher: &[u8], certificate: &[u8]) -> Vec<u8> {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, voucher), certificate).as_ref().to_vec()
+}
+
+/// Whether the certificate names exactly one datacenter, and the proof was made for it with that datacenter's voucher.
+pub fn is_vouched_for(new: &Authority, certificate: &CertificateDer<'_>, domain: &str, proof: &[u8]) -> bool {
+    let datacenters = datacenters_of(certificate, domain);
+    let [datacenter] = datacenters.as_slice() else { return false };
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &voucher(new, datacenter));
+    hmac::verify(&key, certificate.as_ref(), proof).is_ok()
 }
 
 /// Parses a PEM file with exactly one certificate; `None`: none or several.

@@ -140,7 +140,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
     for ((site, own), config) in sites.iter().zip(&secrets).zip(servers(&sites, &secrets)) {
         let dir = Path::new(&site.name);
         write(&dir.join(site.ca()), &ca)?;
-        for kind in [Kind::Server, Kind::Gateway] {
+        for kind in [Kind::Server, Kind::Gateway, Kind::Cli] {
             let ips = site.machines.iter().filter_map(|(host, _)| host.parse().ok()).collect();
             let options = CertOptions {
                 datacenter: site.name.clone(),

@@ -152,7 +152,7 @@ impl Site {
         config
     }
 
-    /// Environment variables for the command line. It uses the server's certificate, which the agent renews.
+    /// Environment variables for the command line. The servers renew its certificate, which they find beside their own.
     pub(super) fn env(&self) -> String {
         let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS);
         let mut place = format!("{}{}", self.dir, self.name);
@@ -162,7 +162,7 @@ impl Site {
         let mut locate = String::new();
         if self.dir.is_empty() {
             // bash and zsh tell a file that is sourced where it lies; other shells look in the working directory.
-            let [own, _] = self.pair("server");
+            let [own, _] = self.pair("cli");
             locate = format!(
                 "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && pwd)\n\
                  [ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
@@ -170,7 +170,7 @@ impl Site {
             place = "$causeway_dir".to_owned();
         }
         let file = |of: &str| format!("\"{place}/{of}\"");
-        let (ca, [cert, key]) = (file(&self.ca()), self.pair("server").map(|of| file(&of)));
+        let (ca, [cert, key]) = (file(&self.ca()), self.pair("cli").map(|of| file(&of)));
         let token = if self.access.is_some() {
             format!("export CONSUL_HTTP_TOKEN_FILE={}\n", file("token"))
         } else {

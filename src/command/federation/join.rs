@@ -135,11 +135,10 @@ impl<'a> Machine<'a> {
     fn redeem(&self) -> Result<(Keys, JoinGrant), FederationError> {
         let pending = self.out.join(PENDING);
         let was_there = self.out.exists();
-        let kept = Kind::ALL.iter().map(|kind| std::fs::read_to_string(pending_key(&pending, *kind)).ok());
-        let kept: Option<Vec<String>> = kept.collect();
-        let keys = Keys::new(kept.as_deref())?;
-        for (kind, key) in Kind::ALL.iter().zip(&keys.0) {
-            write(&pending_key(&pending, *kind), &key.key_pem)?;
+        let kept: Vec<String> = pending_keys(&pending).map_while(|path| std::fs::read_to_string(path).ok()).collect();
+        let keys = Keys::new(Some(&kept))?;
+        for (path, key) in pending_keys(&pending).zip(&keys.0) {
+            write(&path, &key.key_pem)?;
         }
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -175,15 +174,25 @@ impl<'a> Machine<'a> {
     }
 }
 
-fn pending_key(pending: &Path, kind: Kind) -> PathBuf {
-    pending.join(format!("{}.pem", kind.as_str()))
+/// Files of the keys, in the order of [`Keys`].
+fn pending_keys(pending: &Path) -> impl Iterator<Item = PathBuf> {
+    let names = Kind::ALL.into_iter().map(Kind::as_str).chain(["cli"]);
+    names.map(move |name| pending.join(format!("{name}.pem")))
+}
+
+/// Certificate and key for the command line, in PEM format. Gateways of earlier releases issue none, and the agent's serves instead.
+fn command_line<'a>(keys: &'a Keys, granted: &'a JoinGrant) -> Option<[&'a str; 2]> {
+    let mut roles = Kind::ALL.iter().zip(granted.certificates.iter().zip(&keys.0));
+    let of_agent = roles.find(|(kind, _)| **kind == Kind::Agent).map(|(_, pair)| pair);
+    let (certificate, key) = granted.cli_certificate.as_ref().zip(keys.command_line()).or(of_agent)?;
+    Some([certificate.as_str(), key.key_pem.as_str()])
 }
 
 /// Removes the keys stored for another attempt, and nothing else: the folder may have other files of the operator.
 fn forget_keys(pending: &Path) {
     // Best effort: another attempt would reuse them.
-    for kind in Kind::ALL {
-        let _ = std::fs::remove_file(pending_key(pending, kind));
+    for path in pending_keys(pending) {
+        let _ = std::fs::remove_file(path);
     }
     let _ = std::fs::remove_dir(pending);
 }
@@ -222,7 +231,7 @@ mod tests {
     fn keys_are_forgotten_and_files_of_others_are_not() {
         let dir = std::env::temp_dir().join(format!("causeway-pending-{}", std::process::id()));
         let pending = dir.join(PENDING);
-        let keep = || Kind::ALL.iter().for_each(|kind| write(&pending_key(&pending, *kind), "key").unwrap());
+        let keep = || pending_keys(&pending).for_each(|path| write(&path, "key").unwrap());
         keep();
         forget_keys(&pending);
         assert!(!pending.exists());

@@ -1,4 +1,4 @@
-//! Renews certificates of servers, gateways and agents of any datacenter, at a gateway with the authority's key.
+//! Renews certificates of servers, gateways, agents and command lines of any datacenter, at a gateway with the authority's key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use arc_swap::ArcSwap;
 use causeway_certs::authority::CurrentAuthority;
 use causeway_certs::issue_time::not_earlier;
 use causeway_certs::material::Material;
-use causeway_certs::verify::peer_identities;
+use causeway_certs::succession;
+use causeway_certs::verify::{datacenters_of, peer_identities};
 use causeway_proto::federation::v1::{RenewReply, RenewRequest};
 use causeway_proto::rejection::Reason;
 use rustls_pki_types::CertificateDer;
@@ -37,18 +38,29 @@ impl Renewal {
             return Err(Reason::Denied.status(text));
         }
         let domain = self.material.domain();
-        let names = peer_identities(std::slice::from_ref(&certificate), domain);
+        let datacenters = datacenters_of(&certificate, domain);
         let removed = self.removed.load();
-        if let Some(name) = names.iter().find(|name| removed.contains(&name.datacenter)) {
-            return Err(Reason::Denied.status(format!("{} was removed from the federation", name.datacenter)));
+        if let Some(datacenter) = datacenters.iter().find(|datacenter| removed.contains(*datacenter)) {
+            return Err(Reason::Denied.status(format!("{datacenter} was removed from the federation")));
         }
-        let readmitted = names.iter().filter_map(|name| self.material.readmitted(&name.datacenter)).max();
-        // The certificate may have been issued by a previous authority that is still trusted.
-        let renewed = authority.load().reissue(&certificate, &request.csr, domain, not_earlier(now, readmitted));
-        let certificate = renewed.map_err(|error| Reason::Invalid.status(error.to_string()))?;
+
+        // A previous authority may still be trusted while it is replaced because its key was stolen.
+        let authority = authority.load();
+        let changes_authority = !authority.has_issued(&certificate);
+        if changes_authority && !succession::is_vouched_for(&authority, &certificate, domain, &request.proof) {
+            // With this reason the caller asks other gateways, and then its operators. Release 0.2.0 does so, too.
+            return Err(Reason::NoPath.status(
+                "the certificate is of another authority than this gateway's: only `causeway federation rotate authority` renews it, for a member that runs a later release than 0.2.0",
+            ));
+        }
+
+        let readmitted = datacenters.iter().filter_map(|datacenter| self.material.readmitted(datacenter)).max();
+        let renewed = authority.reissue(&certificate, &request.csr, domain, not_earlier(now, readmitted));
+        let renewed = renewed.map_err(|error| Reason::Invalid.status(error.to_string()))?;
+        let names = peer_identities(std::slice::from_ref(&certificate), domain);
         let names: Vec<String> = names.iter().map(causeway_proto::peer::Identity::dns_name).collect();
-        tracing::info!(?names, "renewed a certificate");
-        Ok(RenewReply { certificate })
+        tracing::info!(?datacenters, ?names, changes_authority, "renewed a certificate");
+        Ok(RenewReply { certificate: renewed })
     }
 }
 
@@ -88,7 +100,8 @@ mod tests {
         };
         let old = authority.issue(&subject, 365, now - day * 300).unwrap();
         let certificate = CertificateDer::from_pem_slice(old.cert_pem.as_bytes()).unwrap().to_vec();
-        let ask = RenewRequest { certificate, csr: KeyRequest::new(Some(&old.key_pem)).unwrap().csr };
+        let csr = KeyRequest::new(Some(&old.key_pem)).unwrap().csr;
+        let ask = RenewRequest { certificate, csr, proof: Vec::new() };
         let reason = |renewal: &Renewal, ask: &RenewRequest| renewal.renew(ask, now).err().map(|s| Reason::of(&s));
 
         let keeper = of(&Some(Arc::clone(&authority)), &["dc3"]);
@@ -102,5 +115,51 @@ mod tests {
         std::fs::write(&ca, revoked.unwrap()).unwrap();
         assert_eq!(reason(&of(&Some(authority), &[]), &ask), Some(Reason::Denied));
         std::fs::remove_file(&ca).unwrap();
+    }
+
+    #[test]
+    fn a_certificate_of_the_old_authority_is_renewed_only_with_the_voucher_of_its_datacenter() {
+        let now = SystemTime::now();
+        let [old, new] = [(); 2].map(|()| Arc::new(Authority::create(30, &[], now).unwrap()));
+        let ca = std::env::temp_dir().join(format!("causeway-vouchers-{}.pem", std::process::id()));
+        std::fs::write(&ca, [old.cert_pem(), new.cert_pem()].concat()).unwrap();
+        let material = Material::load(Files { ca: vec![ca.clone()], cert: None, key: None }, "consul").unwrap();
+        std::fs::remove_file(&ca).unwrap();
+        let authority = Some(Arc::new(ArcSwap::new(Arc::clone(&new))));
+        let renewal = Renewal { authority, material, removed: Arc::default() };
+
+        let request = |kind, additional: &[&str], voucher: &[u8]| {
+            let subject = Subject {
+                kind,
+                datacenter: "dc2".into(),
+                domain: "consul".into(),
+                node: None,
+                additional_dns: additional.iter().map(|name| (*name).to_owned()).collect(),
+                additional_ips: Vec::new(),
+            };
+            let issued = old.issue(&subject, 30, now).unwrap();
+            let certificate = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap().to_vec();
+            let proof = succession::proof(voucher, &certificate);
+            RenewRequest { certificate, csr: KeyRequest::new(Some(&issued.key_pem)).unwrap().csr, proof }
+        };
+        let voucher = succession::voucher(&new, "dc2");
+
+        for kind in [Kind::Server, Kind::Gateway, Kind::Client, Kind::Cli] {
+            let renewed = renewal.renew(&request(kind, &[], &voucher), now).unwrap().certificate;
+            assert!(new.has_issued(&CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap()), "{kind:?}");
+        }
+
+        let server = || request(Kind::Server, &[], &voucher);
+        for (case, refused) in [
+            ("no proof", RenewRequest { proof: Vec::new(), ..server() }),
+            ("no voucher", request(Kind::Server, &[], &[])),
+            ("a voucher from the old key", request(Kind::Server, &[], &succession::voucher(&old, "dc2"))),
+            ("the voucher of another datacenter", request(Kind::Server, &[], &succession::voucher(&new, "dc3"))),
+            ("the proof for another certificate", RenewRequest { proof: server().proof, ..server() }),
+            ("a name in another datacenter", request(Kind::Server, &["server.dc1.consul"], &voucher)),
+        ] {
+            let reason = renewal.renew(&refused, now).err().map(|status| Reason::of(&status));
+            assert_eq!(reason, Some(Reason::NoPath), "{case}");
+        }
     }
 }

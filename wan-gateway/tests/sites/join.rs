@@ -168,6 +168,21 @@ async fn another_gateway_of_the_issuers_datacenter_dials_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_for_a_gateway_yields_no_certificate_of_a_server() {
+    let federation = Federation::new(&["a"]);
+    let issuer = issuer(&federation).await;
+    for (purpose, is_whole) in [(Purpose::Gateway, false), (Purpose::Renewal, true)] {
+        // The purpose in the token's text is only for `federation join`, and its holder can change it.
+        let mut token = issuer.token_for("a", purpose).await.unwrap();
+        token.set_purpose(Purpose::Renewal);
+
+        let granted = redeem(&token, "a", &Keys::new(None).unwrap()).await.unwrap();
+        let issued: Vec<bool> = granted.certificates.iter().map(|pem| !pem.is_empty()).collect();
+        assert_eq!((issued, granted.cli_certificate.is_some()), (vec![true, is_whole, true], is_whole), "{purpose:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_answer_is_given_again_to_the_same_keys_only() {
     let federation = Federation::new(&["a"]);
     let issuer = issuer(&federation).await;
@@ -378,11 +393,8 @@ async fn any_gateway_of_the_site_redeems_a_token_and_all_of_them_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs IPv6"]
 async fn joining_and_linking_over_ipv6() {
-    if std::net::UdpSocket::bind("[::1]:0").is_err() {
-        println!("SKIP: this machine has no ::1");
-        return;
-    }
     let federation = Federation::new(&["a", "b"]);
     let issuer = issuer_at(&federation, "gw-a", "[::1]:0", SharedState::memory()).await;
     let address = issuer.gateway.local_addr();

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::super::folder::{self, Secrets, Site, Tokens, beside};
 use super::super::{FederationError, disk, write};
-use super::Machine;
+use super::{Machine, command_line};
 use crate::plan::advertise;
 
 /// Joins, and returns the instructions to print.
@@ -61,6 +61,9 @@ fn own_folder(
             write(&dir.join(cert), certificate)?;
             write(&dir.join(private), &key.key_pem)?;
         }
+    }
+    for (file, pem) in site.pair("cli").iter().zip(command_line(keys, granted).into_iter().flatten()) {
+        write(&dir.join(file), pem)?;
     }
     let mut settings = site.config(own);
     if let Some(dir) = &machine.data_dir {

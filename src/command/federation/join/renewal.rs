@@ -7,7 +7,7 @@ use causeway_gateway::federation::join::{JoinGrant, Kind};
 
 use super::super::folder::Site;
 use super::super::{FederationError, disk, write};
-use super::Machine;
+use super::{Machine, command_line};
 
 /// Possible paths of a certificate and its key.
 fn places(out: &Path, site: &Site, kind: Kind) -> [[PathBuf; 2]; 3] {
@@ -36,6 +36,19 @@ fn trust(out: &Path, site: &Site, authorities: &str) -> Result<(), FederationErr
     Ok(())
 }
 
+/// Writes the command line's certificate and key into a directory, and returns the line to print.
+fn write_command_line(dir: &Path, site: &Site, pair: [&str; 2]) -> Result<String, FederationError> {
+    let paths = site.pair("cli").map(|file| dir.join(file));
+    for (path, pem) in paths.iter().zip(pair) {
+        if path.exists() {
+            files::update(path, pem).map_err(disk(path))?;
+        } else {
+            write(path, pem)?;
+        }
+    }
+    Ok(format!("  {} and {}\n", paths[0].display(), paths[1].display()))
+}
+
 /// Replaces certificates, and returns the text to print.
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {
     let (out, name) = (&machine.out, &machine.name);
@@ -49,6 +62,12 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
             files::update(&cert, certificate).map_err(disk(&cert))?;
             replaced.push(format!("  {} and {}\n", cert.display(), private.display()));
         }
+    }
+    let cli = command_line(&keys, &granted);
+    // Directories of release 0.2.0 have none for the command line yet, and get one beside that of the servers.
+    let needs_cli = |dir: &PathBuf| ["cli", "server"].iter().any(|kind| dir.join(&site.pair(kind)[0]).exists());
+    for dir in [out.join(name), out.clone()].into_iter().filter(needs_cli) {
+        replaced.extend(cli.map(|pair| write_command_line(&dir, &site, pair)).transpose()?);
     }
     let loaded = "Running agents load them within 10 s, without a restart";
     if !replaced.is_empty() {
@@ -65,9 +84,12 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
         write(&cert, certificate)?;
         write(&private, &key.key_pem)?;
     }
+    if let Some(pair) = cli {
+        write_command_line(&dir, &site, pair)?;
+    }
     let done = format!(
         "New certificates and keys for {name} are in {}. Copy them to its machines, over the files that \"cert_file\" and \"key_file\" name there:\n\
-         \"gateway\" those in the block \"gateway\", \"server\" those of servers, \"client\" those of other agents. {loaded}.\n",
+         \"gateway\" those in the block \"gateway\", \"server\" those of servers, \"client\" those of other agents. \"cli\" is for the command line. {loaded}.\n",
         dir.display()
     );
     Ok((done, granted))

@@ -74,8 +74,8 @@ impl Succession {
         Ok(Self { old, old_pem, old_key, new, file })
     }
 
-    /// A signed step, in the API's format.
-    fn step(&self, step: Step) -> Result<String, ApiError> {
+    /// A signed step for a datacenter, in the API's format.
+    fn step(&self, step: Step, datacenter: &str) -> Result<String, ApiError> {
         let (old, new) = (self.old_pem.as_bytes(), self.new.cert_pem().as_bytes());
         let made = succession::sign(&self.old, step.into(), old, new).map_err(|e| settings(&self.file, e))?;
         let change = AuthorityChange {
@@ -84,6 +84,7 @@ impl Succession {
             new: new.to_vec(),
             scheme: made.scheme.into(),
             signature: made.bytes,
+            voucher: if step == Step::Trust { Vec::new() } else { succession::voucher(&self.new, datacenter) },
         };
         Ok(STANDARD.encode(change.encode_to_vec()))
     }
@@ -99,8 +100,8 @@ fn change(path: &Path, change: impl Fn(&str) -> Option<String>) -> Result<(), Ap
 }
 
 /// Flags that a node's command for a certificate may have.
-const FLAGS: [&str; 7] =
-    ["-server", "-gateway", "-client", "-dc", "-domain", "-additional-dnsname", "-additional-ipaddress"];
+const FLAGS: [&str; 8] =
+    ["-server", "-gateway", "-client", "-cli", "-dc", "-domain", "-additional-dnsname", "-additional-ipaddress"];
 
 /// Result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,11 +137,11 @@ fn asks_for_its_own(all: &[String], datacenter: &str, text: &str) -> bool {
 }
 
 /// Runs a step in all datacenters, and returns the worst result.
-fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], step: &str, done: &str) -> Outcome {
+fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], both: &Succession, step: Step, done: &str) -> Outcome {
     let failed = retries.everywhere(all, &|datacenter| {
         // Agents switch to certificates of the new authority during the rotation.
         api.reload_certificates();
-        match ask(api, "authority", datacenter, step.to_owned()) {
+        match ask(api, "authority", datacenter, both.step(step, datacenter)?) {
             Err(RotationError::ByHand(text)) if !asks_for_its_own(all, datacenter, &text) => {
                 let why = "its nodes ask for more than certificates of their own: make none before you know whether somebody broke in there";
                 Err(RotationError::Refused(why.to_owned()))
@@ -188,8 +189,7 @@ pub(super) fn rotate(
         Ok(false)
     };
     print_out("==> Announcing the new authority...\n");
-    let trust = both.step(Step::Trust)?;
-    if everywhere(api, retries, datacenters, &trust, "trust the new authority, too") != Outcome::Done {
+    if everywhere(api, retries, datacenters, &both, Step::Trust, "trust the new authority, too") != Outcome::Done {
         return missing();
     }
     // This command's copy of the file, if no agent uses it.
@@ -207,11 +207,11 @@ pub(super) fn rotate(
     let old = both.old_key.trim();
     change(&key, |text| text.contains(old).then(|| text.replace(old, both.new.key_pem().trim())))?;
     print_out("==> Renewing all certificates...\n");
-    match everywhere(api, retries, datacenters, &both.step(Step::Renew)?, "have certificates of the new authority") {
+    match everywhere(api, retries, datacenters, &both, Step::Renew, "have certificates of the new authority") {
         Outcome::Done => {}
         Outcome::ByHand => {
             eprintln!(
-                "\nNo gateway has the authority's key, so nobody renews these certificates. Run each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two files that it makes in the place of those that are named with it. No restart is needed",
+                "\nNo gateway has the authority's key, or these nodes, their servers or that gateway run release 0.2.0, so nobody renews these certificates. Upgrade such nodes, or run each \"causeway tls cert create\" above with\n  -ca {} -key {}\nand put the two files that it makes in the place of those that are named with it. No restart is needed",
                 ca.display(),
                 key.display()
             );
@@ -223,8 +223,7 @@ pub(super) fn rotate(
         }
     }
     print_out("==> Retiring the old authority...\n");
-    let retire = both.step(Step::Retire)?;
-    if everywhere(api, retries, datacenters, &retire, "trust the new authority alone") != Outcome::Done {
+    if everywhere(api, retries, datacenters, &both, Step::Retire, "trust the new authority alone") != Outcome::Done {
         return missing();
     }
     change(&ca, |text| succession::remove(text, &both.old.der().into()))?;

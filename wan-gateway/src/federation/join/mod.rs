@@ -120,8 +120,10 @@ pub enum JoinError {
 /// Certificates and settings that a token was exchanged for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinGrant {
-    /// Certificates in PEM format, in the order of [`Kind::ALL`].
+    /// Certificates in PEM format, in the order of [`Kind::ALL`]. With a token for a gateway, that of servers is empty.
     pub certificates: Vec<String>,
+    /// Certificate for [`Keys::command_line`] in PEM format; `None`: the token is for a gateway, or an earlier release answered.
+    pub cli_certificate: Option<String>,
     /// Trusted authorities in PEM format.
     pub authorities: String,
     /// Addresses of gateways in other datacenters to dial.
@@ -165,6 +167,7 @@ mod tests {
     fn clocks_that_differ_are_both_named() {
         let of = |skew| JoinGrant {
             certificates: Vec::new(),
+            cli_certificate: None,
             authorities: String::new(),
             peers: Vec::new(),
             path: "quic",

@@ -9,6 +9,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use ring::hmac;
 
 use super::Secret;
+use super::token::Purpose;
 use super::wire::Refusal;
 use crate::federation::shared_state::ROOT;
 
@@ -22,6 +23,9 @@ const REMEMBER: u64 = 30 * 24 * 3600;
 const GRACE: u64 = 15;
 /// Purpose of the key for the seals.
 pub(crate) const PURPOSE: &str = "join tokens";
+
+/// First bytes of the secret of a token that adds a gateway.
+const FOR_GATEWAY: &[u8; 8] = b"gateway\0";
 
 /// The record of one token.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -76,6 +80,20 @@ pub enum JoinDecision {
     Again(Vec<u8>),
     /// Refuse, with a description.
     Refuse(Refusal, String),
+}
+
+/// The secret of a new token, which says whether the token only adds a gateway. The sealed hash of the secret protects that. A field of
+/// the record would not do: gateways of release 0.2.0 drop fields that they do not know, and would find the seal broken.
+pub(crate) fn secret(purpose: Purpose, mut random: [u8; 32]) -> [u8; 32] {
+    if purpose == Purpose::Gateway {
+        random[..FOR_GATEWAY.len()].copy_from_slice(FOR_GATEWAY);
+    }
+    random
+}
+
+/// Whether the token with this secret only adds a gateway.
+pub(crate) fn is_for_gateway(secret: &[u8]) -> bool {
+    secret.starts_with(FOR_GATEWAY)
 }
 
 /// Hash by which a secret is stored.

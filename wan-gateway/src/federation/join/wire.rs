@@ -60,6 +60,9 @@ pub(crate) struct JoinRequest {
     /// PKCS #10 requests, one for each of [`Kind::ALL`].
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub(crate) requests: Vec<Vec<u8>>,
+    /// PKCS #10 request for the command line; empty up to release 0.2.0.
+    #[prost(bytes = "vec", tag = "4")]
+    pub(crate) cli_request: Vec<u8>,
 }
 
 impl std::fmt::Debug for JoinRequest {
@@ -78,7 +81,7 @@ pub(crate) struct JoinReply {
     /// Description of a refusal.
     #[prost(string, tag = "2")]
     pub(crate) text: String,
-    /// Certificates in PEM format, one for each request.
+    /// Certificates in PEM format, one for each request; empty where the token does not grant it.
     #[prost(string, repeated, tag = "3")]
     pub(crate) certificates: Vec<String>,
     /// Trusted authorities in PEM format.
@@ -99,6 +102,9 @@ pub(crate) struct JoinReply {
     /// ACL tokens created for the new datacenter. Secrets.
     #[prost(string, repeated, tag = "10")]
     pub(crate) tokens: Vec<String>,
+    /// Certificate of the command line in PEM format; empty: not requested, not granted, or the gateway runs release 0.2.0 or earlier.
+    #[prost(string, tag = "11")]
+    pub(crate) cli_certificate: String,
 }
 
 impl std::fmt::Debug for JoinReply {

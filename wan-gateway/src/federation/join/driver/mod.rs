@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_certs::authority::CurrentAuthority;
+use causeway_certs::authority::{CurrentAuthority, IssueError};
 use causeway_certs::certificates::{Kind as CertKind, Subject};
 use causeway_certs::issue_time::not_earlier;
 use causeway_certs::material::Material;
@@ -171,7 +171,7 @@ impl JoinService {
         addresses.truncate(token::MAX_ADDRESSES);
         let now = unix_now();
         let expires = now.saturating_add(lifetime.as_secs());
-        let secret: [u8; 32] = rand::random();
+        let secret = token_record::secret(purpose, rand::random());
         let made = Token {
             datacenter: datacenter.clone(),
             issuer: self.config.datacenter.clone(),
@@ -325,28 +325,28 @@ impl JoinService {
         addresses_of_others(&self.sites.borrow())
     }
 
-    fn certify(
-        &self,
-        datacenter: &str,
-        requests: &[Vec<u8>],
-    ) -> Result<Vec<String>, causeway_certs::authority::IssueError> {
-        let now = not_earlier(SystemTime::now(), self.material.readmitted(datacenter));
+    /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of the command line. Others are empty.
+    fn certify(&self, request: &JoinRequest) -> Result<(Vec<String>, String), IssueError> {
+        let now = not_earlier(SystemTime::now(), self.material.readmitted(&request.datacenter));
+        let is_for_gateway = token_record::is_for_gateway(&request.secret);
+        let sign = |kind: CertKind, csr: &[u8]| {
+            if csr.is_empty() || is_for_gateway && matches!(kind, CertKind::Server | CertKind::Cli) {
+                return Ok(String::new());
+            }
+            let subject = Subject {
+                kind,
+                datacenter: request.datacenter.clone(),
+                domain: self.config.domain.clone(),
+                node: None,
+                additional_dns: Vec::new(),
+                additional_ips: Vec::new(),
+            };
+            self.authority.load().sign(csr, &subject, CERTIFICATE_DAYS, now)
+        };
+
         let kinds = [CertKind::Gateway, CertKind::Server, CertKind::Client];
-        kinds
-            .into_iter()
-            .zip(requests)
-            .map(|(kind, csr)| {
-                let subject = Subject {
-                    kind,
-                    datacenter: datacenter.to_owned(),
-                    domain: self.config.domain.clone(),
-                    node: None,
-                    additional_dns: Vec::new(),
-                    additional_ips: Vec::new(),
-                };
-                self.authority.load().sign(csr, &subject, CERTIFICATE_DAYS, now)
-            })
-            .collect()
+        let roles = kinds.into_iter().zip(&request.requests).map(|(kind, csr)| sign(kind, csr));
+        Ok((roles.collect::<Result<_, _>>()?, sign(CertKind::Cli, &request.cli_request)?))
     }
 
     /// Handles a request. Marks the token as used together with the certificates, and stores both before it responds.
@@ -434,7 +434,7 @@ impl JoinService {
                 format!("{} was removed from the federation after the token was created", request.datacenter),
             ),
             (JoinDecision::Issue, Some((entry, index))) => {
-                let certificates = match self.certify(&request.datacenter, &request.requests) {
+                let (certificates, cli_certificate) = match self.certify(request) {
                     Ok(certificates) => certificates,
                     Err(e) => {
                         let text = format!("the keys could not be signed: {e}");
@@ -443,6 +443,7 @@ impl JoinService {
                 };
                 let reply = JoinReply {
                     certificates,
+                    cli_certificate,
                     authorities: self.authority.load().cert_pem().to_owned(),
                     peers: self.peers_of(&request.datacenter),
                     ..JoinReply::default()

@@ -44,7 +44,7 @@ const STAGGER: Duration = Duration::from_millis(150);
 /// Most addresses tried.
 const MAX_DIALLED: usize = 16;
 
-/// Key requests of a new datacenter, in the order of [`Kind::ALL`].
+/// Key requests of a new datacenter, in the order of [`Kind::ALL`], and then that of the command line.
 #[derive(Debug)]
 pub struct Keys(pub Vec<KeyRequest>);
 
@@ -52,7 +52,12 @@ impl Keys {
     /// Generates keys, or reuses those of an attempt whose response was lost.
     pub fn new(kept: Option<&[String]>) -> Result<Self, JoinError> {
         let of = |i: usize| kept.and_then(|k| k.get(i)).map(String::as_str);
-        Ok(Self((0..Kind::ALL.len()).map(|i| KeyRequest::new(of(i))).collect::<Result<_, _>>()?))
+        Ok(Self((0..=Kind::ALL.len()).map(|i| KeyRequest::new(of(i))).collect::<Result<_, _>>()?))
+    }
+
+    /// The key of the command line.
+    pub fn command_line(&self) -> Option<&KeyRequest> {
+        self.0.get(Kind::ALL.len())
     }
 }
 
@@ -107,7 +112,8 @@ pub async fn redeem_through(
     let request = JoinRequest {
         secret: token.secret().to_vec(),
         datacenter: datacenter.to_owned(),
-        requests: keys.0.iter().map(|k| k.csr.clone()).collect(),
+        requests: keys.0.iter().take(Kind::ALL.len()).map(|k| k.csr.clone()).collect(),
+        cli_request: keys.command_line().map(|k| k.csr.clone()).unwrap_or_default(),
     }
     .encode_to_vec();
     let setup =
@@ -225,6 +231,7 @@ fn granted(reply: JoinReply, path: TransportKind) -> Result<JoinGrant, RedeemErr
         Refusal::None if reply.certificates.len() == Kind::ALL.len() && !reply.authorities.is_empty() => {
             Ok(JoinGrant {
                 certificates: reply.certificates,
+                cli_certificate: Some(reply.cli_certificate).filter(|pem| !pem.is_empty()),
                 authorities: reply.authorities,
                 peers: reply.peers,
                 path: path.as_str(),
