@@ -24,8 +24,11 @@ use prost::encoding::{decode_varint, encode_varint};
 pub const FIRST: u32 = 1;
 /// The level of this release. 2: feature levels; copies of tokens with a derived key instead of their secret. 3: services with
 /// several ports; locality of nodes and services; TLS settings of checks in the catalog; templated policies, and binding rules
-/// that grant policies; names of tokens; auth methods of type `kubernetes`.
-pub const KNOWN: u32 = 3;
+/// that grant policies; names of tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`].
+pub const KNOWN: u32 = 4;
+/// The level from which the federation's state has a table of its own. No write needs it: the state moves when an operator raises the
+/// level, and until then servers can go back to release 0.2.0.
+pub const FEDERATION_TABLE: u32 = 4;
 
 pub use causeway_proto::access::grants_more;
 pub use causeway_proto::member::TEMPLATED;

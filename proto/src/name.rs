@@ -1,4 +1,4 @@
-//! Validation of names of datacenters and nodes.
+//! Validation of names of datacenters and nodes, and reserved names of keys.
 
 /// Reason of a rejected name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +36,23 @@ pub enum NameError {
         max: usize,
     },
 }
+
+/// Prefix of the keys by which gateways address the federation's state. Users can neither see nor write them.
+pub const FEDERATION_PREFIX: &str = "causeway/federation/";
+/// Prefix of the keys in which `causeway import` records what it wrote. Lists of a shorter prefix leave them out.
+pub const IMPORT_PREFIX: &str = "causeway/import/";
+
+/// Whether a key, or every key with this prefix, belongs to the federation's state.
+pub fn is_reserved_key(key: &str) -> bool {
+    key.starts_with(FEDERATION_PREFIX)
+}
+
+/// A user named a key of the federation's state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the key {0:?} is reserved: gateways keep the federation's state below {FEDERATION_PREFIX}; use another prefix"
+)]
+pub struct ReservedKey(pub String);
 
 /// Stands for the nearest datacenter that can answer; reserved.
 pub const ANY: &str = "any";

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::process::ExitCode;
 
 use causeway_agent::base64;
+use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::text;
 use serde_json::{Value, json};
 
@@ -381,6 +382,16 @@ fn import(input: &Input) -> ExitCode {
         Err(e) => return misuse(&e),
     };
     let prefix = input.value("prefix").unwrap_or_default();
+
+    // Exports of releases 0.1.0 and 0.2.0 contain the federation's state of their datacenter.
+    let (left_out, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| is_reserved_key(&entry.key));
+    if let Some(key) = entries.iter().map(|entry| format!("{prefix}{}", entry.key)).find(|key| is_reserved_key(key)) {
+        return misuse(&format!("Nothing was imported: {}", ReservedKey(key)));
+    }
+    for ImportedKey { key, .. } in &left_out {
+        eprintln!("Left out: {key:?} is the federation's state of the datacenter that was exported");
+    }
+
     client::run(input, "Error! Failed writing data", |api| {
         for ImportedKey { key, flags, value } in entries {
             let key = format!("{prefix}{key}");

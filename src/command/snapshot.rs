@@ -197,7 +197,7 @@ fn prefixes(mut state: &[u8], depth: usize, only: &str) -> Result<BTreeMap<Strin
     let mut found: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     while !state.is_empty() {
         let Some(Record::Kv(entry)) = next(&mut state)? else { continue };
-        if entry.key.starts_with(only) {
+        if entry.key.starts_with(only) && !causeway_proto::name::is_reserved_key(&entry.key) {
             let prefix = entry.key.split('/').take(depth).collect::<Vec<_>>().join("/");
             let of = found.entry(prefix).or_default();
             *of = (of.0 + 1, of.1 + (entry.key.len() + entry.value.len()) as u64);

@@ -469,10 +469,14 @@ fn what_a_token_does_not_do() {
 
     // The servers store it, so that any gateway of the datacenter can redeem it. Only a hash of its secret is stored.
     let agent = federation.agent("dc1");
-    let keys = agent.get("/v1/kv/causeway/federation/tokens/?keys").json().unwrap();
-    let kept =
-        keys.as_array().unwrap().iter().map(|key| agent.get(&format!("/v1/kv/{}?raw", key.as_str().unwrap())).body);
-    let kept: Vec<Vec<u8>> = kept.collect();
+    let snapshot = dir.join("state.snap");
+    fs::write(&snapshot, agent.get("/v1/snapshot").body).unwrap();
+    let records = run(&["snapshot", "decode", snapshot.to_str().unwrap()]).stdout;
+    let records = serde_json::Deserializer::from_slice(&records).into_iter::<Value>().map(Result::unwrap);
+    let is_token = |key: &str| key.starts_with("causeway/federation/tokens/");
+    let tokens = records.filter(|record| record["Data"]["Key"].as_str().is_some_and(is_token));
+    let values = tokens.filter_map(|record| record["Data"]["Value"].as_str().map(str::to_owned));
+    let kept: Vec<Vec<u8>> = values.map(|value| causeway_agent::base64::decode(value).unwrap()).collect();
     assert!(kept.iter().any(|kept| kept.windows(3).any(|w| w == b"dc2")), "{kept:?}");
     assert!(!kept.iter().any(|kept| kept.windows(10).any(|w| text.as_bytes().windows(10).any(|t| t == w))));
 

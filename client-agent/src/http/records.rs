@@ -23,6 +23,7 @@ pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Val
         }
         Record::Check(check) => ("Check", value(&CheckJson::new(check))?),
         Record::Kv(entry) => ("KVS", value(&EntryJson(entry))?),
+        Record::Federation(entry) => ("Federation", value(&EntryJson(entry))?),
         Record::Session(session) => ("Session", value(&SessionJson(session))?),
         Record::Tombstone(gone) => ("Tombstone", json!({ "Key": gone.key, "Index": gone.index, "Tree": gone.tree })),
         Record::Index(index) => ("Index", json!({ "Key": index.name, "Value": index.index })),

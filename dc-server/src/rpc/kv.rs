@@ -8,11 +8,13 @@ use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::kv::{
     ApplyReply, ApplyRequest, Entry, GetReply, GetRequest, KeysReply, KeysRequest, ListReply, ListRequest, Verb,
 };
+use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
+use causeway_proto::txn::TxnRequest;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::{Handlers, Limits, Log, Service, call_id};
+use super::{Handlers, Limits, Log, Service, call_id, reserved};
 use crate::store::{KeyedWrite, MAX_KEY, Topic};
 
 /// Checks the size of a key and its value.
@@ -50,11 +52,23 @@ impl<L: Log> Handlers<L> {
             return Err(Reason::Refused.status("Must provide key"));
         }
         check(&self.limits, &request.key, &request.value)?;
-        self.may_write(&request.key, verb == Verb::DeleteTree)?;
+        if !is_reserved_key(&request.key) {
+            self.may_write(&request.key, verb == Verb::DeleteTree)?;
+        } else if !matches!(verb, Verb::Cas | Verb::DeleteCas) {
+            // Gateways use no other verb. The router has refused callers that cannot be one.
+            return Err(Reason::Denied.status(ReservedKey(request.key).to_string()));
+        }
         if verb == Verb::Lock && self.log.lock_delay(&request.key) && !self.is_retry(call) {
             return Ok(ApplyReply { done: false, index: self.store.state().index() });
         }
-        let outcome = self.write(call, Command::Kv(request)).await?;
+
+        let mut rewritten = None;
+        if verb == Verb::DeleteTree && reserved::covers(&request.key) {
+            let deletion = TxnRequest { ops: vec![reserved::delete_tree(request.key.clone())] };
+            rewritten = Box::pin(self.spare_federation(&deletion)).await?;
+        }
+        let command = rewritten.map_or(Command::Kv(request), |rewritten| Command::Txn(rewritten.request));
+        let outcome = self.write(call, command).await?;
         Ok(ApplyReply { done: outcome.done, index: outcome.index })
     }
 }
@@ -69,7 +83,7 @@ impl<L: Log> Kv for Service<L> {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
         let key = &request.get_ref().key;
         self.read_beside(&request, &[Topic::Key(key.as_str().into())], &|state| state.key_parent(key), |state| {
-            let (entry, index) = state.kv_get(key);
+            let (entry, index) = if is_reserved_key(key) { state.federation_get(key) } else { state.kv_get(key) };
             (GetReply { entry: entry.map(|entry| Entry::clone(&entry)) }, index)
         })
         .await
@@ -83,7 +97,8 @@ impl<L: Log> Kv for Service<L> {
                 &[Topic::Prefix(prefix.as_str().into())],
                 &|state| state.prefix_parent(prefix),
                 |state| {
-                    let (entries, index) = state.kv_list(prefix);
+                    let (entries, index) =
+                        if is_reserved_key(prefix) { state.federation_list(prefix) } else { state.kv_list(prefix) };
                     (copy_entries(prefix, &entries, MAX_MESSAGE), index)
                 },
             )

@@ -16,6 +16,7 @@ pub(crate) mod keyring;
 mod kv;
 mod operator;
 mod query;
+mod reserved;
 mod session;
 mod snapshot;
 #[cfg(test)]

@@ -29,6 +29,7 @@ use tonic::Streaming;
 use super::*;
 
 mod query;
+mod reserved;
 
 struct AtOnce {
     store: Arc<Store>,

@@ -1,12 +1,13 @@
 //! Service `Txn`.
 
 use causeway_proto::command::command::Command;
+use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use causeway_proto::txn::txn_server::Txn;
 use causeway_proto::txn::{OpError, TxnReply, TxnRequest, op::Op};
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id, catalog, kv};
+use super::{Log, Service, call_id, catalog, kv, reserved};
 use crate::store::MAX_TXN_OPS;
 
 impl<L: Log> Service<L> {
@@ -21,6 +22,9 @@ impl<L: Log> Service<L> {
                 Some(Op::Kv(op)) => {
                     if let Some(entry) = &op.entry {
                         kv::check(&self.limits, &entry.key, &entry.value)?;
+                        if is_reserved_key(&entry.key) {
+                            return Err(Reason::Denied.status(ReservedKey(entry.key.clone()).to_string()));
+                        }
                         if !op.verb.starts_with("get") && !op.verb.starts_with("check-") {
                             self.may_write(&entry.key, op.verb == "delete-tree")?;
                         }
@@ -64,13 +68,23 @@ impl<L: Log> Txn for Service<L> {
         if !errors.is_empty() {
             return Ok(Response::new(TxnReply { errors, ..TxnReply::default() }));
         }
-        let outcome = self.write(call, Command::Txn(request)).await?;
-        Ok(Response::new(outcome.txn.unwrap_or_default()))
+
+        let (request, origins) = match self.spare_federation(&request).await? {
+            Some(rewritten) => (rewritten.request, rewritten.origins),
+            None => (request, Vec::new()),
+        };
+        let mut reply = self.write(call, Command::Txn(request)).await?.txn.unwrap_or_default();
+        for error in &mut reply.errors {
+            error.op_index = origins.get(error.op_index as usize).copied().unwrap_or(error.op_index);
+        }
+        reserved::hide(&mut reply);
+        Ok(Response::new(reply))
     }
 
     async fn read(&self, request: Request<TxnRequest>) -> Result<Response<TxnReply>, Status> {
         self.check_txn(request.get_ref())?;
-        let reply = self.store.state().txn_read(request.get_ref());
+        let mut reply = self.store.state().txn_read(request.get_ref());
+        reserved::hide(&mut reply);
         Ok(self.answer(reply.index.max(1)).response(reply))
     }
 }

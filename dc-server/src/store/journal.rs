@@ -8,6 +8,7 @@ use std::sync::Arc;
 use causeway_proto::command;
 use causeway_proto::journal::change::Change as What;
 use causeway_proto::journal::{Change, Kind, LeaderChange};
+use causeway_proto::name::is_reserved_key;
 use imbl::OrdMap;
 use prost::Message as _;
 
@@ -49,6 +50,11 @@ fn kind_index(change: &Change) -> Option<usize> {
         Some(What::Leader(_)) => Some(3),
         None => None,
     }
+}
+
+/// Whether a change concerns the federation's state. Such changes are recorded as earlier releases record them, and never shown.
+fn is_hidden(change: &Change) -> bool {
+    matches!(&change.change, Some(What::Key(key)) if is_reserved_key(&key.key))
 }
 
 fn includes(kinds: &[i32], place: usize) -> bool {
@@ -133,7 +139,8 @@ impl Journal {
         let asked = || self.kinds.iter().enumerate().filter(move |(place, _)| includes(kinds, *place)).map(|(_, k)| k);
         let most = if limit == 0 { usize::MAX } else { limit };
         let newer = asked().flat_map(|kind| {
-            kind.by_position.iter().rev().take_while(move |((index, _), _)| *index > after).take(most)
+            let newer = kind.by_position.iter().rev().take_while(move |((index, _), _)| *index > after);
+            newer.filter(|(_, change)| !is_hidden(change)).take(most)
         });
         let mut changes: Vec<(&Position, &Arc<Change>)> = newer.collect();
         changes.sort_by_key(|(position, _)| **position);

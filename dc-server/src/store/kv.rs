@@ -5,6 +5,7 @@ use std::sync::Arc;
 use causeway_proto::journal::change::Change as What;
 use causeway_proto::journal::{Action, KeyChange};
 use causeway_proto::kv::{ApplyRequest, Entry, Verb};
+use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
 
 use super::Topic;
 use super::state::{Name, Refusal, State, Writer};
@@ -15,7 +16,7 @@ pub const MAX_KEY: usize = 4096;
 impl State {
     /// An entry, and the index for a blocking query: the entry's own or, if there is none, the table's.
     pub fn kv_get(&self, key: &str) -> (Option<Arc<Entry>>, u64) {
-        match self.kv.get(key) {
+        match self.kv.get(key).filter(|_| !is_reserved_key(key)) {
             Some(entry) => (Some(Arc::clone(entry)), entry.modify_index),
             None => (None, self.kv_table_index()),
         }
@@ -23,7 +24,7 @@ impl State {
 
     /// The entries with a prefix, by key, and the index of the last change among them.
     pub fn kv_list(&self, prefix: &str) -> (Vec<Arc<Entry>>, u64) {
-        let entries: Vec<_> = self.kv_with_prefix(prefix).map(|(_, entry)| Arc::clone(entry)).collect();
+        let entries: Vec<_> = self.listed(prefix).map(|(_, entry)| Arc::clone(entry)).collect();
         let newest = entries.iter().map(|entry| entry.modify_index).max();
         let index = self.prefix_index(prefix, newest);
         (entries, index)
@@ -33,7 +34,7 @@ impl State {
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> (Vec<String>, u64) {
         let mut newest = None;
         let mut keys = Vec::<String>::new();
-        for (key, entry) in self.kv_with_prefix(prefix) {
+        for (key, entry) in self.listed(prefix) {
             newest = newest.max(Some(entry.modify_index));
             let rest = key.get(prefix.len()..).unwrap_or_default();
             let cut = if separator.is_empty() { None } else { rest.find(separator) };
@@ -77,7 +78,14 @@ impl State {
         self.tombstones.len() + self.trees.len()
     }
 
-    /// The entries with a prefix.
+    /// The entries that users see in a list of this prefix.
+    fn listed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Name, &'a Arc<Entry>)> {
+        let hides_imports = !prefix.starts_with(IMPORT_PREFIX);
+        let is_hidden = move |key: &str| is_reserved_key(key) || hides_imports && key.starts_with(IMPORT_PREFIX);
+        self.kv_with_prefix(prefix).filter(move |(key, _)| !is_hidden(key))
+    }
+
+    /// The entries with a prefix, including hidden ones.
     pub(crate) fn kv_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Name, &'a Arc<Entry>)> {
         self.kv.range::<_, str>(from(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
     }
@@ -87,7 +95,7 @@ impl State {
     }
 
     /// Index of a prefix by Consul's rule: the newest entry or tombstone below it, or the table's index if there are none.
-    fn prefix_index(&self, prefix: &str, newest: Option<u64>) -> u64 {
+    pub(super) fn prefix_index(&self, prefix: &str, newest: Option<u64>) -> u64 {
         if prefix.is_empty() {
             return self.kv_table_index();
         }
@@ -113,6 +121,9 @@ fn from(prefix: &str) -> (std::ops::Bound<&str>, std::ops::Bound<&str>) {
 impl Writer<'_> {
     /// Applies an operation; `false`: its condition did not hold.
     pub(super) fn kv_apply(&mut self, verb: Verb, request: &ApplyRequest) -> Result<bool, Refusal> {
+        if is_reserved_key(&request.key) && self.state.has_federation_table() {
+            return self.federation_apply(verb, request);
+        }
         let entry = Entry {
             key: request.key.clone(),
             value: request.value.clone(),
@@ -279,7 +290,7 @@ impl Writer<'_> {
         }
     }
 
-    fn remove_from_held(&mut self, session: &str, key: &Name) {
+    pub(super) fn remove_from_held(&mut self, session: &str, key: &Name) {
         if session.is_empty() {
             return;
         }

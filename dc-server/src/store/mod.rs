@@ -11,6 +11,7 @@ mod config;
 mod coordinate;
 mod counts;
 mod dedup;
+mod federation;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -303,6 +304,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         Some(C::Acl(change)) => writer.acl_apply(change),
         Some(C::FeatureLevel(raise)) => {
             writer.state.feature_level = raise.level.max(writer.state.feature_level);
+            writer.federation_migrate();
             Ok(())
         }
         Some(C::ReapTombstones(request)) => {

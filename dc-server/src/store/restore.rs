@@ -9,7 +9,7 @@ use causeway_proto::snapshot::RestoreRequest;
 
 use super::Event;
 use super::snapshot;
-use super::state::{PendingRestore, Refusal, State};
+use super::state::{PendingRestore, Refusal, State, Writer};
 
 /// Longest piece, bytes.
 pub const MAX_PIECE: usize = 512 << 10;
@@ -104,6 +104,13 @@ pub(super) fn add_piece(state: &mut State, index: u64, piece: &RestoreRequest) -
     new.acls.primary = state.acls.primary.take().or(new.acls.primary);
     // Keep the authority: running agents have its certificates.
     new.authority = state.authority.take().or(new.authority);
+    let restored_at = new.index;
+    Writer::new(&mut new, restored_at, 0).federation_migrate();
+    // Keep the federation's table if the state is another datacenter's: with that one's identity, others would refuse this one.
+    let origin = snapshot::origin(&mut PieceReader { pieces: &staged.pieces, at: 0 });
+    if origin.is_some_and(|origin| origin != state.datacenter()) {
+        new.federation = std::mem::take(&mut state.federation);
+    }
     let gone = state.sessions.keys().filter(|id| !new.sessions.contains_key(*id));
     let mut events: Vec<Event> = gone.map(|id| Event::SessionDestroyed { id: id.as_ref().to_owned() }).collect();
     events.extend(new.sessions.values().map(|s| Event::SessionCreated { id: s.id.clone(), ttl_ms: s.ttl_ms }));

@@ -152,6 +152,13 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for entry in state.kv.values() {
         out.put(Record::Kv(Entry::clone(entry)))?;
     }
+    // Earlier releases refuse an index of a table that they do not know.
+    if state.has_federation_table() {
+        out.put(Record::Index(IndexRecord { name: "table/federation".to_owned(), index: i.federation }))?;
+    }
+    for entry in state.federation.values() {
+        out.put(Record::Federation(Entry::clone(entry)))?;
+    }
     for (key, index) in &state.tombstones {
         out.put(Record::Tombstone(Tombstone { key: key.as_ref().to_owned(), index: *index, tree: false }))?;
     }
@@ -228,6 +235,14 @@ impl<R: Read> RecordReader<R> {
     }
 }
 
+/// The datacenter that saved a snapshot; `None`: the snapshot does not say.
+pub(super) fn origin(input: &mut impl Read) -> Option<String> {
+    let mut input =
+        RecordReader { input: BufReader::new(input), crc: crc32fast::Hasher::new(), buffer: Vec::new(), records: 0 };
+    let Ok(Record::Header(header)) = input.record() else { return None };
+    Some(header.datacenter).filter(|name| !name.is_empty())
+}
+
 /// Reads a state for this datacenter.
 pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, RestoreError> {
     let mut input =
@@ -263,6 +278,9 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
                 row.checks.insert(id, Arc::new(check));
             }
             Record::Kv(entry) => add_entry(&mut state, entry),
+            Record::Federation(entry) if state.has_federation_table() => {
+                state.federation.insert(entry.key.as_str().into(), Arc::new(entry));
+            }
             Record::Query(query) => state.link_query(query),
             Record::Config(entry) => state.link_config(entry),
             Record::Coordinate(coordinate) => {
@@ -301,7 +319,9 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
                 break;
             }
             Record::End(_) => return Err(input.damaged("the count of records does not fit")),
-            Record::Header(_) | Record::Service(_) => return Err(input.damaged("it is out of place or empty")),
+            Record::Header(_) | Record::Service(_) | Record::Federation(_) => {
+                return Err(input.damaged("it is out of place or empty"));
+            }
         }
     }
     let mut crc = [0; 4];
@@ -367,6 +387,7 @@ fn set_index(state: &mut State, record: &IndexRecord) -> bool {
         "table/acl-auth-methods" => &mut i.acl_methods,
         "table/acl-binding-rules" => &mut i.acl_rules,
         "table/acl-bootstrap" => &mut i.acl_bootstrap,
+        "table/federation" => &mut i.federation,
         _ => return false,
     };
     *place = record.index;

@@ -10,6 +10,7 @@ use causeway_proto::config::Entry as ConfigEntry;
 use causeway_proto::coordinate::NodeCoordinate;
 use causeway_proto::journal::{Change, change};
 use causeway_proto::kv::Entry;
+use causeway_proto::name::FEDERATION_PREFIX;
 use causeway_proto::operator::Autopilot;
 use causeway_proto::query::PreparedQuery;
 use causeway_proto::session::Session;
@@ -312,6 +313,7 @@ pub(super) struct Indexes {
     pub(super) acl_rules: u64,
     /// When ACLs were last bootstrapped; 0: never.
     pub(super) acl_bootstrap: u64,
+    pub(super) federation: u64,
 }
 
 /// A node's coordinates by segment. Agents write only the empty segment.
@@ -392,6 +394,8 @@ pub struct State {
     pub(super) autopilot: Option<Arc<Autopilot>>,
     /// The authority that signs the agents' certificates; `None`: no leader has created it yet.
     pub(super) authority: Option<Arc<Authority>>,
+    /// State of the gateways, from [`feature::FEDERATION_TABLE`] on.
+    pub(super) federation: OrdMap<Name, Arc<Entry>>,
     /// Records by which retried writes are recognised.
     pub(super) calls: DedupTable,
     /// Recent changes.
@@ -454,7 +458,7 @@ impl State {
             ("service_names", self.services.len()),
             ("services", self.nodes.values().map(|n| n.services.len()).sum()),
             ("checks", self.nodes.values().map(|n| n.checks.len()).sum()),
-            ("keys", self.kv.len()),
+            ("keys", self.kv.len() - self.kv_with_prefix(FEDERATION_PREFIX).count()),
             ("sessions", self.sessions.len()),
         ]
     }

@@ -121,8 +121,9 @@ impl Writer<'_> {
                 return Ok(vec![result::Result::Kv(found.map_or(empty, |entry| Entry::clone(&entry)))]);
             }
             "get-tree" => {
-                let (entries, _) = self.state.kv_list(&key);
-                return Ok(entries.iter().map(|entry| result::Result::Kv(Entry::clone(entry))).collect());
+                // The result is recorded for retries, so it must be the same as that of earlier releases. The service hides entries.
+                let entries = self.state.kv_with_prefix(&key);
+                return Ok(entries.map(|(_, entry)| result::Result::Kv(Entry::clone(entry))).collect());
             }
             "check-index" => match found {
                 None => return Err(Refusal::Op(format!("failed to check index, key {key:?} doesn't exist"))),

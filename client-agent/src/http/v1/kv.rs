@@ -5,6 +5,8 @@ use std::sync::Arc;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, KeysRequest, ListRequest, Verb};
 use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::name::{ReservedKey, is_reserved_key};
+use causeway_proto::rejection::Reason;
 use http::{HeaderName, Method, StatusCode, header};
 
 use crate::http::call::{Call, MAX_RESPONSE, once, read};
@@ -18,10 +20,16 @@ const WARNING: HeaderName = HeaderName::from_static("x-consul-kv-warning");
 
 /// Futures of calls to other servers are large, and boxed. Reads from the server in this process stay cheap.
 pub(crate) async fn entry(call: &Call<'_>) -> Result<Reply, Failure> {
+    // Servers cannot tell these requests from those of a gateway in the same process.
+    let is_reserved = is_reserved_key(&call.rest);
     match *call.method {
+        Method::PUT | Method::DELETE if is_reserved => {
+            Err(Failure::of(Reason::Denied, ReservedKey(call.rest.clone()).to_string()))
+        }
         Method::PUT => Box::pin(put(call)).await,
         Method::DELETE => Box::pin(delete(call)).await,
-        _ if call.params.has("keys") => Box::pin(keys(call)).await,
+        // A list of reserved keys is always empty: the response is 404, with the index for a blocking query.
+        _ if is_reserved || call.params.has("keys") => Box::pin(keys(call)).await,
         _ if call.params.has("recurse") => Box::pin(list(call)).await,
         _ => get(call).await,
     }
@@ -35,7 +43,9 @@ fn absent(answer: &AnswerMeta) -> Reply {
 async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let request = ListRequest { prefix: call.rest.clone() };
-    let (reply, answer) = read!(call, &mut options, KvClient<_>, list, request)?;
+    let (mut reply, answer) = read!(call, &mut options, KvClient<_>, list, request)?;
+    // Servers of earlier releases list the federation's state, too.
+    reply.entries.retain(|entry| !is_reserved_key(&entry.key));
     if reply.entries.is_empty() {
         return Ok(absent(&answer));
     }
@@ -80,7 +90,8 @@ async fn from_server(
 async fn keys(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let request = KeysRequest { prefix: call.rest.clone(), separator: call.params.get("separator").to_owned() };
-    let (reply, answer) = read!(call, &mut options, KvClient<_>, keys, request)?;
+    let (mut reply, answer) = read!(call, &mut options, KvClient<_>, keys, request)?;
+    reply.keys.retain(|key| !is_reserved_key(key));
     // As in Consul, an empty store gives an empty list, and an unknown prefix 404.
     if reply.keys.is_empty() && !call.rest.is_empty() {
         return Ok(absent(&answer));

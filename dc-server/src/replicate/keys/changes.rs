@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::kv::Entry;
+use causeway_proto::name::is_reserved_key;
 use causeway_proto::txn::{KvOp, Op, TxnRequest, op};
 
 use super::Job;
@@ -30,7 +31,7 @@ pub struct Changes {
     pub set: u64,
     /// Keys deleted.
     pub deleted: u64,
-    /// Keys that would be too long here.
+    /// Keys that would be too long or reserved here.
     pub skipped: u64,
     /// Cost of the writes, in bytes.
     pub cost: u64,
@@ -65,7 +66,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
         // Ignores keys outside of the requested prefix.
         let Some(rest) = entry.key.strip_prefix(job.source.as_str()) else { continue };
         let key = format!("{}{rest}", job.target);
-        if key.is_empty() || key.len() > MAX_KEY {
+        if key.is_empty() || key.len() > MAX_KEY || is_reserved_key(&key) {
             out.skipped += 1;
             continue;
         }

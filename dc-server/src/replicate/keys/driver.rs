@@ -14,6 +14,7 @@ use causeway_proto::jobs;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{Entry, ListRequest};
 use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
@@ -248,7 +249,9 @@ impl Replicator {
         let list = ListRequest { prefix: job.source.clone() };
         let answer = self.gateways.call(&meta, WAIT + PATIENCE, list, client!(KvClient::list)).await?;
         let at = AnswerMeta::of(&answer).index;
-        let source: Vec<Entry> = answer.into_inner().entries;
+        let mut source: Vec<Entry> = answer.into_inner().entries;
+        // Servers of earlier releases list the federation's state, too.
+        source.retain(|entry| !is_reserved_key(&entry.key));
         let heard = Instant::now();
         let local = self.store.state().kv_list(&job.target).0;
         let changes = changes(job, &source, &local);
@@ -272,7 +275,7 @@ impl Replicator {
             report.state = "in-sync";
             report.error = match changes.skipped {
                 0 => String::new(),
-                n => format!("skipped {n} keys that are too long under {:?}", job.target),
+                n => format!("skipped {n} keys that are too long or reserved under {:?}", job.target),
             };
             report.index = at;
             report.synced = Some(heard);

@@ -6,6 +6,7 @@ mod authorize;
 mod body;
 mod call;
 mod forward;
+mod reserved;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -253,6 +254,7 @@ impl Router {
         let hold = end.min(start + self.limits.hold);
         let digest = (method.kind == Kind::Write).then(|| RequestDigest::of(method.path, &body));
         let call = Call { method, meta, caller, parts, body, digest, identity: None, start, deadline: end, hold };
+        self.check_reserved(&call)?;
         let mut response = self.carry_out(&call, doubt).await?;
         if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
             response = timeout_at(end, self.reserve_response(&sender, response)).await.map_err(|_| timed_out())??;

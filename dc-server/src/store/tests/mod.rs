@@ -1,6 +1,7 @@
 //! Tests of the store, one file for each subject.
 
 mod catalog;
+mod federation;
 mod journal;
 mod kv;
 mod property;

@@ -1,14 +1,15 @@
-//! State shared by the gateways of one datacenter, so that any of them can continue the work of another: a few entries in the key/value
-//! store of its servers, below [`ROOT`], changed by compare-and-swap.
+//! State shared by the gateways of one datacenter, so that any of them can continue the work of another: a few entries at its servers,
+//! addressed as keys below [`ROOT`] and changed by compare-and-swap.
 //!
-//! Anyone with write access to the store can change them, so entries are sealed or signed with the authority's key.
+//! Servers keep users away from these keys. Every server and gateway can change them, as could users of earlier releases, so join tokens
+//! and removals are sealed or signed with the authority's key.
 
 pub(crate) mod driver;
 
 pub use driver::SharedState;
 
 /// Prefix of the keys.
-pub const ROOT: &str = "causeway/federation/";
+pub const ROOT: &str = causeway_proto::name::FEDERATION_PREFIX;
 
 /// An entry that was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
