@@ -136,7 +136,7 @@ function Servers({ state, dc }) {
 /** @param {{exports: any}} props */
 function Exports({ exports }) {
   if (!exports) return null;
-  if (exports.Open) return html`<p>Everything: nothing is configured in <code>federation.exports</code>.</p>`;
+  if (exports.Open) return html`<p>Everything: nothing is configured in <code>exports</code>.</p>`;
   return html`<ul class="plain">${exports.Rules.map((/** @type {any} */ rule) => {
     const parts = [
       rule.Services?.length && `services ${rule.Services.join(', ')}`,

@@ -65,8 +65,8 @@ pub static STATUS: Command = Command {
     name: "federation status",
     operands: "",
     about: "Show the path, round-trip time, clock skew and last error of each datacenter",
-    more: "Links are those of the gateway that answers. Unknown values are shown as \"-\", such as packet loss of TCP. -format=json prints all\n\
-           fields.",
+    more: "Links are those of the gateway that answers, or of another gateway of its datacenter where it has none. Unknown values are shown\n\
+           as \"-\", such as packet loss of TCP. -format=json prints all fields.",
     flags: &[
         flag(
             "detailed",
@@ -310,10 +310,15 @@ fn status(input: &Input) -> ExitCode {
                 },
                 or_dash(client::text(catalogue, "Services")),
                 or_dash(client::text(catalogue, "Index")),
-                or_dash(client::text(site, "LastError")),
+                if site["Local"] == true { "-".to_owned() } else { or_dash(client::text(site, "LastError")) },
             ]);
         }
         print_out(&columns(&rows));
+        // The local datacenter carries the error of a peer whose datacenter is not known.
+        let unplaced = sites.iter().filter(|site| site["Local"] == true).map(|site| client::text(site, "LastError"));
+        for error in unplaced.filter(|error| !error.is_empty()) {
+            eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&error));
+        }
         if input.on("detailed") {
             let gateway = or_dash(client::text(&found, "Gateway"));
             print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&sites)));
