@@ -30,8 +30,9 @@ pub async fn follow(
         let look = move || plan::moved(told, bind);
         let Ok(Some(new)) = tokio::task::spawn_blocking(look).await else { continue };
         tracing::warn!(before = %told, now = %new, "advertise address changed");
-        if let (Some(gateway), Some(wanted)) = (&gateway, &plan.gateway) {
-            gateway.move_to(wanted.advertise.iter().map(|address| moved(address, plan.advertise, new)).collect()).await;
+        if let Some(gateway) = &gateway {
+            // A reload may have changed the addresses of the plan.
+            gateway.move_to(gateway.advertised().iter().map(|address| moved(address, told, new)).collect()).await;
         }
         gossip.move_to(new).await;
         let node = agent::node(&at(&plan, new), &node_id);

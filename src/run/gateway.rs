@@ -21,6 +21,7 @@ use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits
 use causeway_proto::access::Tokens;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::federation::SitesReply;
+use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
 use futures::future::BoxFuture;
@@ -71,7 +72,26 @@ pub(super) async fn start(
     let door = settled_by_servers(gateway.door(), gossip.keyring_door(), &plan.datacenter);
     let door = lan_port::guarded(door, flows, &plan.datacenter);
     shared.serve(listen, Some(material), door, None).await?;
-    Ok(Some(Arc::new(gateway)))
+
+    let gateway = Arc::new(gateway);
+    gateway.use_siblings(gossip.members());
+    shared.spawn(gossip_addresses(Arc::clone(&gateway), gossip.clone()));
+    Ok(Some(gateway))
+}
+
+/// Tells the members of this datacenter when the gateway advertises other addresses, after a reload or a move of its host. The other
+/// gateways need them to forward its packets, to announce it, and for join tokens.
+async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
+    let (mut sites, mut gossiped) = (gateway.sites(), gateway.advertised());
+    while sites.changed().await.is_ok() {
+        let advertised = gateway.advertised();
+        if advertised != gossiped {
+            let addresses = advertised.join(",");
+            tracing::info!(addresses, "the gateway advertises other addresses");
+            gossip.set_tag(tag::GATEWAY_WAN, &addresses);
+            gossiped = advertised;
+        }
+    }
 }
 
 /// Settings of a gateway, without those that it passes to joining datacenters.

@@ -2,7 +2,7 @@
 //! describes. The shared deployment gets the same checks.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ fn command(situation: &str) -> String {
 }
 
 /// The addresses of the first `count` machines in 10.`network`.0.0/24.
-fn private(network: u8, count: u8) -> Vec<Ipv4Addr> {
+pub(crate) fn private(network: u8, count: u8) -> Vec<Ipv4Addr> {
     (1..=count).map(|host| Ipv4Addr::new(10, network, 0, host)).collect()
 }
 
@@ -54,13 +54,22 @@ fn callers(deployment: &Deployment) -> Vec<&Machine> {
     deployment.machines.iter().filter(|machine| machine.is_server() || machine.name == "dc1-agent").collect()
 }
 
+/// The virtual address of a name. Until the agent listens for it, DNS answers with a private address, to which a connection would hang.
+pub(crate) fn virtual_address(caller: &Machine, name: &str) -> Result<SocketAddr, String> {
+    let address = caller.resolve(name)?;
+    if address.ip().is_loopback() { Ok(address) } else { Err(format!("{name} is at {address}")) }
+}
+
 /// Waits until connections to a name reach one of these datacenters. From then on, every connection must.
 fn reaches(caller: &Machine, name: &str, datacenters: &[&str]) {
     let connect = || match caller.connect(name)? {
         machine if datacenters.iter().any(|datacenter| machine == format!("{datacenter}-agent")) => Ok(()),
         machine => Err(format!("{machine} answered")),
     };
-    wait(&format!("{} to reach {name} in {datacenters:?}", caller.name), SOON, connect);
+    wait(&format!("{} to reach {name} in {datacenters:?}", caller.name), SOON, || {
+        virtual_address(caller, name)?;
+        connect()
+    });
     for attempt in 1..=10 {
         connect().unwrap_or_else(|error| panic!("connection {attempt} of {} to {name}: {error}", caller.name));
     }
@@ -159,7 +168,7 @@ fn a_port_forwarded_to_the_only_server() {
 }
 
 #[test]
-#[ignore = "fails until the gateways of a datacenter route through each other"]
+#[ignore = "needs root"]
 fn a_port_forwarded_to_one_of_three_servers() {
     row_works(
         FORWARDED_TO_ONE,

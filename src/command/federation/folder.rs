@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::{FederationError, disk, write};
 use crate::command::keygen;
 use crate::options::load::CONFIG_DIR;
+use crate::plan::sockaddr::is_private;
 
 /// Port of HTTPS; Consul's.
 const HTTPS: u16 = 8501;
@@ -78,6 +79,13 @@ impl Site {
         self.machines.iter().filter_map(|(host, _)| host.parse::<IpAddr>().ok()).find(IpAddr::is_loopback)
     }
 
+    /// Whether some of its machines have private addresses and others do not. The latter may be forwarded ports then, which no gateway
+    /// finds on its own interfaces.
+    fn has_mixed_addresses(&self) -> bool {
+        let private = self.machines.iter().filter(|(host, _)| host.parse().is_ok_and(is_private)).count();
+        (1..self.machines.len()).contains(&private)
+    }
+
     /// Addresses at which other datacenters dial its gateways.
     pub(super) fn gateways(&self) -> Vec<String> {
         let shown = |(host, port): &(String, u16)| match host.parse::<IpAddr>() {
@@ -124,7 +132,7 @@ impl Site {
         if let Some(ip) = self.loopback() {
             (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
         }
-        if self.listen.is_some() && (self.public.is_some() || self.machines.len() == 1) {
+        if self.listen.is_some() && (self.public.is_some() || self.machines.len() == 1 || self.has_mixed_addresses()) {
             config["gateway"]["advertise"] = json!(self.gateways());
         }
         if self.machines.len() > 1 {

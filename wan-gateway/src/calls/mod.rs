@@ -8,5 +8,6 @@ pub mod forward;
 pub mod frame;
 pub mod relay;
 pub(crate) mod routes;
+pub(crate) mod siblings;
 pub(crate) mod stream;
 pub mod views;

@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::calls::siblings::Sibling;
 use crate::directory::NameStatus;
 use crate::directory::path;
 use crate::directory::path::{DirectLink, Topology};
@@ -23,6 +24,8 @@ pub(crate) struct Route {
     pub(crate) known: NameStatus,
     /// Established links to it.
     pub(crate) links: Vec<Arc<Link>>,
+    /// Other gateways of our datacenter that have a link to it, the best one first.
+    pub(crate) siblings: Vec<Arc<Sibling>>,
     /// Whether a link may work again or come up shortly.
     pub(crate) may_recover: bool,
     /// Until when to wait for a link that is dialled again.
@@ -119,8 +122,27 @@ impl Routes {
     pub(crate) fn mark_unlinked(&mut self, before: &Self, now: Instant) {
         for (datacenter, route) in &mut self.sites {
             let earlier = before.sites.get(datacenter).and_then(|r| r.unlinked_since);
-            route.unlinked_since = route.links.is_empty().then(|| earlier.unwrap_or(now));
+            route.unlinked_since =
+                (route.links.is_empty() && route.siblings.is_empty()).then(|| earlier.unwrap_or(now));
         }
+    }
+
+    /// Sets the siblings that have a link to a known datacenter.
+    pub(crate) fn set_siblings(&mut self, datacenter: &str, siblings: Vec<Arc<Sibling>>) {
+        if let Some(route) = self.sites.get_mut(datacenter) {
+            route.siblings = siblings;
+        }
+    }
+
+    /// The siblings to try for a datacenter; none while a link of our own is up.
+    pub(crate) fn siblings(&self, datacenter: &str) -> &[Arc<Sibling>] {
+        let route = self.sites.get(datacenter).filter(|route| route.links.iter().all(|link| link.state() != State::Up));
+        route.map_or(&[][..], |route| route.siblings.as_slice())
+    }
+
+    /// The sibling for a relayed stream that [`Routes::next`] has no link for. A relayed link of our own cannot carry it.
+    pub(crate) fn relaying_sibling(&self, target: &str) -> Option<Arc<Sibling>> {
+        self.sites.get(target)?.siblings.first().cloned()
     }
 
     /// Selects the link for the next call, other than those tried.
@@ -212,7 +234,8 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
         let permits = permits.entry(name.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(from.calls)));
         let may_recover = from.suspected.contains(name) || from.promising.contains_key(name);
         let (redial_until, permits) = (from.redialled.get(name).copied(), Arc::clone(permits));
-        let route = Route { known, links, may_recover, redial_until, permits, unlinked_since: None };
+        let route =
+            Route { known, links, siblings: Vec::new(), may_recover, redial_until, permits, unlinked_since: None };
         sites.insert(name.to_owned(), route);
     }
     Routes {

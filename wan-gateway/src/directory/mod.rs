@@ -11,6 +11,7 @@ mod names;
 pub mod path;
 mod queries;
 mod rtt_damping;
+mod siblings;
 mod skew;
 mod status;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, Ser
 
 pub use self::names::MAX_CLAIM;
 pub use self::queries::{Anomalies, Dialable};
+pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD;
 pub use skew::SkewWarnings;

@@ -40,6 +40,11 @@ pub struct Status {
 impl Status {
     /// Status of all datacenters: our own first, then by state and round trip. Those known by hearsay only are left out.
     pub fn show(&mut self, now: Instant, directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<SiteStatus> {
+        self.dated(now, Self::list(directory, links))
+    }
+
+    /// The first half of [`Status::show`]: the status of all datacenters without times, in no order.
+    pub fn list(directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<SiteStatus> {
         let own = directory.own().datacenter.clone();
         let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
@@ -50,7 +55,6 @@ impl Status {
         {
             all.entry(dc).or_insert(NameStatus::Yes);
         }
-        self.since.retain(|dc, _| all.contains_key(dc.as_str()));
         let none = LinkView::default();
         let mut out: Vec<SiteStatus> = Vec::with_capacity(all.len());
         for (dc, known) in all {
@@ -61,10 +65,6 @@ impl Status {
                 NameStatus::Left => SiteState::Left,
                 _ => SiteState::Unreachable,
             };
-            let since = self.since.entry(dc.to_owned()).or_insert((state, now));
-            if since.0 != state {
-                *since = (state, now);
-            }
             out.push(SiteStatus {
                 site: directory
                     .merged(dc)
@@ -79,13 +79,27 @@ impl Status {
                 links: link.links.clone(),
                 warnings: link.warnings.clone(),
                 name_taken: link.name_taken.clone(),
-                since_ms: u64::try_from(now.saturating_duration_since(since.1).as_millis()).unwrap_or(u64::MAX),
+                since_ms: 0,
             });
         }
-        out.sort_by_key(|s| (!s.local, s.state, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
         out
     }
+
+    /// The second half of [`Status::show`]: adds for how long each datacenter has been in its state, and sorts them.
+    pub fn dated(&mut self, now: Instant, mut sites: Vec<SiteStatus>) -> Vec<SiteStatus> {
+        let mut before = std::mem::take(&mut self.since);
+        for status in &mut sites {
+            let Some(name) = status.site.as_ref().map(|site| site.datacenter.clone()) else { continue };
+            let since = before.remove(&name).filter(|(state, _)| *state == status.state()).map_or(now, |(_, at)| at);
+            status.since_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
+            self.since.insert(name, (status.state(), since));
+        }
+
+        sites.sort_by_key(|s| (!s.local, s.state, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
+        sites
+    }
 }
+
 /// A hash that changes when a datacenter appears, disappears or changes its state; never 0. Gateways with the same view return the same
 /// value.
 pub fn index(sites: &[SiteStatus]) -> u64 {

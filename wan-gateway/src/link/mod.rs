@@ -419,11 +419,11 @@ impl Links {
             .map_or("", |w| w.error.as_str())
     }
 
-    /// Last error of dialling a configured address that never answered, or `""`.
-    pub fn unplaced_error(&self) -> &str {
+    /// Last error of dialling a configured address that never answered, or `""`. `is_placed`: whether a known gateway advertises it.
+    pub fn unplaced_error(&self, is_placed: impl Fn(&str) -> bool) -> &str {
         self.dialings
             .values()
-            .find(|w| w.datacenter().is_none() && !w.error.is_empty())
+            .find(|w| w.datacenter().is_none() && !w.error.is_empty() && !is_placed(&w.target.key))
             .map_or("", |w| w.error.as_str())
     }
 

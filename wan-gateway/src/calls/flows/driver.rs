@@ -31,6 +31,7 @@ use tonic::body::Body;
 use super::pass;
 use crate::calls::frame::{self, Item};
 use crate::calls::routes::Routes;
+use crate::calls::siblings::{Sibling, is_from_sibling};
 use crate::calls::stream::{Incoming, Outgoing};
 use crate::config::Config;
 use crate::directory::NameStatus;
@@ -324,6 +325,9 @@ impl Inner {
         let unreachable = |why: String| Reason::Unreachable.status(format!("no path to {target}: {why}"));
         let mut headers = HeaderMap::new();
         Meta { datacenter: Some(target.clone()), ..Meta::default() }.write(&mut headers);
+        if let Some(sibling) = self.sibling_for(&target).filter(|_| !is_from_sibling(&parts.headers, own)) {
+            return sibling.open_stream(flow::OPEN, headers, body).await.map_err(|error| unreachable(error.text));
+        }
         let head = frame::request_head(flow::OPEN, &headers).map_err(|e| Reason::Invalid.status(e.to_string()))?;
         let way = self.select_path(&target).await?;
         let busy = ActiveFlow::new(&way);
@@ -360,6 +364,12 @@ impl Inner {
             Ok(_) => Err(unreachable("its gateway did not answer".to_owned())),
             Err(cut) => Err(unreachable(cut.to_string())),
         }
+    }
+
+    /// The gateway of our datacenter that carries new flows to a datacenter, if this one has neither a connection nor a link.
+    fn sibling_for(&self, datacenter: &str) -> Option<Arc<Sibling>> {
+        let sibling = self.parts.routes.load().siblings(datacenter).first().cloned();
+        sibling.filter(|_| self.best_connection(datacenter, 1).is_none())
     }
 
     fn best_connection(&self, datacenter: &str, enough: usize) -> Option<Arc<Connection>> {

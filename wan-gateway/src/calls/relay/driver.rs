@@ -8,18 +8,24 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
-use futures::FutureExt;
+use causeway_proto::door::{Request, Response};
+use causeway_proto::rejection::Reason;
+use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tonic::Status;
+use tonic::body::Body;
 
-use super::{Refusal, RelayDecision, RelayRequest};
+use super::{PATH, Refusal, RelayDecision, RelayRequest};
 use crate::calls::frame;
 use crate::calls::frame::Item;
 use crate::calls::routes::Routes;
+use crate::calls::siblings::Sibling;
 use crate::calls::stream::{Incoming, Outgoing};
 use crate::config::Config;
 use crate::link::State;
@@ -104,6 +110,10 @@ async fn forward(
 ) {
     let next = handler.routes.load().next(&ask.target, &ask.passed);
     let Some(link) = next else {
+        let sibling = handler.routes.load().relaying_sibling(&ask.target);
+        if let Some(sibling) = sibling {
+            return Box::pin(pass_to_sibling(&handler, &sibling, ask, incoming, out)).await;
+        }
         let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
         tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
         return refuse(out, &refusal.status()).await;
@@ -154,10 +164,7 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
                     }
                 }
                 count(size);
-                let wait = budget.relay_delay(Instant::now(), size);
-                if !wait.is_zero() {
-                    tokio::time::sleep(wait).await;
-                }
+                pause(budget.relay_delay(Instant::now(), size)).await;
                 match tokio::time::timeout(STUCK, to.write(&mut pieces)).await {
                     Ok(written) => written,
                     Err(_) => return,
@@ -176,6 +183,121 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
         if written.is_err() {
             return;
         }
+    }
+}
+
+/// Passes a stream to another gateway of our datacenter, which has the link to the next hop: see [`forward_for_sibling`].
+async fn pass_to_sibling(
+    handler: &RelayHandler,
+    sibling: &Sibling,
+    ask: RelayRequest,
+    incoming: Incoming,
+    mut out: Outgoing,
+) {
+    let Ok(headers) = ask.headers() else { return refuse(out, &Refusal::Malformed.status()).await };
+    let budget = Arc::clone(&handler.budget);
+    let delay = move |size: usize| budget.relay_delay(Instant::now(), size);
+
+    let opened = sibling.open_stream(PATH, headers, into_body(incoming, std::future::pending(), delay.clone()));
+    let Ok(Ok(response)) = tokio::time::timeout(HANDSHAKE, opened).await else {
+        let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+        return refuse(out, &refusal.status()).await;
+    };
+
+    let (response, body) = response.into_parts();
+    let Ok(head) = frame::answer_head(response.status, &response.headers) else { return };
+    if tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+        tracing::debug!(from = %handler.from, gateway = sibling.name, target = ask.target, "relaying a link through another gateway");
+        handler.context.stop.run_until_cancelled(Box::pin(write_body(body, out, delay))).await;
+    }
+}
+
+/// Forwards a stream that another gateway of our datacenter has admitted. That one applies the limits of the neighbour.
+pub(crate) async fn forward_for_sibling(
+    config: &Config,
+    routes: &ArcSwap<Routes>,
+    context: &TcpContext,
+    request: Request,
+) -> Result<Response, Status> {
+    let ask = RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
+    if !config.relay {
+        return Err(Refusal::Closed(config.datacenter.clone()).status());
+    }
+    let no_way = || Refusal::NoWay { own: config.datacenter.clone(), target: ask.target.clone() }.status();
+    let link = routes.load().next(&ask.target, &ask.passed).ok_or_else(no_way)?;
+    let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN, open(&link, &ask)).await else { return Err(no_way()) };
+
+    let (traffic, stop, lost) = (Arc::clone(&link.traffic), context.stop.clone(), is_lost(&link));
+    let sending = write_body(request.into_body(), onward, move |size| {
+        traffic.relay.sent(size);
+        Duration::ZERO
+    });
+    context.tasks.spawn(async move {
+        tokio::select! {
+            () = Box::pin(sending) => {}
+            () = lost => {}
+            () = stop.cancelled() => {}
+        }
+    });
+
+    let Ok(Ok(Some(Item::Head { headers, .. }))) = tokio::time::timeout(HANDSHAKE, back.next()).await else {
+        return Err(no_way());
+    };
+    let traffic = Arc::clone(&link.traffic);
+    let mut response = Response::new(into_body(back, is_lost(&link), move |size| {
+        traffic.relay.received(size);
+        Duration::ZERO
+    }));
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// Completes when a link is lost or closed.
+fn is_lost(link: &Link) -> impl Future<Output = ()> + Send + use<> {
+    let mut state = link.watch();
+    async move {
+        // An error means that the link is closed.
+        let _ = state.wait_for(|state| *state >= State::Lost).await;
+    }
+}
+
+/// Turns the data of a stream into a body that ends with `until` at the latest. `delay` gets the size of each piece, and says how long to
+/// hold it back.
+fn into_body(
+    incoming: Incoming,
+    until: impl Future<Output = ()> + Send + 'static,
+    delay: impl Fn(usize) -> Duration + Send + 'static,
+) -> Body {
+    let pieces = futures::stream::unfold(Some((incoming, delay)), |state| async move {
+        let (mut incoming, delay) = state?;
+        match incoming.next().await {
+            Ok(Some(Item::Data(data))) => {
+                pause(delay(data.len())).await;
+                Some((Ok(Frame::data(data)), Some((incoming, delay))))
+            }
+            Ok(_) => None,
+            Err(error) => Some((Err(Reason::Unreachable.status(error.to_string())), None)),
+        }
+    });
+    Body::new(StreamBody::new(pieces.take_until(until)))
+}
+
+/// Writes a body to a stream, which is reset after an error or [`STUCK`] without progress. `delay`: see [`into_body`].
+async fn write_body(mut body: Body, mut out: Outgoing, delay: impl Fn(usize) -> Duration + Send) {
+    while let Some(piece) = body.frame().await {
+        let Ok(Ok(data)) = piece.map(Frame::into_data) else { return };
+        pause(delay(data.len())).await;
+        if !tokio::time::timeout(STUCK, out.write(&mut frame::data(data))).await.is_ok_and(|written| written.is_ok()) {
+            return;
+        }
+    }
+    out.finish();
+}
+
+/// Waits for this time; no timer is used for zero.
+async fn pause(time: Duration) {
+    if !time.is_zero() {
+        tokio::time::sleep(time).await;
     }
 }
 

@@ -12,6 +12,7 @@ pub mod explain;
 pub(crate) mod introductions;
 #[cfg(test)]
 mod middle_tests;
+pub(crate) mod outages;
 pub mod selection;
 
 use bytes::Bytes;
@@ -98,11 +99,16 @@ pub enum RelayDecision {
 impl RelayRequest {
     /// Encodes the request as the first frame of the stream.
     pub(crate) fn head(&self) -> Result<Bytes, FrameError> {
+        frame::request_head(PATH, &self.headers()?)
+    }
+
+    /// Encodes the request as headers.
+    fn headers(&self) -> Result<HeaderMap, FrameError> {
         let value = |text: &str| HeaderValue::from_str(text).map_err(|_| FrameError::Head);
         let mut headers = HeaderMap::new();
         headers.insert(TO, value(&self.target)?);
         headers.insert(PASSED, value(&self.passed.join(","))?);
-        frame::request_head(PATH, &headers)
+        Ok(headers)
     }
 
     /// Decodes a request.

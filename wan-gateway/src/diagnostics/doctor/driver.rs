@@ -16,6 +16,7 @@ use super::{Address, CheckResult, DialResult, Finding};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::transport::dial::driver::{DialTarget, Dialler};
+use crate::transport::dial::is_private;
 use crate::transport::driver::Transport;
 use crate::transport::fault::{DialError, Fault};
 use crate::transport::{CloseCode, DelayedTransport, End, Proxy, TransportKind};
@@ -238,7 +239,7 @@ impl Doctor {
         let ip = to.map(|addr| addr.ip());
         address.own.clone_from(&self.config.datacenter);
         address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
-        address.private = ip.is_some_and(super::is_private);
+        address.private = ip.is_some_and(is_private);
         address.is_proven =
             ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.has_met(datacenter, ip));
         address.is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));

@@ -4,7 +4,6 @@ pub(crate) mod driver;
 pub(crate) mod wire;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::verify;
@@ -275,14 +274,6 @@ fn dials_us(status: &SiteStatus, gateway: &str) -> bool {
     status.links.iter().filter(up).any(|link| !link.dialled)
 }
 
-/// Whether an address belongs to a private network (RFC 1918, 6598, 4193).
-fn is_private(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(ip) => ip.is_private() || ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64,
-        IpAddr::V6(ip) => ip.is_unique_local(),
-    }
-}
-
 /// Cause of a timeout over UDP, given the result over TCP: a gateway that hangs or does not run, and a missing route, are no firewall
 /// problems.
 fn timeout_cause(tcp: Option<Fault>) -> Fault {
@@ -495,6 +486,7 @@ mod tests {
     use causeway_proto::federation::v1::{Gateway, GatewayRecord};
 
     use super::*;
+    use crate::transport::dial::is_private;
 
     #[test]
     fn an_old_peer_and_an_address_of_our_own_are_told_from_a_firewall_and_a_stopped_gateway() {

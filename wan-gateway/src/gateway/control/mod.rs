@@ -6,3 +6,4 @@ pub(crate) mod driver;
 pub mod gossip;
 pub(crate) mod log_limiter;
 pub mod peer_sync;
+pub(crate) mod sibling_report;

@@ -3,6 +3,8 @@
 
 mod acceptor;
 mod directory_service;
+mod sibling_service;
+mod sibling_watcher;
 mod start;
 mod tunnels;
 
@@ -14,11 +16,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
+use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
 use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::federation::v1::directory_server::DirectoryServer;
 use causeway_proto::federation::v1::{GatewayRecord, SiteState, SiteStatus};
+use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::method::{self, EXAMINE, Kind, RENEW, SITES};
 use causeway_proto::rejection;
@@ -28,6 +32,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::directory_service::{DirectoryService, Examiner, MAX_EXAMINATIONS};
+use self::sibling_service::SiblingService;
+use self::sibling_watcher::SiblingWatcher;
 use self::tunnels::Tunnels;
 use super::control::driver::Command;
 use super::{Dependencies, Extras, StartError};
@@ -35,6 +41,8 @@ use crate::calls::credentials;
 use crate::calls::flows::driver::Flows;
 use crate::calls::forward;
 use crate::calls::routes::Routes;
+use crate::calls::siblings::driver::Routed;
+use crate::calls::siblings::{self, is_from_sibling};
 use crate::calls::views::driver::ViewMultiplexer;
 use crate::config::Config;
 use crate::diagnostics::doctor::Finding;
@@ -127,7 +135,20 @@ impl Gateway {
         })
     }
 
-    /// The door for this datacenter's servers: takes calls with the header `causeway-dc` for other datacenters, and those of `Directory`.
+    /// Starts to use the links and the records of the other gateways among these members, each of which serves [`Gateway::door`] at its
+    /// `gateway.lan_port`.
+    pub fn use_siblings(&self, members: watch::Receiver<Members>) {
+        let watcher = SiblingWatcher {
+            config: Arc::clone(&self.config),
+            dialer: Dialer::new(Some(Arc::clone(&self.material)), &self.config.datacenter, &self.config.domain),
+            commands: self.commands.clone(),
+            context: self.dialler.context.clone(),
+        };
+        self.tasks.spawn(watcher.run(members));
+    }
+
+    /// The door for this datacenter's servers and other gateways: takes calls with the header `causeway-dc` for other datacenters, and those
+    /// of `Directory`.
     pub fn door(&self) -> Door {
         let removed = self.removals.removed();
         let remote =
@@ -142,7 +163,15 @@ impl Gateway {
             examiner: self.examiner(),
             examinations: Arc::new(Semaphore::new(MAX_EXAMINATIONS)),
         });
+        let sibling_service = Arc::new(SiblingService {
+            config: Arc::clone(&config),
+            routes: Arc::clone(&self.routes),
+            history: self.history.clone(),
+            commands: self.commands.clone(),
+            context: self.dialler.context.clone(),
+        });
         Door::from_fn(move |request: Request| {
+            let sibling_service = Arc::clone(&sibling_service);
             let (remote, views, flows, config) = (remote.clone(), views.clone(), flows.clone(), Arc::clone(&config));
             let mut directory = directory.clone();
             async move {
@@ -152,7 +181,12 @@ impl Gateway {
                 if matches!(request.uri().path(), causeway_proto::flow::ATTACH | causeway_proto::flow::TAKE) {
                     return flows.end_here(request).await;
                 }
-                if method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream) {
+                if SiblingService::serves(request.uri().path()) {
+                    return Ok(Box::pin(sibling_service.call(request)).await);
+                }
+                // A sibling shares its view itself. If it joined one here that we follow through it, each would wait for the other.
+                let is_view = method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream);
+                if is_view && !is_from_sibling(request.headers(), &config.datacenter) {
                     return Ok(Box::pin(views.call(request)).await);
                 }
                 if is_for_directory(&request, &config.datacenter) {
@@ -299,6 +333,11 @@ impl Gateway {
         }
     }
 
+    /// The addresses (`host:port`) that this gateway announces now. A change is followed by an update of [`Gateway::sites`].
+    pub fn advertised(&self) -> Vec<String> {
+        self.advertised.load().to_vec()
+    }
+
     /// Node name.
     pub fn node_name(&self) -> &str {
         &self.config.node_name
@@ -354,24 +393,30 @@ fn is_for_directory(request: &Request, own: &str) -> bool {
     }
 }
 
-/// The door for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived.
+/// The door for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived, unless a
+/// sibling takes the call and derives its token.
 fn remote_door(
     routes: Arc<ArcSwap<Routes>>,
     config: Arc<Config>,
     secrets: Arc<ArcSwap<BTreeSet<String>>>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
 ) -> Door {
-    Door::from_fn(move |mut request: Request| {
+    Door::from_fn(move |request: Request| {
         let removed = removed.load();
         let is_removed = !removed.is_empty()
             && Meta::read(request.headers()).datacenter.is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
-        credentials::derive(request.headers_mut(), &secrets.load());
-        let (routes, config) = (Arc::clone(&routes), Arc::clone(&config));
+        let (routes, config, secrets) = (Arc::clone(&routes), Arc::clone(&config), Arc::clone(&secrets));
         async move {
             if is_removed {
                 return Ok(rejection::removed().into_http());
             }
             let limit = config.limits.request_bytes;
+            let routed = Box::pin(siblings::driver::call(routes.load_full(), &config.datacenter, limit, request));
+            let mut request = match routed.await {
+                Routed::Answered(response) => return Ok(response),
+                Routed::Unsent(request) => request,
+            };
+            credentials::derive(request.headers_mut(), &secrets.load());
             Ok(Box::pin(forward::driver::call(&routes, &config.datacenter, limit, request)).await)
         }
     })

@@ -128,6 +128,14 @@ pub(crate) fn accepted(kind: TransportKind) -> String {
     format!("the other gateway dialled it by {}", kind.as_str())
 }
 
+/// Whether an address belongs to a private network (RFC 1918, 6598, 4193).
+pub(crate) fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private() || ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64,
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

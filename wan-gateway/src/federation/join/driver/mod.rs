@@ -40,6 +40,7 @@ use super::wire::{JoinReply, JoinRequest, Kind, Refusal};
 use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret};
 use crate::config::Config;
 use crate::federation::shared_state::SharedState;
+use crate::transport::dial::is_private;
 
 /// Largest request, in bytes.
 const MAX_REQUEST: usize = 8 << 10;
@@ -300,7 +301,7 @@ impl JoinService {
         Ok(())
     }
 
-    /// Addresses of our datacenter's gateways, this one first.
+    /// Addresses of our datacenter's gateways: public ones before private ones, and otherwise those of this one first.
     fn peers(&self) -> Vec<String> {
         let mut peers = self.advertised.load().to_vec();
         let sites = self.sites.borrow();
@@ -313,6 +314,8 @@ impl JoinService {
                 peers.push(address);
             }
         }
+        // Public addresses must not be cut off by many private ones.
+        peers.sort_by_key(|address| address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip())));
         peers.truncate(token::MAX_ADDRESSES);
         peers
     }

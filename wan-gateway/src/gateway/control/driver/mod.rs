@@ -6,6 +6,7 @@ mod publish;
 mod relays;
 mod releases;
 mod saving;
+mod siblings;
 mod site_gossip;
 mod trust;
 
@@ -32,13 +33,16 @@ use self::saving::SavedFile;
 use super::gossip;
 use super::log_limiter::LogLimiter;
 use super::peer_sync::PeerSync;
+use super::sibling_report::SiblingReport;
 use crate::calls::accept::driver::{CallHandler, calls};
 use crate::calls::credentials::Releases;
 use crate::calls::flows::driver::Flows;
 use crate::calls::relay;
 use crate::calls::relay::introductions::Introductions;
+use crate::calls::relay::outages::Outages;
 use crate::calls::relay::selection::Relays;
 use crate::calls::routes::Routes;
+use crate::calls::siblings::Sibling;
 use crate::config::Config;
 use crate::diagnostics::doctor;
 use crate::diagnostics::doctor::driver::Doctor;
@@ -46,7 +50,7 @@ use crate::diagnostics::link_status::{LinkMetrics, MeasuredGateways, TransportHi
 use crate::directory::catalog_summary::ExportedSummary;
 use crate::directory::driver::SavedRecords;
 use crate::directory::path;
-use crate::directory::{Anomalies, Directory, SkewWarnings, Status, TOMBSTONE};
+use crate::directory::{Anomalies, Directory, SiblingReports, SkewWarnings, Status, TOMBSTONE};
 use crate::federation::identity::{Answers, Contests, Disputes, LastLinked, Names, Presence, UnprovenClaims};
 use crate::federation::membership::GatewayError;
 use crate::federation::membership::driver::RemovedDatacenters;
@@ -110,6 +114,12 @@ pub(crate) enum Command {
     Claims(Vec<GatewayRecord>),
     /// Whether our servers replicate ACL tokens with their secrets.
     CopiesSecrets(bool),
+    /// Return our report for a sibling that has the records of this digest.
+    Report { known_digest: u64, done: oneshot::Sender<SiblingReport> },
+    /// A sibling sent its report.
+    SiblingReported(Arc<Sibling>, SiblingReport),
+    /// A query for the report of a sibling failed.
+    SiblingFailed { name: String, error: String },
 }
 
 /// Dependencies of the control loop.
@@ -227,6 +237,12 @@ pub(crate) struct ControlLoop {
     relays: Relays,
     /// Datacenters known by hearsay only, to which a relayed link is to be opened for proof.
     introductions: Introductions,
+    outages: Outages,
+    /// The other gateways of our datacenter that answer, by node name.
+    siblings: BTreeMap<String, Arc<Sibling>>,
+    sibling_reports: SiblingReports,
+    /// The published status without what siblings report.
+    own_status: Vec<SiteStatus>,
     status: Status,
     skew_warnings: SkewWarnings,
     targets: Vec<Target>,
@@ -367,6 +383,10 @@ impl ControlLoop {
             budgets: BTreeMap::new(),
             relays: Relays::new(&config.datacenter, rand::make_rng()),
             introductions: Introductions::default(),
+            outages: Outages::default(),
+            siblings: BTreeMap::new(),
+            sibling_reports: SiblingReports::default(),
+            own_status: Vec::new(),
             status: Status::default(),
             skew_warnings: SkewWarnings::default(),
             targets: Vec::new(),
@@ -454,6 +474,7 @@ impl ControlLoop {
                 }
                 changed = self.parts.members.changed(), if members_open => {
                     members_open = changed.is_ok();
+                    self.review_siblings();
                     self.refresh_own_record();
                 }
                 command = commands.recv(), if commands_open => match command {
@@ -490,6 +511,15 @@ impl ControlLoop {
                         self.copies_secrets = Some(with);
                         self.refresh_own_record();
                     }
+                    Some(Command::Report { known_digest, done }) => {
+                        // The requester may have gone.
+                        let _ = done.send(self.report(known_digest));
+                    }
+                    Some(Command::SiblingReported(sibling, report)) => {
+                        let is_long = report.records.len() >= MANY_RECORDS;
+                        beside_calls(is_long, || self.receive_report(Instant::now(), sibling, report));
+                    }
+                    Some(Command::SiblingFailed { name, error }) => self.sibling_failed(&name, &error),
                     None => commands_open = false,
                 },
                 // The senders live as long as this loop.

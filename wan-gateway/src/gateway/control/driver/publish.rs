@@ -5,17 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{Candidate, LinkStatus};
+use causeway_proto::federation::v1::{Candidate, LinkStatus, SiteStatus};
 
 use super::{ActiveLink, ControlLoop, GATHER, ROUTES_WITHIN, SAVE, SHOW, SHOWN_WITHIN, certificate_time, next_due};
 use crate::calls::relay::explain;
 use crate::calls::relay::explain::{KnownPaths, LinkSummary};
+use crate::calls::relay::outages::Reached;
 use crate::calls::routes;
 use crate::calls::routes::Sources;
 use crate::diagnostics::link_status::driver as gauges;
 use crate::diagnostics::link_status::{LinkMetrics, LinkSnapshot};
 use crate::directory::path;
-use crate::directory::{LinkView, NameStatus};
+use crate::directory::{LinkView, NameStatus, Status};
 use crate::federation::signed_record;
 use crate::link::driver::handle::Link;
 use crate::link::{ConnId, State};
@@ -33,7 +34,9 @@ impl ControlLoop {
         let ways = self.paths(now);
         let up: Vec<Arc<Link>> =
             self.links.up().filter_map(|(id, ..)| self.held.get(&id).map(|h| Arc::clone(&h.link))).collect();
-        let known = self.directory.counted(&removed);
+        let mut known = self.directory.counted(&removed);
+        self.sibling_reports.complete_names(&mut known);
+        known.retain(|dc, _| !removed.contains(*dc));
         let (suspected, redialled) = (self.links.suspected(), self.links.redialled(now));
         let calls = self.parts.config.limits.calls_out;
         let promising: BTreeMap<String, bool> =
@@ -51,6 +54,9 @@ impl ControlLoop {
             calls,
         };
         let mut routes = routes::build(sources, &mut self.permits);
+        for (dc, names) in self.sibling_reports.linked() {
+            routes.set_siblings(dc, names.into_iter().filter_map(|name| self.siblings.get(name)).cloned().collect());
+        }
         routes.mark_unlinked(&self.parts.routes.load(), now);
         self.parts.routes.swap(Arc::new(routes)).retire();
         self.routes_at = next_due(begun, GATHER, ROUTES_WITHIN);
@@ -105,14 +111,24 @@ impl ControlLoop {
             view.last_error.clear();
         }
         // A datacenter that a relay can reach is linked when needed.
+        let mut doubted = Vec::new();
         for (dc, _) in self.relays.promising(now).filter(|(dc, sound)| *sound && known.contains_key(dc)) {
             let Some(way) = table.get(dc).and_then(|ways| ways.first()) else { continue };
             let view = views.entry(dc.to_owned()).or_default();
-            if !view.up {
+            if !view.up && !self.outages.believes_path(dc) {
+                doubted.push(dc.to_owned());
+            } else if !view.up {
                 (view.up, view.rtt, view.path) = (true, way.cost, format!("relay via {}, when asked for", way.via));
                 view.last_error.clear();
             }
         }
+        // No call may ask for a link to a datacenter that is shown as unreachable.
+        doubted.iter().for_each(|dc| self.relays.request(now, dc));
+        self.outages.record(views.iter().map(|(dc, view)| match view.up {
+            true if neighbours.contains(dc) => (dc.as_str(), Reached::Directly),
+            true => (dc.as_str(), Reached::ByRelay),
+            false => (dc.as_str(), Reached::Not),
+        }));
         for (dc, view) in &mut views {
             view.warnings = self.warnings_of(now, dc);
         }
@@ -121,10 +137,19 @@ impl ControlLoop {
             view.name_taken.clone_from(&conflict.text);
             view.warnings.push(conflict.text.clone());
         }
-        // A configured peer that never answered belongs to no known datacenter: its error is shown with our own.
-        views.entry(own).or_default().last_error = self.links.unplaced_error().to_owned();
-        let mut shown = self.status.show(now, &self.directory, &views);
-        shown.retain(|status| status.site.as_ref().is_none_or(|site| !removed.contains(&site.datacenter)));
+        // The error of a configured peer that belongs to no known datacenter is kept with our own. An address that a known gateway
+        // advertises is dialled for that one too, and has its error there.
+        let is_placed =
+            |peer: &str| self.directory.dialable().any(|found| found.addresses.iter().any(|address| address == peer));
+        views.entry(own).or_default().last_error = self.links.unplaced_error(is_placed).to_owned();
+        let is_member =
+            |status: &SiteStatus| status.site.as_ref().is_none_or(|site| !removed.contains(&site.datacenter));
+        let mut shown = Status::list(&self.directory, &views);
+        shown.retain(is_member);
+        self.own_status.clone_from(&shown);
+        self.sibling_reports.complete_status(&mut shown);
+        shown.retain(is_member);
+        let mut shown = self.status.dated(now, shown);
         // Our own servers are shown even if other datacenters may not know them.
         for site in shown.iter_mut().filter(|status| status.local).filter_map(|status| status.site.as_mut()) {
             site.servers.clone_from(&self.servers);
@@ -217,7 +242,8 @@ impl ControlLoop {
     pub(super) fn every_second(&mut self, now: Instant) {
         let up: Vec<(ConnId, String, String)> =
             self.links.up().map(|(id, dc, gateway, _)| (id, dc.to_owned(), gateway.to_owned())).collect();
-        let linked: BTreeSet<&str> = up.iter().map(|(_, dc, _)| dc.as_str()).collect();
+        let through_siblings = self.sibling_reports.linked().into_keys();
+        let linked: BTreeSet<&str> = up.iter().map(|(_, dc, _)| dc.as_str()).chain(through_siblings).collect();
         for dc in self.directory.proven() {
             let value = if linked.contains(dc) { 1.0 } else { 0.0 };
             metrics::gauge!("causeway_gateway_site_linked", "datacenter" => dc.to_owned()).set(value);

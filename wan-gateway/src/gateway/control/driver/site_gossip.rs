@@ -118,7 +118,7 @@ impl ControlLoop {
     }
 
     /// Time for new records, and a second one at which records of others may be valid too.
-    fn times_of_records(&self) -> [u64; 2] {
+    pub(super) fn times_of_records(&self) -> [u64; 2] {
         let links = self.held.values().map(|held| &held.link);
         let skews = links.filter_map(|link| Some((link.datacenter.as_str(), link.skew_ms()?)));
         let written = self.held.values().filter_map(|held| held.writes_at);
@@ -192,6 +192,11 @@ impl ControlLoop {
         if merged.full > 0 {
             self.limit_exceeded(now, from, Bound::Records);
         }
+        self.announce_merged(now, id, merged);
+    }
+
+    /// Saves and gossips the records that a merge changed. `id`: the link over which they arrived.
+    pub(super) fn announce_merged(&mut self, now: Instant, id: ConnId, merged: MergeResult) {
         if merged.ways || merged.own {
             self.save_at.get_or_insert(now + SAVE);
             self.directory_changed = now;
