@@ -107,13 +107,13 @@ function Ways({ dc, gateway }) {
 function Doctor({ name }) {
   const [findings, set] = useState(/** @type {any[] | undefined} */ (undefined));
   const path = `/v1/federation/doctor/${name === config.datacenter ? '' : encodeURIComponent(name)}`;
-  const words = { PASS: 'good', FAIL: 'bad', SKIP: 'none' };
+  const words = { PASS: 'good', FAIL: 'bad', WARN: 'warn', SKIP: 'none' };
   const wrong = findings?.filter((finding) => finding.Verdict === 'FAIL') ?? [];
   const report = wrong.map((finding) => `${finding.At}: ${finding.Check} ${finding.Subject}: ${finding.Found}. ${finding.Advice}`).join('\n');
   return html`<section><h2>Doctor</h2>
     <p>Checks names, ports, certificates and clocks at each end, and says what to ask for where something is in the way.${' '}
       <${Act} act=${async () => set(await request('GET', path))}>${findings ? 'Check again' : 'Check'}<//></p>
-    ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy for those who can mend it" /></p>` : html`<p class="note good">All is as links need it.</p>`)}
+    ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy for those who can mend it" /></p>` : findings.some((finding) => finding.Verdict === 'WARN') ? html`<p class="note warn">No check failed, but there are warnings.</p>` : html`<p class="note good">All is as links need it.</p>`)}
     ${findings && html`<ul class="causes">${findings.map(
       (finding, i) => html`<li key=${i}><${Sign} tone=${/** @type {any} */ (words)[finding.Verdict]} word=${finding.Verdict} />
         <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${finding.Advice}</p>`}</div></li>`,

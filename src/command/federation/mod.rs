@@ -547,9 +547,11 @@ fn checkup(all: &[Value]) -> String {
         out.push('\n');
     }
     // The summary is last, since a terminal shows the end of a long text.
-    out.push_str(&match all.iter().filter(|f| f["Verdict"] == "FAIL").count() {
-        0 => "No check failed\n".to_owned(),
-        failed => format!("{failed} of {} checks failed: what to do stands below each FAIL\n", all.len()),
+    let count = |verdict: &str| all.iter().filter(|f| f["Verdict"] == verdict).count();
+    out.push_str(&match (count("FAIL"), count("WARN")) {
+        (0, 0) => "No check failed\n".to_owned(),
+        (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n".to_owned(),
+        (failed, _) => format!("{failed} of {} checks failed: what to do stands below each FAIL\n", all.len()),
     });
     out
 }
