@@ -79,6 +79,16 @@ fn requests_of_later_consuls_get_their_answers() {
     let absent = agent.get("/v1/acl/policy/name/api-absent", &token);
     assert_eq!((absent.code, absent.text().contains("ACL not found")), (404, true));
     assert_eq!(agent.get("/v1/acl/policy/name/api-absent", "").code, 403);
+
+    let targets = json!([{ "Peer": "dc2", "Datacenter": "dc3" }]);
+    let service = json!({ "Service": "web", "Failover": { "Targets": targets } });
+    let query = json!({ "Name": "api-peer", "Service": service });
+    agent.http("POST", "/v1/query", &token, &query.to_string()).ok().unwrap();
+    let stored: Value = agent.get("/v1/query/api-peer/explain", &token).json().unwrap();
+    assert_eq!(stored["Query"]["Service"]["Failover"]["Targets"][0]["Peer"], "dc2");
+
+    let refusal = agent.put("/v1/operator/autopilot/configuration?dc=dc2", &token, "{}");
+    assert!(refusal.text().contains(r#"methods = ["operator"]"#), "{}", refusal.text());
 }
 
 #[test]

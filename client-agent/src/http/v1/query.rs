@@ -160,6 +160,8 @@ struct FailoverJson<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TargetJson<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    peer: &'a str,
     datacenter: &'a str,
 }
 
@@ -196,7 +198,7 @@ pub(crate) fn shown(query: &PreparedQuery) -> QueryJson<'_> {
                 targets: failover
                     .iter()
                     .flat_map(|f| &f.targets)
-                    .map(|t| TargetJson { datacenter: &t.datacenter })
+                    .map(|t| TargetJson { peer: &t.peer, datacenter: &t.datacenter })
                     .collect(),
             },
             only_passing: service.is_some_and(|s| s.only_passing),

@@ -184,3 +184,41 @@ async fn overdue(activity: &Activity, progress: &Progress, limits: &Limits) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use http_body_util::Empty;
+    use hyper::client::conn::http2::Builder;
+    use hyper_util::rt::TokioExecutor;
+
+    use super::*;
+    use crate::http::testing::{Servers, context};
+
+    /// Makes one request with this flow control window, never reads the response's body, and waits until the server closes.
+    async fn closes(window: u32, limits: Limits) {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let api = Api::new(context(&Servers::new()).0);
+        let streams = StreamLimits::new(1.into(), 1);
+        let server = tokio::spawn(serve(Box::new(far), None, api, Arc::new(limits), streams, CancellationToken::new()));
+
+        let mut client = Builder::new(TokioExecutor::new());
+        let (mut sender, connection) =
+            client.initial_stream_window_size(window).handshake(TokioIo::new(near)).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::get("https://localhost/").body(Empty::<Bytes>::new()).unwrap();
+        let response = sender.send_request(request).await.unwrap();
+        assert_eq!(response.status(), StatusCode::OK);
+
+        timeout(crate::PATIENCE, server).await.expect("the connection is closed").unwrap();
+    }
+
+    #[tokio::test]
+    async fn idle_clients_and_those_that_do_not_read_are_disconnected() {
+        let (short, long) = (Duration::from_millis(100), Duration::from_secs(3600));
+        let patient = Limits { header_timeout: long, idle_timeout: long, answer_timeout: long, ..Limits::default() };
+        closes(65_535, Limits { idle_timeout: short, ..patient.clone() }).await;
+        closes(1, Limits { answer_timeout: short, ..patient }).await;
+    }
+}
