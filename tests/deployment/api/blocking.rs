@@ -69,8 +69,26 @@ fn a_query_with_a_higher_index_waits_on_every_path() {
     assert!(woken_by(agent, token, "/v1/kv/api/wait/a?", later, write).index() > later);
 }
 
+/// A client that keeps its highest index sees `web` fail over and come back, and then waits again.
+fn follow_a_failover(deployment: &Deployment, token: &str) {
+    let (agent, path) = (deployment.agent("dc1"), "/v1/health/service/web?passing");
+    let resolver = json!({ "Kind": "service-resolver", "Name": "web", "Hysteresis": "1s", "Failover": { "*": { "Datacenters": ["dc2"] } } });
+    agent.put("/v1/config", token, &resolver.to_string()).ok().unwrap();
+
+    let mut highest = agent.get(path, token).index();
+    for (healthy, node) in [(false, "dc2-agent"), (true, "dc1-agent")] {
+        agent.set_healthy("web", healthy);
+        wait(node, SOON, || {
+            let answer = agent.get(&format!("{path}&index={highest}&wait=10m"), token);
+            highest = highest.max(answer.index());
+            (answer.json()?[0]["Node"]["Node"] == node).then_some(()).ok_or_else(|| answer.text())
+        });
+    }
+    assert_waits(agent, token, path, highest, 2);
+}
+
 #[test]
-fn clients_follow_a_restore_and_a_wiped_server_registers_itself() {
+fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself() {
     let deployment = Deployment::start("restore");
     let (server, agent, token) = (deployment.server("dc3"), deployment.agent("dc3"), &deployment.token("dc1"));
     let put = |value: &str| drop(server.put("/v1/kv/k", token, value).ok().unwrap());
@@ -95,6 +113,8 @@ fn clients_follow_a_restore_and_a_wiped_server_registers_itself() {
     assert_waits(agent, token, "/v1/kv/k?raw", highest, 1);
     put("later");
     assert_eq!(woken_by(agent, token, "/v1/kv/k?raw", highest, || {}).text(), "later");
+
+    follow_a_failover(&deployment, token);
 
     server.kill();
     fs::remove_dir_all(server.config_dir.join("data")).unwrap();

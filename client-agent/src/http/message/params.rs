@@ -251,9 +251,7 @@ pub(crate) fn options(
     cache_control(headers)?;
     let mut meta = meta(params, headers, own_datacenter)?;
     (meta.min_index, meta.wait) = blocking(params, rules)?;
-    // Failover gives out indexes of 41 to 53 bits, which must not hold a query once the service is back in this datacenter.
-    let is_of_failover = discovery && (1_u64 << 40..1 << 53).contains(&meta.min_index);
-    meta.await_higher = meta.min_index > 0 && !is_of_failover;
+    meta.await_higher = meta.min_index > 0;
     let cached = rules.use_cache && params.has("cached");
     let mut stale = params.has("stale");
     let consistent = params.has("consistent");

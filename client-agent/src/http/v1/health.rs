@@ -182,16 +182,21 @@ async fn ask_with_failover(
     // Clients choose their own timeouts by `wait`.
     let wait = if min_index > 0 { options.meta.wait_time(0.0) } else { Duration::ZERO };
     let end = failover.deadline(wait.min(TAKEOVER_TIMEOUT));
+    // A client that has followed a failover keeps getting indexes with a turn, so that they do not fall when the service comes back.
+    let has_turn = (1..TURNS).contains(&(min_index >> INDEX_BITS));
     for _ in 0..MAX_FAILOVERS {
         let blocking = options.meta.min_index > 0;
         // Without a turn, either no failover is configured, or no datacenter has the service yet. Only the former has a guard.
         let may_move = pick.turn.is_some() || min_index > 0 && pick.guard.is_none();
         let mut there_options = copy(&options);
         there_options.meta.datacenter = pick.site.as_deref().map(str::to_owned);
-        if let Some(turn) = pick.turn.filter(|_| pick.site.is_some()) {
+        if let Some(turn) = pick.turn.filter(|_| pick.site.is_some() || has_turn) {
             // An index is valid only in the datacenter and turn that it came from.
             there_options.meta.min_index = inner_index(min_index, turn).filter(|_| blocking).unwrap_or_default();
-            if there_options.meta.consistency != Consistency::Consistent && there_options.meta.min_index == 0 {
+            if pick.site.is_some()
+                && there_options.meta.consistency != Consistency::Consistent
+                && there_options.meta.min_index == 0
+            {
                 // Failover keeps a view of it.
                 there_options.cached = call.ctx.views.is_some();
             }
@@ -229,9 +234,13 @@ async fn ask_with_failover(
             continue;
         }
         let Some(turn) = pick.turn else { return reply.map(|(reply, _)| reply) };
+        if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
+            // The index is from another agent, or from before a restart. A client that keeps its highest index must not spin.
+            tokio::time::sleep(wait.min(FOREIGN_INDEX_PAUSE)).await;
+        }
         let site = pick.site.as_deref().unwrap_or(failover.datacenter());
         return reply.map(|(reply, _)| {
-            let reply = if pick.site.is_some() { outer_index(reply, turn) } else { reply };
+            let reply = if pick.site.is_some() || has_turn { outer_index(reply, turn) } else { reply };
             reply.header(DATACENTER, site)
         });
     }
@@ -251,6 +260,8 @@ fn copy(options: &Options) -> Options {
 /// Low bits of an index that hold the other datacenter's index. The bits above are the turn. Together 53 bits, which JSON clients keep
 /// exactly.
 const INDEX_BITS: u32 = 40;
+/// Delay of the response to an index of a turn that this agent has not reached.
+const FOREIGN_INDEX_PAUSE: Duration = Duration::from_secs(1);
 /// Number of distinct turns.
 const TURNS: u64 = 1 << 13;
 
