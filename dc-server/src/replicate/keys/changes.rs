@@ -134,7 +134,7 @@ mod tests {
     fn batches_are_bounded_and_long_keys_left_out() {
         let source: Vec<_> = (0..200).map(|i| entry(&format!("shared/{i:03}"), "v")).collect();
         let got = changes(&job(), &source, &[]);
-        assert_eq!(got.batches.iter().map(|b| b.ops.len()).collect::<Vec<_>>(), [64, 64, 64, 8]);
+        assert_eq!(got.batches.iter().map(|b| b.ops.len()).collect::<Vec<_>>(), [128, 72]);
         let large: Vec<_> = (0..3).map(|i| entry(&format!("shared/{i}"), &"v".repeat(200 << 10))).collect();
         assert_eq!(changes(&job(), &large, &[]).batches.len(), 3);
         let long = [entry(&format!("shared/{}", "k".repeat(MAX_KEY)), "v")];
