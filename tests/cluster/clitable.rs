@@ -20,7 +20,19 @@ const COMMANDS: &str = "acl auth-method create|acl auth-method delete|acl auth-m
     validate|version|watch|catalog|config|kv|operator|operator autopilot|operator raft|services|snapshot|tls|tls ca|tls cert";
 
 /// Accepted differences: command, flag, reason.
-const DIFFERENCES: &[(&str, &str, &str)] = &[];
+const DIFFERENCES: &[(&str, &str, &str)] = &[
+    ("acl set-agent-token", "datacenter", WITHOUT_EFFECT),
+    ("acl set-agent-token", "stale", WITHOUT_EFFECT),
+    ("acl translate-rules", "datacenter", WITHOUT_EFFECT),
+    ("acl translate-rules", "stale", WITHOUT_EFFECT),
+    ("catalog datacenters", "datacenter", WITHOUT_EFFECT),
+    ("services deregister", "datacenter", WITHOUT_EFFECT),
+    ("services deregister", "stale", WITHOUT_EFFECT),
+    ("services register", "datacenter", WITHOUT_EFFECT),
+    ("services register", "stale", WITHOUT_EFFECT),
+];
+
+const WITHOUT_EFFECT: &str = "the command would not honour it, so it is refused, and the help leaves it out";
 
 fn run(binary: &Path, words: &str, more: &str) -> Output {
     let mut command = Command::new(binary);
