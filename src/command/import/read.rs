@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use causeway_gateway::federation::shared_state::ROOT as GATEWAYS;
 use causeway_proto::access::{GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
 use causeway_proto::kinds::{SERVICE_RESOLVER, WITHOUT_EFFECT};
+use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
 use causeway_proto::time;
 use serde_json::{Value, json};
 
 use super::end::End;
 use super::error::ImportError;
 use super::item::{Item, Items, Kind, by_name, digest, list, pick, without_unset};
-use super::record::IMPORT_PREFIX;
 use crate::command::client::{ApiError, escape, text};
 use crate::consul::external::SOURCE;
 
@@ -135,7 +134,7 @@ fn keys(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let mut all = Vec::new();
     for entry in &entries {
         let key = text(entry, "Key");
-        if key.starts_with(GATEWAYS) || key.starts_with(IMPORT_PREFIX) || deleting.contains(&text(entry, "Session")) {
+        if is_reserved_key(&key) || key.starts_with(IMPORT_PREFIX) || deleting.contains(&text(entry, "Session")) {
             continue;
         }
         all.push(Item {

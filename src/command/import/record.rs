@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use causeway_proto::name::IMPORT_PREFIX;
 use serde_json::json;
 
 use super::end::End;
@@ -14,8 +15,6 @@ use super::error::ImportError;
 use super::item::{Item, Kind, digest};
 use crate::command::client::{escape, text};
 
-/// The prefix of the record's keys.
-pub(super) const IMPORT_PREFIX: &str = "causeway/import/";
 /// Entries in one key, of 92 bytes each.
 const ENTRIES_PER_KEY: usize = 1024;
 
