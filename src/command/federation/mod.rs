@@ -29,7 +29,7 @@ pub static TOKEN: Command = Command {
     operands: "create",
     about: "Create a join token for a new datacenter (`federation token create`); ask a gateway",
     more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the key of the authority\n\
-           (\"gateway.ca_key_file\").",
+           (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
     flags: &[
         flag("datacenter", "name", "Name of the new datacenter."),
         flag("gateway", "", "The datacenter exists: the token is for another gateway of it."),
