@@ -83,7 +83,7 @@ mod suite {
     use serde_json::{Value, json};
 
     use crate::harness::http::Answer;
-    use crate::harness::{Federation, Node, Part, SOON, causeway, http, pause, settings_elsewhere, wait};
+    use crate::harness::{Federation, Node, Part, SOON, causeway, http, is_borrowed, pause, settings_elsewhere, wait};
     use crate::lab::{Lab, Space, enter};
 
     const ONE_WAY: Duration = Duration::from_millis(40);
@@ -120,11 +120,11 @@ mod suite {
         format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
     }
 
-    /// The path to another datacenter in a response of `/v1/federation/sites`.
+    /// The path to another datacenter in a response of `/v1/federation/sites`, if the gateway has a link of its own.
     fn path_in(sites: &Answer, other: &str) -> Result<String, String> {
         let sites = sites.json()?;
         let site = sites.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
-        Ok(site.and_then(|s| s["Path"].as_str()).unwrap_or_default().to_owned())
+        Ok(site.filter(|s| !is_borrowed(s)).and_then(|s| s["Path"].as_str()).unwrap_or_default().to_owned())
     }
 
     /// The hub dc1 and the spokes dc2 and dc3. Each spoke runs a server and a gateway with the configuration that `federation join` wrote.

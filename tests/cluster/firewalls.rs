@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, signal, wait};
+use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
 use crate::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -49,11 +49,11 @@ fn status(gateway: &Node) -> Value {
     serde_json::from_slice(&run(&["federation", "status", "-format=json", &addr]).stdout).unwrap_or_default()
 }
 
-/// The path by which a gateway reaches a datacenter.
+/// The path by which a gateway reaches a datacenter over a link of its own.
 fn path(gateway: &Node, datacenter: &str) -> String {
     let federation = gateway.get("/v1/internal/federation").json().unwrap_or_default();
     let found = federation["Sites"].as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == datacenter).cloned());
-    found.map_or_else(String::new, |s| s["Path"].as_str().unwrap_or_default().to_owned())
+    found.filter(|s| !is_borrowed(s)).map_or_else(String::new, |s| s["Path"].as_str().unwrap_or_default().to_owned())
 }
 
 /// Clients that read other datacenters over HTTP. Each waits for its response before the next read, so that a slow machine is not overloaded.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Federation, Node, Part, SOON, beat, http, wait};
+use crate::harness::{Federation, Node, Part, SOON, beat, http, is_borrowed, wait};
 
 /// Interval between the reads of one client.
 const EVERY: Duration = Duration::from_millis(200);
@@ -57,7 +57,8 @@ fn well(federation: &Federation, datacenter: &str) {
     for node in federation.nodes.iter().filter(|node| node.part == Part::Server && node.dc == datacenter) {
         wait(&format!("{} to be linked", node.name), SOON, || {
             let sites = node.get("/v1/federation/sites").json()?;
-            let linked = |site: &Value| site["Local"] == true || matches!(site["Path"].as_str(), Some("quic" | "tcp"));
+            let is_direct = |site: &Value| matches!(site["Path"].as_str(), Some("quic" | "tcp"));
+            let linked = |site: &Value| site["Local"] == true || is_direct(site) && !is_borrowed(site);
             if sites.as_array().is_some_and(|all| all.iter().all(linked)) { Ok(()) } else { Err(sites.to_string()) }
         });
     }

@@ -41,6 +41,12 @@ pub fn earlier_release() -> PathBuf {
     named.expect("this test needs an earlier release: set CAUSEWAY_OLD, or run `.ci/nightly upgrades`").into()
 }
 
+/// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has none of its own.
+pub fn is_borrowed(status: &Value) -> bool {
+    let mut candidates = status["Candidates"].as_array().into_iter().flatten();
+    candidates.any(|path| path["Reason"].as_str().is_some_and(|reason| reason.starts_with("through the gateway ")))
+}
+
 /// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
 pub const SOON: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
     None => 300,

@@ -254,11 +254,12 @@ fn well(at: &Node, servers: usize) {
     });
 }
 
-/// Waits until a gateway has a link, so that the other one may stop.
+/// Waits until a gateway has a link of its own, so that the other one may stop.
 fn linked(gateway: &Node) {
     wait("a link", SOON, || {
         let links = gateway.get("/v1/internal/federation").json()?;
-        if links.to_string().contains("\"up\"") { Ok(()) } else { Err(links.to_string()) }
+        let borrows = links["Sites"].as_array().into_iter().flatten().any(harness::is_borrowed);
+        if links.to_string().contains("\"up\"") && !borrows { Ok(()) } else { Err(links.to_string()) }
     });
 }
 
