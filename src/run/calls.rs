@@ -6,7 +6,7 @@ use causeway_agent::acl as agent;
 use causeway_proto::access::NOT_FOUND;
 use causeway_proto::body_token::BodyToken;
 use causeway_proto::door::{Door, Request, TransportError};
-use causeway_proto::meta::Meta;
+use causeway_proto::meta::{Meta, TOKEN};
 use causeway_proto::method::SITES;
 use causeway_proto::rejection::Reason;
 use http_body_util::{BodyExt as _, Full};
@@ -48,11 +48,11 @@ pub(super) fn by_way_of(gateway: Door, servers: Door, own: &str) -> Door {
     })
 }
 
-/// Filters calls that leave for other datacenters without passing a server: refuses tokens that are valid only in this datacenter, and in
-/// bodies all that are valid here, except to the primary datacenter: the configured one, or the one that the servers know.
+/// Filters calls that leave for other datacenters without passing a server: removes tokens that are valid only in this datacenter, and
+/// refuses in bodies all that are valid here, except to the primary datacenter: the configured one, or the one that the servers know.
 pub(super) fn leaving(door: Door, acls: agent::Acls, own: &str, configured: Option<&str>) -> Door {
     let (own, configured): (Arc<str>, Option<Arc<str>>) = (own.into(), configured.map(Into::into));
-    Door::from_fn(move |request: Request| {
+    Door::from_fn(move |mut request: Request| {
         let (door, acls, own, configured) = (door.clone(), acls.clone(), own.clone(), configured.clone());
         async move {
             let meta = Meta::read(request.headers());
@@ -62,7 +62,7 @@ pub(super) fn leaving(door: Door, acls: agent::Acls, own: &str, configured: Opti
             if let Some(secret) = meta.token {
                 // A token that is unknown here may be valid there.
                 match acls.resolve(Some(&secret)).await {
-                    Ok(who) if who.local => return Ok(Reason::Denied.status(NOT_FOUND).into_http()),
+                    Ok(who) if who.local => drop(request.headers_mut().remove(TOKEN)),
                     Ok(_) | Err(agent::AclError::NotFound | agent::AclError::NotBootstrapped) => {}
                     // No server could resolve it, so it may be valid only here. It also must not grant access to cached data of an
                     // unreachable datacenter.

@@ -497,24 +497,12 @@ fn tokens_hold_in_all_sites_but_local_ones_and_unknown_ones_are_refused_with_the
     for (node, secret) in [(two, &local), (one, &own)] {
         assert_eq!(said(&get(node, "/v1/kv/a", secret)), (403, "ACL not found".into()));
     }
-    // A local token is not sent to other datacenters either; its own datacenter refuses the call.
-    let refused = get(one, "/v1/kv/a?dc=dc2", &local);
-    assert_eq!(refused.code, 403, "{}", refused.text());
-    assert!(refused.text().ends_with("ACL not found"), "{}", refused.text());
-    assert_eq!(get(one, "/v1/kv/a?dc=dc2&raw", &everywhere).text(), "1");
-    // From an agent, a server and a gateway. Calls that leave are found by their trace ID at the other end.
-    for (at, node) in [one, federation.node("dc1-server-1"), federation.node("dc1-gateway")].into_iter().enumerate() {
-        let traced = |secret: &str, of: &str| {
-            let trace = format!("{of}af7651916cd43dd8448eb211c8031{at:02x}");
-            let parent = format!("00-{trace}-b7ad6b7169203331-01");
-            let headers = [("X-Consul-Token", secret), ("traceparent", parent.as_str())];
-            (http::request_with(node.http, "GET", "/v1/kv/a?dc=dc2", &headers, b"").code, trace)
-        };
-        let ((kept, inside), (passed, outside)) = (traced(&local, "0"), traced(&everywhere, "1"));
-        assert_eq!((kept, passed), (403, 200));
-        let there = |trace: &str| federation.nodes.iter().any(|n| n.dc == "dc2" && n.log().contains(trace));
-        wait("the call that may leave", SOON, || if there(&outside) { Ok(()) } else { Err("no such line".into()) });
-        assert!(!there(&inside), "a local token left its site");
+    // A local token is not sent to other datacenters either, which would not find it: they see an anonymous call.
+    for node in [one, federation.node("dc1-server-1"), federation.node("dc1-gateway")] {
+        let anonymous = said(&get(node, "/v1/kv/a?dc=dc2", ""));
+        assert!(anonymous.0 == 403 && anonymous.1.contains("Permission denied"), "{anonymous:?}");
+        assert_eq!(said(&get(node, "/v1/kv/a?dc=dc2", &local)), anonymous, "at {}", node.name);
+        assert_eq!(get(node, "/v1/kv/a?dc=dc2&raw", &everywhere).text(), "1");
     }
     let unknown = get(one, "/v1/kv/a?dc=dc2", UNKNOWN);
     assert!(unknown.code == 403 && unknown.text().ends_with("ACL not found"), "{}", unknown.text());

@@ -1,11 +1,16 @@
 //! Every kind of token gets what it is granted, and nothing once it is revoked.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use hickory_proto::rr::RecordType;
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Token};
+use crate::fixture::{Deployment, Machine, Options, Token};
+use crate::harness::http::Answer;
 use crate::harness::wait;
 
 /// Timeout for a change to take effect everywhere.
@@ -183,4 +188,142 @@ fn revoked_permissions_read_no_copies_of_a_datacenter_that_is_cut_off() {
     restart_without_copies(anonymous);
     wait("the servers", EFFECT, || anonymous.get("/v1/catalog/nodes", &stays.secret).ok());
     assert_eq!(serves_dc3(anonymous), [false; 2], "from the gateway");
+}
+
+/// Logs in to dc1 with a JWT, and returns a token with a service identity. `locality` is `local` or `global`.
+fn log_in(deployment: &Deployment, locality: &str) -> String {
+    // The DER encoding of a P-256 public key begins with these bytes.
+    const KEY_PREFIX: &[u8] =
+        b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
+    let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+    let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+    let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap();
+    let public = STANDARD.encode([KEY_PREFIX, key.public_key().as_ref()].concat());
+    let pem = format!("-----BEGIN PUBLIC KEY-----\n{public}\n-----END PUBLIC KEY-----\n");
+
+    let config = json!({ "JWTValidationPubKeys": [pem] });
+    let method = json!({ "Name": locality, "Type": "jwt", "TokenLocality": locality, "Config": config });
+    write(deployment, "PUT", "/v1/acl/auth-method", &method);
+    let rule = json!({ "AuthMethod": locality, "BindType": "service", "BindName": "job" });
+    write(deployment, "PUT", "/v1/acl/binding-rule", &rule);
+
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let parts = [json!({ "alg": "ES256" }), json!({ "sub": "job", "iat": now - 10, "exp": now + 600 })];
+    let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let jwt = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(key.sign(&random, signed.as_bytes()).unwrap()));
+    let login = json!({ "AuthMethod": locality, "BearerToken": jwt }).to_string();
+    let token = deployment.agent("dc1").http("POST", "/v1/acl/login", "", &login).json().unwrap();
+    token["SecretID"].as_str().unwrap().to_owned()
+}
+
+/// The node of the first instance in a response, `nothing`, or the status code of a refusal.
+fn found(answer: &Answer) -> String {
+    match answer.json() {
+        Ok(instances) => instances[0]["Node"]["Node"].as_str().unwrap_or("nothing").to_owned(),
+        Err(_) => answer.code.to_string(),
+    }
+}
+
+/// Waits until lookups at an agent and at a server of dc1 are answered from another datacenter, or else with `instead`.
+fn wait_for_lookups(deployment: &Deployment, kind: &str, token: &str, instead: Option<&str>) {
+    let queries: [(&str, &[&str]); 4] = [
+        ("", &["dc2-agent"]),
+        ("&dc=any", &["dc2-agent", "dc3-agent"]),
+        ("&dc=dc2", &["dc2-agent"]),
+        ("&dc=dc2&cached", &["dc2-agent"]),
+    ];
+    for machine in [deployment.agent("dc1"), deployment.server("dc1")] {
+        for (query, nodes) in queries {
+            wait(&format!("{kind} token at {}, ?passing{query}", machine.name), EFFECT, || {
+                let found = found(&machine.get(&format!("/v1/health/service/web?passing{query}"), token));
+                expect(instead.map_or_else(|| nodes.contains(&found.as_str()), |instead| instead == found), &found)
+            });
+        }
+    }
+}
+
+#[test]
+fn failover_and_any_work_with_every_kind_of_token() {
+    let deployment = Deployment::start_with("failover-tokens", &Options { published: false, ..Options::default() });
+    let (agent, management) = (deployment.agent("dc1"), deployment.token("dc1"));
+    let create =
+        |body: Value| write(&deployment, "PUT", "/v1/acl/token", &body)["SecretID"].as_str().unwrap().to_owned();
+    let (global, deleted) = (deployment.create_token(READ_CATALOG), deployment.create_token(READ_CATALOG));
+    let local = create(json!({ "Local": true, "Policies": [{ "ID": global.policy_id }] }));
+    let valid_everywhere = [
+        ("management", management.clone()),
+        ("global", global.secret.clone()),
+        ("service identity", create(json!({ "ServiceIdentities": [{ "ServiceName": "api" }] }))),
+        ("global login", log_in(&deployment, "global")),
+    ];
+    let anonymous_elsewhere =
+        [("no", String::new()), ("local", local.clone()), ("local login", log_in(&deployment, "local"))];
+
+    let failover = json!({ "*": { "Datacenters": ["dc2"] } });
+    let rule = json!({ "Kind": "service-resolver", "Name": "*", "Failover": failover, "Hysteresis": "1s" });
+    write(&deployment, "PUT", "/v1/config", &rule);
+    let lookup = |token: &str, more: &str| agent.get(&format!("/v1/health/service/web?passing{more}"), token);
+    let index = wait("the rule at the agent", EFFECT, || {
+        let answer = lookup(&management, "");
+        expect(answer.header("x-causeway-datacenter") == Some("dc1"), found(&answer)).map(|()| answer.index())
+    });
+
+    // The anonymous token may read nothing. A blocking query gets no empty list in between.
+    agent.set_healthy("web", false);
+    let mut answer = lookup(&management, &format!("&index={index}&wait=30s"));
+    while found(&answer) == "dc1-agent" && answer.index() != index {
+        let index = answer.index();
+        answer = lookup(&management, &format!("&index={index}&wait=30s"));
+        assert_ne!(answer.index(), index, "the instance did not fail");
+    }
+    assert_eq!(found(&answer), "dc2-agent");
+    wait_for_lookups(&deployment, "not yet deleted", &deleted.secret, None);
+    write(&deployment, "DELETE", &format!("/v1/acl/token/{}", deleted.accessor), &Value::Null);
+    wait_for_lookups(&deployment, "deleted", &deleted.secret, Some("403"));
+    valid_everywhere.iter().for_each(|(kind, token)| wait_for_lookups(&deployment, kind, token, None));
+    anonymous_elsewhere.iter().for_each(|(kind, token)| wait_for_lookups(&deployment, kind, token, Some("nothing")));
+
+    // It may read `web`, but not the entry for all services.
+    let web = deployment.create_token(r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#);
+    write(&deployment, "PUT", ANONYMOUS, &json!({ "Policies": [{ "ID": web.policy_id }] }));
+    for (kind, token) in anonymous_elsewhere.iter().chain(&valid_everywhere) {
+        wait_for_lookups(&deployment, kind, token, None);
+    }
+    wait_for_lookups(&deployment, "deleted", &deleted.secret, Some("403"));
+    assert_eq!(agent.get("/v1/config/service-resolver", "").json(), Ok(json!([])));
+    let blind = deployment.create_token("");
+    assert_eq!(lookup(&blind.secret, "").header("x-causeway-datacenter"), None, "it may not know of the service");
+
+    // DNS, and cached responses, with each kind as the agent's default token.
+    let set_default = |token: &str| {
+        agent.put("/v1/agent/token/default", &management, &json!({ "Token": token }).to_string()).ok().unwrap()
+    };
+    let resolves = |kind: &str, is_found: bool| {
+        for name in ["web.service.consul", "web.service.any.consul", "web.service.dc2.consul"] {
+            wait(&format!("{name} with {kind} token"), EFFECT, || {
+                let reply = agent.dig(name, RecordType::SRV)?;
+                expect(reply.answers.is_empty() != is_found, &reply)
+            });
+        }
+    };
+    for (kind, token) in anonymous_elsewhere.iter().chain(&valid_everywhere) {
+        set_default(token);
+        resolves(kind, true);
+        wait("a cached response", EFFECT, || {
+            let found = found(&lookup("", "&dc=dc2&cached"));
+            expect(found == "dc2-agent", &found)
+        });
+    }
+    set_default(&deleted.secret);
+    resolves("a deleted", false);
+
+    // The rule still applies to others, and returns them to dc1.
+    wait_for_lookups(&deployment, "global", &global.secret, None);
+    agent.set_healthy("web", true);
+    for token in [&management, &local] {
+        wait("the return to dc1", EFFECT, || {
+            let found = found(&lookup(token, ""));
+            expect(found == "dc1-agent", &found)
+        });
+    }
 }

@@ -1,6 +1,9 @@
 //! Keeps failover decisions current, and tells which datacenter a service is served from.
 #![allow(clippy::disallowed_methods, reason = "reads the clock, draws jitter and owns the tasks")]
 
+mod clients;
+mod rules;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -8,16 +11,17 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use causeway_certs::tasks::Tasks;
-use causeway_proto::config::config_client::ConfigClient;
-use causeway_proto::config::{Entry, Imports, KnownImports, ListRequest};
+use causeway_proto::config::{Entry, Imports};
 use causeway_proto::door::Door;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
-use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::meta::{AnswerMeta, Meta};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+pub use self::clients::ClientFailover;
+use self::clients::Clients;
 use super::machine::{Availability, Candidate, Machine};
 use super::{Definition, Definitions, Site, is_suitable};
 use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
@@ -29,9 +33,7 @@ const TICK: Duration = Duration::from_millis(100);
 const SITES_HELD: Duration = Duration::from_secs(5);
 /// Minimum pause between requests for datacenters: if the gateway holds them, and if it does not.
 const SITES_PAUSE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
-/// How long the servers hold a request for definitions.
-const HELD: Duration = Duration::from_secs(300);
-/// Timeout of a call on top of that time.
+/// Timeout of a call, on top of the time for which it is held.
 const CALL: Duration = Duration::from_secs(10);
 /// How long the first lookup waits for other datacenters.
 const FIRST: Duration = Duration::from_secs(1);
@@ -169,14 +171,15 @@ struct Sites {
     known: bool,
 }
 
+/// The fields in an [`Arc`], and `heard`, are shared with the decisions for the tokens of clients.
 struct Inner {
     views: Views,
     door: Door,
     own: Arc<str>,
-    definitions: ArcSwap<Definitions>,
+    definitions: Arc<ArcSwap<Definitions>>,
     /// Whether the servers have sent the definitions and imports. Until then nothing is imported.
     heard: watch::Sender<bool>,
-    sites: ArcSwap<Sites>,
+    sites: Arc<ArcSwap<Sites>>,
     choices: RwLock<HashMap<Box<str>, Arc<Choice>>>,
     /// Wakes the re-evaluation of choices, which rests while there are none.
     chosen: Notify,
@@ -185,11 +188,12 @@ struct Inner {
     /// Version of the definitions.
     epoch: Arc<ViewVersion>,
     /// Version of definitions and datacenters.
-    world: AtomicU64,
+    world: Arc<AtomicU64>,
     /// Whether the datacenters are needed.
-    wanted: AtomicBool,
-    wake: Notify,
+    wanted: Arc<AtomicBool>,
+    wake: Arc<Notify>,
     any: Arc<Definition>,
+    clients: Clients,
     started: Instant,
     tasks: Tasks,
     stop: CancellationToken,
@@ -218,6 +222,7 @@ impl Failover {
         inner.tasks.spawn(inner.clone().follow_definitions());
         inner.tasks.spawn(inner.clone().follow_sites());
         inner.tasks.spawn(failover.clone().tick());
+        inner.tasks.spawn(inner.clone().expire_clients());
         inner.tasks.close();
         failover
     }
@@ -230,17 +235,18 @@ impl Failover {
             views,
             door,
             own,
-            definitions: ArcSwap::default(),
+            definitions: Arc::default(),
             heard: watch::Sender::new(true),
-            sites: ArcSwap::default(),
+            sites: Arc::default(),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
             epoch: Arc::new(ViewVersion::new(started)),
-            world: AtomicU64::new(0),
-            wanted: AtomicBool::new(false),
-            wake: Notify::new(),
+            world: Arc::default(),
+            wanted: Arc::default(),
+            wake: Arc::default(),
             any: Arc::new(Definition::any()),
+            clients: Clients::default(),
             started,
             tasks: Tasks::new(),
             stop,
@@ -520,8 +526,15 @@ impl Failover {
             choices.iter().map(|(key, choice)| (key.clone(), choice.clone())).collect()
         };
         for (key, choice) in all {
-            if choice.view_version.idle(now) > IDLE {
-                inner.choices.write().unwrap_or_else(PoisonError::into_inner).remove(&*key);
+            // New definitions drop only the choices for the agent's own token at once.
+            let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
+            let is_outdated = !is_rule(&inner.any) && !inner.definitions.load().find(&choice.name).is_some_and(is_rule);
+            if is_outdated || choice.view_version.idle(now) > IDLE {
+                let mut choices = inner.choices.write().unwrap_or_else(PoisonError::into_inner);
+                if choices.get(&*key).is_some_and(|kept| Arc::ptr_eq(kept, &choice)) {
+                    choices.remove(&*key);
+                }
+                choice.view_version.beat();
                 continue;
             }
             inner.decide(&choice, now);
@@ -764,40 +777,6 @@ impl Inner {
                     let pause = if index > 0 { held } else { not };
                     sleep(pause.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
                 } => {}
-            }
-        }
-    }
-
-    async fn follow_definitions(self: Arc<Self>) {
-        let (mut index, mut known, mut failures) = (0, KnownImports::default(), 0_u32);
-        loop {
-            let work = async {
-                let meta =
-                    Meta { consistency: Consistency::Stale, min_index: index, wait: Some(HELD), ..Meta::default() };
-                let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
-                let mut client = ConfigClient::new(self.door.clone()).max_decoding_message_size(MAX_BYTES);
-                let asked = timeout(meta.wait_time(1.0) + CALL, client.list(meta.request(request)));
-                match asked.await {
-                    Ok(Ok(reply)) => {
-                        index = AnswerMeta::of(&reply).index;
-                        failures = 0;
-                        let reply = reply.into_inner();
-                        known.imports.clone_from(&reply.imports);
-                        self.define(&reply.entries, reply.imports);
-                    }
-                    Ok(Err(status)) => {
-                        failures = failures.saturating_add(1);
-                        tracing::debug!(error = status.message(), "cannot read the failover definitions");
-                    }
-                    Err(_) => failures = failures.saturating_add(1),
-                }
-                // Limits the request rate to a server that answers at once.
-                let (first, longest) = (Duration::from_millis(50), Duration::from_secs(5));
-                sleep(causeway_proto::backoff::pause(first, longest, failures.saturating_add(1), rand::random())).await;
-            };
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                () = work => {}
             }
         }
     }

@@ -12,7 +12,7 @@ pub mod machine;
 mod driver_tests;
 
 pub use definition::{Definition, Definitions, Order};
-pub use driver::{Failover, FailoverQuery, Guard, RemoteServices, Selection};
+pub use driver::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices, Selection};
 
 use causeway_proto::catalog::ServiceHealth;
 

@@ -2,8 +2,10 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::health::{
@@ -15,7 +17,7 @@ use causeway_proto::name::ANY;
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
 
-use crate::failover::{Failover, FailoverQuery};
+use crate::failover::{ClientFailover, Failover, FailoverQuery};
 use crate::http::call::view;
 use crate::http::call::{Call, headed, read};
 use crate::http::json::filter_fields;
@@ -162,6 +164,25 @@ async fn from_server(
     read!(call, options, HealthClient<_>, service_health, request)
 }
 
+/// Decisions with the client's own token, for one service or for all. `None`: the agent's decisions apply. They do if they rest on every
+/// instance, and tell the client nothing about a service that is hidden from it.
+pub(super) async fn client_failover(
+    call: &Call<'_>,
+    failover: &Failover,
+    service: Option<&str>,
+) -> Option<Arc<ClientFailover>> {
+    let acls = call.ctx.acls.as_ref()?;
+    let token = call.meta().ok()?.token;
+    if token.as_deref() == acls.tokens().dns().as_deref() {
+        return None;
+    }
+
+    // A token that does not exist gets no views: whichever datacenter is asked refuses it.
+    let who = acls.resolve(token.as_deref()).await.ok()?;
+    let is_visible = service.is_none_or(|name| who.authorizer.service(name, Access::Read));
+    (!is_visible || !failover.sees_all_of(service)).then(|| failover.for_token(token))
+}
+
 /// Asks the datacenter that currently answers for the service. A blocking query returns when that changes.
 async fn ask_with_failover(
     call: &Call<'_>,
@@ -174,6 +195,12 @@ async fn ask_with_failover(
     let mut tags: Vec<String> = wanted.tags.iter().map(|tag| tag.to_lowercase()).collect();
     tags.sort();
     let asked = FailoverQuery { name: &lower, tags: &tags, strict: wanted.only_passing, any };
+    let own = match call.ctx.acls.is_some() && failover.applies_to(asked) {
+        // Boxed to keep the future of other requests small.
+        true => Box::pin(client_failover(call, failover, Some(&wanted.name))).await,
+        false => None,
+    };
+    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let fit: &(dyn Fn(&ServiceHealth) -> bool + Sync) =
         &|instance: &ServiceHealth| failover.is_suitable(asked, instance);
     options.meta.datacenter = None;

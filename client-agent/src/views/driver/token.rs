@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{Topic, Views};
+use tokio_util::sync::CancellationToken;
+
+use super::{Limits, Topic, Views};
 use crate::acl::{Acls, TokenState};
 use crate::views::table::Slot;
 use crate::views::view::Machine;
+
+/// Maximum number of views of each kind for the token of a client.
+const MAX_CLIENT_VIEWS: usize = 512;
 
 impl Views {
     /// Follows the permissions of the token at this datacenter's servers, and serves only such copies as they allow. Call it once, before
@@ -23,6 +28,23 @@ impl Views {
                 }
             }
         });
+    }
+
+    /// Whether the token is known to read every instance of a service, or with `None` of all services, in every datacenter.
+    pub fn reads_everywhere(&self, service: Option<&str>) -> bool {
+        self.0.token_state.borrow().reads_everywhere(service)
+    }
+
+    /// Separate views that are read with a client's token until `stop`. They are neither saved nor checked against that token's
+    /// permissions, so their content must not be served: it is only for decisions about failover.
+    #[must_use]
+    pub(crate) fn for_token(&self, token: Option<String>, stop: CancellationToken) -> Self {
+        let inner = &*self.0;
+        let limits = Limits { views: inner.limits.views.min(MAX_CLIENT_VIEWS), ..inner.limits.clone() };
+        let views = Self::new(inner.door.clone(), inner.datacenter.clone(), limits, stop, inner.home.clone());
+        views.set_stale_limit(self.stale_limit());
+        views.set_token(token);
+        views
     }
 
     /// Sets the state of the token in place of the servers.

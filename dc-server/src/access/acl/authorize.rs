@@ -222,7 +222,13 @@ pub fn need(path: &str) -> Option<Need> {
 /// The permission that a request needs, which may be less than its method's.
 pub fn need_of(path: &str, request: &Bytes) -> Option<Need> {
     let names_none = || message::<ExportsRequest>(request).is_ok_and(|asked| asked.readers_of.is_empty());
-    need(path).map(|need| if need == Need::Readers && names_none() { Need::Open } else { need })
+    // Failover rules apply whatever an agent's tokens may read. The handler returns nothing else, and only inside this datacenter.
+    let is_for_failover = || message::<ConfigList>(request).is_ok_and(|asked| asked.known.is_some());
+    need(path).map(|need| match need {
+        Need::Readers if names_none() => Need::Open,
+        Need::ConfigList if is_for_failover() => Need::Open,
+        need => need,
+    })
 }
 
 /// How a request is handled.

@@ -460,7 +460,7 @@ impl Acls {
         told.insert(key, PrimaryAnswer { who, at: Instant::now(), index });
     }
 
-    /// The gateways, wrapped to refuse tokens that are valid only in this datacenter.
+    /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
     fn client_gateways(&self) -> Gateways {
         let acls = self.clone();
         self.0.gateways.with(move |door| acls.for_clients(door))

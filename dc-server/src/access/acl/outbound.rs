@@ -8,19 +8,24 @@ use causeway_proto::rejection::Reason;
 use http::HeaderValue;
 use tonic::Status;
 
-use super::Acls;
+use super::{Acls, Credential};
 
 impl Acls {
-    /// For clients' calls: refuses tokens that are valid only in this datacenter.
+    /// For clients' calls: removes tokens that are valid only in this datacenter, so that the other one sees an anonymous call, as in Consul.
     pub fn for_clients(&self, door: Door) -> Door {
         let acls = self.clone();
-        Door::from_fn(move |request: Request| {
+        Door::from_fn(move |mut request: Request| {
             let (door, acls) = (door.clone(), acls.clone());
             async move {
                 let secret = request.headers().get(TOKEN).and_then(|v| v.to_str().ok());
-                // The same refusal as from the other datacenter, which does not know the token.
-                let local = secret.is_some_and(|secret| acls.is_local(secret));
-                if local { Ok(Reason::Denied.status(NOT_FOUND).into_http()) } else { door.call(request).await }
+                if let Some(secret) = secret.filter(|secret| acls.is_local(secret)) {
+                    // It has expired.
+                    if acls.local_identity(Credential::Secret(secret)).is_none() {
+                        return Ok(Reason::Denied.status(NOT_FOUND).into_http());
+                    }
+                    request.headers_mut().remove(TOKEN);
+                }
+                door.call(request).await
             }
         })
     }

@@ -93,6 +93,11 @@ impl<L: Log> Config for Service<L> {
     }
 
     async fn list(&self, mut request: Request<ListRequest>) -> Result<Response<EntriesReply>, Status> {
+        // The router checks no token for this form of the request.
+        if request.get_ref().known.is_some() && request.metadata().contains_key(FROM.as_str()) {
+            return Err(Reason::Denied.status("only agents of this datacenter may watch its failover rules"));
+        }
+
         let mut imports = self.exports.imports();
         loop {
             let current = imports.borrow_and_update().clone();
@@ -132,6 +137,10 @@ impl<L: Log> Service<L> {
                 )
             })
             .await?;
+        if request.get_ref().known.is_some() {
+            response.get_mut().entries.retain(|entry| entry.kind == "service-resolver");
+            response.get_mut().entries.iter_mut().for_each(|entry| entry.other.clear());
+        }
         // Only the leader replicates from the primary.
         let copy = self.copy.as_ref().filter(|_| self.log.contact().is_leader);
         response.get_mut().source = copy.map(|copy| copy.source());

@@ -12,7 +12,7 @@ use causeway_proto::status::{ExportRule, ExportsRequest, Reader, Replication, Re
 use http::HeaderName;
 use serde::Serialize;
 
-use crate::failover::RemoteServices;
+use crate::failover::{Failover, RemoteServices};
 use crate::http::call::{Call, ask};
 use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
@@ -128,6 +128,8 @@ struct RemoteServiceJson<'a> {
 /// Services of this datacenter that another one currently answers for.
 pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(failover) = &call.ctx.failover else { return call.json(&Seq(std::iter::empty::<()>())) };
+    let own = super::health::client_failover(call, failover, None).await;
+    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let RemoteServices { mut found, unasked } = failover.elsewhere(failover.deadline(LOOKUP_TIMEOUT)).await;
     let is_seen = |service: &str| call.may(|who| who.service(service, Access::Read));
     found.retain(|(service, _)| is_seen(service));

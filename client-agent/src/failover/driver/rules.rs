@@ -1,0 +1,82 @@
+//! Follows the failover rules and imports at the servers, and logs when that fails.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_proto::backoff;
+use causeway_proto::config::config_client::ConfigClient;
+use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
+use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
+use causeway_proto::rejection::Reason;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::{CALL, Inner, MAX_BYTES};
+
+/// How long the servers hold a request for the rules.
+const WAIT: Duration = Duration::from_secs(300);
+/// The same while servers of an earlier release hide some entries: they do not respond when the token gets more permissions.
+const WAIT_IF_FILTERED: Duration = Duration::from_secs(10);
+/// How long requests may fail before that is logged. They do so at each start, until the agent has found its servers.
+const LOG_AFTER: Duration = Duration::from_secs(5);
+
+impl Inner {
+    pub(super) async fn follow_definitions(self: Arc<Self>) {
+        self.stop.run_until_cancelled(self.read_definitions()).await;
+    }
+
+    async fn read_definitions(&self) {
+        let (mut last, mut known) = (AnswerMeta::default(), KnownImports::default());
+        let (mut failures, mut failing_since, mut is_logged) = (0_u32, None, false);
+        loop {
+            // After a failure it must not block, so that the end of the failure is noticed.
+            let min_index = if failures == 0 { last.index } else { 0 };
+            let wait = if last.filtered { WAIT_IF_FILTERED } else { WAIT };
+            match self.list(min_index, wait, &known).await {
+                Ok((reply, answer)) => {
+                    if std::mem::take(&mut is_logged) {
+                        tracing::info!("the failover rules can be read again");
+                    }
+                    if answer.filtered && !last.filtered {
+                        tracing::warn!(
+                            "a server of an earlier release hides config entries from the token for DNS, and failover rules among them do not apply; upgrade the servers, or let that token read all services"
+                        );
+                    }
+                    (last, failures, failing_since) = (answer, 0, None);
+                    known.imports.clone_from(&reply.imports);
+                    self.define(&reply.entries, reply.imports);
+                }
+                Err(status) => {
+                    failures = failures.saturating_add(1);
+                    let since = *failing_since.get_or_insert_with(Instant::now);
+                    if !is_logged && (since.elapsed() >= LOG_AFTER || Reason::of(&status) == Reason::Denied) {
+                        is_logged = true;
+                        tracing::warn!(
+                            error = status.message(),
+                            "cannot read the failover rules from the servers; only those that were read before apply; retrying"
+                        );
+                    }
+                }
+            }
+
+            // Limits the request rate to a server that answers at once.
+            let (first, longest) = (Duration::from_millis(50), Duration::from_secs(5));
+            sleep(backoff::pause(first, longest, failures.saturating_add(1), rand::random())).await;
+        }
+    }
+
+    async fn list(
+        &self,
+        min_index: u64,
+        wait: Duration,
+        known: &KnownImports,
+    ) -> Result<(EntriesReply, AnswerMeta), Status> {
+        let meta = Meta { consistency: Consistency::Stale, min_index, wait: Some(wait), ..Meta::default() };
+        let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
+        let mut client = ConfigClient::new(self.door.clone()).max_decoding_message_size(MAX_BYTES);
+        let reply = timeout(meta.wait_time(1.0) + CALL, client.list(meta.request(request))).await;
+        let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
+        let answer = AnswerMeta::of(&reply);
+        Ok((reply.into_inner(), answer))
+    }
+}
