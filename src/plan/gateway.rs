@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use causeway_agent::reach::callers::CallerRules;
 use causeway_certs::material::Files;
 use causeway_proto::access::Secret;
 use causeway_proto::name;
+use causeway_proto::network::Network;
 
 use crate::consul::external::Remote;
 use crate::consul::{AddressError, Consul};
@@ -24,8 +24,10 @@ pub struct GatewayPlan {
     pub peers: Vec<String>,
     /// Port for the servers of this datacenter.
     pub lan_port: u16,
-    /// Rules for the machines that connect to services of other datacenters.
-    pub callers: CallerRules,
+    /// Networks of the machines that may connect to services of other datacenters; `None`: all.
+    pub connect_from: Option<Vec<Network>>,
+    /// Whether members of release 0.2.0 may do so without a token.
+    pub connect_without_token: bool,
     /// Congestion control: BBR if set, otherwise CUBIC.
     pub bbr: bool,
     /// Whether to relay links of other datacenters.
@@ -177,10 +179,8 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         advertise: advertised,
         peers,
         lan_port: u16::try_from(s.bounded(&t::GATEWAY_LAN_PORT, 0..=65535)?).unwrap_or(0),
-        callers: CallerRules {
-            networks: s.is_set(&t::GATEWAY_CONNECT_FROM).then(|| s.networks(&t::GATEWAY_CONNECT_FROM)).transpose()?,
-            allows_old_agents: s.on(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
-        },
+        connect_from: s.is_set(&t::GATEWAY_CONNECT_FROM).then(|| s.networks(&t::GATEWAY_CONNECT_FROM)).transpose()?,
+        connect_without_token: s.on(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
         bbr: congestion == "bbr",
         relay: s.on(&t::GATEWAY_RELAY),
         qlog_dir: s.some_text(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),

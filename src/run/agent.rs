@@ -9,6 +9,7 @@ use causeway_agent::dns::{self, Dns};
 use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
 use causeway_agent::gossip::{Event, Gossip};
+use causeway_agent::reach::callers::CallerRules;
 use causeway_agent::reach::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
@@ -155,7 +156,10 @@ pub(super) async fn start(
         let parts = AdmissionParts {
             gateway: gateway.door(),
             tokens_checked_by: acls.is_some().then(|| door.clone()),
-            rules: wanted.callers.clone(),
+            rules: CallerRules {
+                networks: wanted.connect_from.clone(),
+                allows_old_agents: wanted.connect_without_token,
+            },
             datacenter: plan.datacenter.clone(),
             address: plan.advertise,
             members: gossip.members(),
