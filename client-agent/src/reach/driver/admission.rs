@@ -32,7 +32,7 @@ const FIRST: Duration = Duration::from_secs(5);
 /// Time that a flow waits for the first verdict on its token. Its agent waits twice as long for an answer.
 const VERDICT: Duration = Duration::from_millis(1500);
 /// Timeout for telling the service's end that a flow is over.
-const RESET: Duration = Duration::from_secs(1);
+const RESET: Duration = Duration::from_millis(2500);
 /// Rate of warnings about agents without a token.
 const WARNINGS: Rate = Rate { per_second: 0.002, burst: 5 };
 /// Stands for the service of a resumed flow that names none. Only a rule for all services covers it.
@@ -109,7 +109,10 @@ impl Admission {
                 metrics::counter!("causeway_flows_denied_total").increment(1);
                 tracing::debug!(why, "refused a flow to another datacenter");
                 if let (Frame::Resume(..), Some(datacenter)) = (&first, Meta::read(&head.headers).datacenter) {
-                    self.reset(&datacenter, &first).await;
+                    // Without a path from here the agent tries another gateway. No data passes in the meantime.
+                    if !self.reset(&datacenter, &first).await {
+                        return Ok(Reason::Unreachable.status(why).into_http());
+                    }
                 }
                 let mut refusal = BytesMut::new();
                 Frame::Refuse(Refusal::Denied, why.chars().take(500).collect()).encode(&mut refusal);
@@ -170,10 +173,22 @@ impl Admission {
     }
 
     /// Tells the service's end that a flow is over. Otherwise it would keep its connection to the service while it waits for the flow.
-    async fn reset(&self, datacenter: &str, resume: &Frame) {
+    /// Returns whether the other datacenter answered.
+    async fn reset(&self, datacenter: &str, resume: &Frame) -> bool {
         let mut channel = Channel::open(&self.parts.gateway, datacenter, ANY_SERVICE, resume);
         channel.say(&Frame::Reset);
-        let _ = timeout(RESET, async { while channel.incoming.next().await.is_ok() {} }).await;
+
+        let mut has_answered = false;
+        let confirmed = async {
+            while let Ok(frame) = channel.incoming.next().await {
+                has_answered = true;
+                if matches!(frame, Frame::Reset | Frame::Refuse(..)) {
+                    break;
+                }
+            }
+        };
+        let _ = timeout(RESET, confirmed).await;
+        has_answered
     }
 }
 
