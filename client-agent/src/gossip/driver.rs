@@ -348,6 +348,12 @@ impl Gossip {
             let fits = tags_len(&more) <= MAX_TAGS;
             if fits {
                 *tags = more;
+            } else {
+                tracing::warn!(
+                    tag = name,
+                    allowed = MAX_TAGS,
+                    "node tags would exceed the limit; this one is not updated"
+                );
             }
             fits
         });

@@ -16,7 +16,6 @@ use tonic::body::Body;
 
 use super::{Sibling, is_from_sibling};
 use crate::calls::admission;
-use crate::calls::routes::Routes;
 
 /// Timeout for receiving the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,12 +28,15 @@ pub(crate) enum Routed {
     Unsent(Request),
 }
 
-/// Passes a call to the siblings that have a link, unless this gateway has one. `own`: our datacenter.
-pub(crate) async fn call(routes: Arc<Routes>, own: &str, request_limit: usize, request: Request) -> Routed {
+/// Passes a call to siblings. `siblings_for` returns those to try for a datacenter; `own`: our datacenter.
+pub(crate) async fn call(
+    siblings_for: impl FnOnce(&str) -> Vec<Arc<Sibling>>,
+    own: &str,
+    request_limit: usize,
+    request: Request,
+) -> Routed {
     let Some(target) = Meta::read(request.headers()).datacenter else { return Routed::Unsent(request) };
-    let siblings = routes.siblings(&target).to_vec();
-    // The table holds links, which a long call must not keep.
-    drop(routes);
+    let siblings = siblings_for(&target);
     if siblings.is_empty() || is_from_sibling(request.headers(), own) {
         return Routed::Unsent(request);
     }
@@ -114,37 +116,14 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Mutex;
 
     use causeway_proto::door::{Door, TransportError};
-    use tokio::sync::mpsc;
 
     use super::*;
-    use crate::calls::routes::{Sources, build};
-    use crate::directory::NameStatus;
 
     const READ: &str = "/causeway.kv.v1.Kv/Get";
     const WRITE: &str = "/causeway.kv.v1.Kv/Apply";
-
-    /// A table without links, in which these doors are siblings with a link to dc2.
-    fn routes(doors: &[Door]) -> Arc<Routes> {
-        let from = Sources {
-            own: "dc1",
-            known: &BTreeMap::from([("dc2", NameStatus::Yes)]),
-            up: &[],
-            suspected: &BTreeSet::new(),
-            redialled: &BTreeMap::new(),
-            promising: &BTreeMap::new(),
-            link_requests: &mpsc::channel(1).0,
-            direct: Vec::new(),
-            net: Arc::default(),
-            calls: 1,
-        };
-        let mut routes = build(from, &mut BTreeMap::new());
-        routes.set_siblings("dc2", doors.iter().map(|door| Sibling::new("other", "dc1", || door.clone())).collect());
-        Arc::new(routes)
-    }
 
     fn request(path: &str) -> Request {
         let mut request = http::Request::post(path).body(Body::new(Full::new(Bytes::from("body")))).unwrap();
@@ -157,8 +136,9 @@ mod tests {
     }
 
     /// The reason in the response; `None`: the request is left to our own links, with its whole body.
-    async fn outcome(routes: Arc<Routes>, request: Request) -> Option<Reason> {
-        match call(routes, "dc1", 1024, request).await {
+    async fn outcome(doors: &[Door], request: Request) -> Option<Reason> {
+        let siblings: Vec<_> = doors.iter().map(|door| Sibling::new("other", "dc1", || door.clone())).collect();
+        match call(|_| siblings, "dc1", 1024, request).await {
             Routed::Answered(response) => Some(Reason::of(&Status::from_header_map(response.headers()).unwrap())),
             Routed::Unsent(request) => {
                 assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "body");
@@ -179,24 +159,24 @@ mod tests {
             (WRITE, failing(TransportError::unsent("refused")), Reason::NotFound),
             (WRITE, failing(TransportError::in_flight("reset")), Reason::Doubtful),
         ] {
-            let routes = routes(&[first, answering(Reason::NotFound)]);
-            assert_eq!(outcome(routes, request(path)).await, Some(expected), "{path}");
+            let siblings = [first, answering(Reason::NotFound)];
+            assert_eq!(outcome(&siblings, request(path)).await, Some(expected), "{path}");
         }
-        assert_eq!(outcome(routes(&[answering(Reason::Draining)]), request(WRITE)).await, None);
+        assert_eq!(outcome(&[answering(Reason::Draining)], request(WRITE)).await, None);
     }
 
     #[tokio::test]
     async fn a_call_from_a_sibling_is_not_passed_on() {
         let received = Arc::new(Mutex::new(Vec::new()));
         let inbox = Arc::clone(&received);
-        let routes = routes(&[Door::from_fn(move |request| {
+        let siblings = [Door::from_fn(move |request| {
             inbox.lock().unwrap().push(request);
             std::future::ready(Ok(Reason::NotFound.status("").into_http()))
-        })]);
+        })];
 
-        assert_eq!(outcome(Arc::clone(&routes), request(READ)).await, Some(Reason::NotFound));
+        assert_eq!(outcome(&siblings, request(READ)).await, Some(Reason::NotFound));
         let passed = received.lock().unwrap().pop().unwrap();
         assert!(!is_from_sibling(passed.headers(), "dc2"), "the mark is valid in one datacenter");
-        assert_eq!(outcome(routes, passed).await, None);
+        assert_eq!(outcome(&siblings, passed).await, None);
     }
 }

@@ -411,7 +411,8 @@ fn remote_door(
                 return Ok(rejection::removed().into_http());
             }
             let limit = config.limits.request_bytes;
-            let routed = Box::pin(siblings::driver::call(routes.load_full(), &config.datacenter, limit, request));
+            let siblings_for = |datacenter: &str| routes.load().siblings(datacenter).to_vec();
+            let routed = Box::pin(siblings::driver::call(siblings_for, &config.datacenter, limit, request));
             let mut request = match routed.await {
                 Routed::Answered(response) => return Ok(response),
                 Routed::Unsent(request) => request,
