@@ -198,7 +198,10 @@ fn failures_inside_a_datacenter_are_reported() {
     let generated = fs::read(deployment.server("dc1").config_dir.join("server.json")).unwrap();
     let restart_dc1 = |change: &dyn Fn(&Machine)| {
         deployment.servers("dc1").into_iter().for_each(Machine::kill);
-        deployment.servers("dc1").into_iter().inspect(|server| change(server)).for_each(Machine::start);
+        for server in deployment.servers("dc1") {
+            change(server);
+            server.start();
+        }
     };
     let renewal: &[Report] = &[Doctor("renewal")];
     is_reported(
@@ -213,7 +216,11 @@ fn failures_inside_a_datacenter_are_reported() {
             });
             wait("the doctor to name the cause", SOON, || {
                 let text = printed(&deployment.server("dc3").cli(&["federation", "doctor", "dc3"]));
-                if text.contains("no gateway has the CA key") { Ok(()) } else { Err(text) }
+                if text.contains("no gateway has the CA key") && !text.ends_with("No check failed\n") {
+                    Ok(())
+                } else {
+                    Err(text)
+                }
             });
         },
         || restart_dc1(&|server| fs::write(server.config_dir.join("server.json"), &generated).unwrap()),
@@ -252,6 +259,13 @@ fn failures_between_datacenters_are_reported() {
     };
     let start_gateway = || {
         assert_eq!(listed(), ["dc1", "dc2", "dc3"], "unreachable datacenters still exist");
+        let server = deployment.server("dc3");
+        server.kill();
+        server.start();
+        wait("a restarted server to say that it does not know the datacenters", SOON, || {
+            let text = server.get("/v1/catalog/datacenters", "").text();
+            if text.contains("are not known") { Ok(()) } else { Err(text) }
+        });
         gateway.start();
     };
     is_reported(deployment, "the loss of all gateways", &reports, stop_gateway, start_gateway);

@@ -187,6 +187,9 @@ impl<L: Log> Catalog for Service<L> {
     }
 
     async fn datacenters(&self, _: Request<DatacentersRequest>) -> Result<Response<DatacentersReply>, Status> {
-        Ok(Response::new(DatacentersReply { datacenters: self.log.datacenters().await }))
+        let unknown = || {
+            Reason::Unreachable.status("the other datacenters are not known: no gateway of this datacenter responds")
+        };
+        Ok(Response::new(DatacentersReply { datacenters: self.log.datacenters().await.ok_or_else(unknown)? }))
     }
 }

@@ -93,8 +93,8 @@ pub trait Log: Send + Sync + 'static {
     }
     /// Renews a session's TTL; only on the leader.
     fn renew_session(&self, id: &str) -> impl Future<Output = Result<(), Status>> + Send;
-    /// All datacenters by distance, this one first.
-    fn datacenters(&self) -> impl Future<Output = Vec<String>> + Send;
+    /// All datacenters by distance, this one first. `None`: there are gateways, but none has responded since this server started.
+    fn datacenters(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
     /// The other datacenters by distance, reachable ones first; `None`: there are gateways, but none responds.
     fn others(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
     /// Network coordinates of the datacenters and their servers.

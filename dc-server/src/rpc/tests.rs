@@ -71,8 +71,8 @@ impl Log for AtOnce {
         Ok(())
     }
 
-    async fn datacenters(&self) -> Vec<String> {
-        vec!["dc1".to_owned(), "dc2".to_owned()]
+    async fn datacenters(&self) -> Option<Vec<String>> {
+        Some(vec!["dc1".to_owned(), "dc2".to_owned()])
     }
 
     async fn others(&self) -> Option<Vec<String>> {

@@ -99,13 +99,13 @@ impl rpc::Log for Node {
         }
     }
 
-    async fn datacenters(&self) -> Vec<String> {
+    async fn datacenters(&self) -> Option<Vec<String>> {
         let listed = self.others().await;
         let mut last = self.last_listed.lock().unwrap_or_else(PoisonError::into_inner);
         if listed.is_some() {
             *last = listed;
         }
-        std::iter::once(self.datacenter.clone()).chain(last.iter().flatten().cloned()).collect()
+        Some(std::iter::once(&self.datacenter).chain(last.as_ref()?).cloned().collect())
     }
 
     async fn others(&self) -> Option<Vec<String>> {
