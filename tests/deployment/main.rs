@@ -17,4 +17,5 @@ mod health;
 mod import;
 mod manual;
 mod permissions;
+mod programs;
 mod tokens;
