@@ -147,6 +147,7 @@ const DESIGNS: &[Design] = &[
     design(Area::Http, "service mesh", "None. Reads get what Consul answers with an empty mesh (`catalog/connect`, `connect/intentions`, `discovery-chain`, `connect/ca/roots`, whose root signs nothing), so that its UI and clients work. Changes are refused by name; `Connect` and `Proxy` of services are accepted and not kept, with a notice in the header `X-Causeway-Notice` and in the log"),
     design(Area::Http, "cluster peering", "A linked datacenter is a peer: `?peer=dc2`, `web.service.dc2.peer.consul`, `/v1/peerings`. `causeway federation` links them"),
     design(Area::Http, "config entries of the mesh", "`service-defaults`, `proxy-defaults`, `service-intentions` and the other kinds are kept and returned unchecked, and have no effect. A write says so in the header `X-Causeway-Notice`, in the output of `config write` and in the agent's log, as it does for the proxy settings of a `service-resolver`"),
+    design(Area::Commands, "flags without effect", "Are refused: another `-datacenter` for `services register`, `services deregister`, `acl set-agent-token`, `catalog datacenters` and `watch -type event`; `-modify-index` without `-cas`; `kv put -session` without `-acquire` or `-release`; `kv get -separator` without `-keys`. Consul ignores them"),
 ];
 
 /// Differences that scripts show.

@@ -58,7 +58,7 @@ pub fn help(command: &Command) -> String {
         section("Configuration options (each has a key in the files, too)", options::help());
     }
     if command.http {
-        section("HTTP API options", HTTP_FLAGS.iter().filter(|flag| command.honours(flag.name)).map(show).collect());
+        section("HTTP API options", HTTP_FLAGS.iter().filter(|flag| command.offers(flag.name)).map(show).collect());
     }
     out
 }

@@ -57,10 +57,10 @@ pub struct Command {
 }
 
 impl Command {
-    /// Names of all flags: its own, the [`HTTP_FLAGS`] that it honours, and the options of `agent`.
+    /// Names of all flags: its own, the [`HTTP_FLAGS`] that it offers, and the options of `agent`.
     pub fn flag_names(&self) -> Vec<&'static str> {
         let common = if self.http { HTTP_FLAGS } else { &[] };
-        let own = self.flags.iter().chain(common.iter().filter(|f| self.honours(f.name))).map(|f| f.name);
+        let own = self.flags.iter().chain(common.iter().filter(|f| self.offers(f.name))).map(|f| f.name);
         own.chain(if self.takes_options() { options::flags() } else { Vec::new() }).collect()
     }
 
@@ -99,7 +99,11 @@ pub static HTTP_FLAGS: &[Flag] = &[
         "name",
         "Datacenter to query. Default: that of the agent. Commands that concern the agent itself, such as maint, refuse another one.",
     ),
-    flag("stale", "", "Allow stale reads from any server. Commands that concern the agent itself refuse it."),
+    flag(
+        "stale",
+        "",
+        "Allow stale reads from any server. Commands that the agent answers itself, such as members, refuse it.",
+    ),
     flag(
         "ca-file",
         "path",

@@ -2,10 +2,8 @@
 
 use super::{Command, Input};
 
-/// Commands that concern the agent that they ask, or none: they honour neither `-datacenter` nor `-stale`.
+/// Commands that concern the agent that they ask: they honour neither `-datacenter` nor `-stale`.
 const OF_THE_AGENT: &[&str] = &[
-    "acl set-agent-token",
-    "acl translate-rules",
     "debug",
     "federation doctor",
     "federation gateway",
@@ -23,12 +21,18 @@ const OF_THE_AGENT: &[&str] = &[
     "operator jobs",
     "reach list",
     "reload",
+];
+
+/// Commands that have both flags in Consul, or read from servers, and cannot act on another datacenter.
+const OF_THE_DATACENTER: &[&str] = &[
+    "acl set-agent-token",
+    "acl translate-rules",
+    "catalog datacenters",
+    "peering list",
+    "peering read",
     "services deregister",
     "services register",
 ];
-
-/// Commands that read what the agent's own datacenter knows: they do not honour `-datacenter`.
-const OF_THE_DATACENTER: &[&str] = &["catalog datacenters", "peering list", "peering read"];
 
 /// A command, one of its flags, and the switches of which that flag needs one.
 const DEPENDENT: &[(&str, &str, &[&str])] = &[
@@ -64,13 +68,9 @@ pub enum UnusedFlag {
 }
 
 impl Command {
-    /// Whether it honours this one of the [`super::HTTP_FLAGS`].
-    pub fn honours(&self, flag: &str) -> bool {
-        match flag {
-            "datacenter" => !OF_THE_AGENT.contains(&self.name) && !OF_THE_DATACENTER.contains(&self.name),
-            "stale" => !OF_THE_AGENT.contains(&self.name),
-            _ => true,
-        }
+    /// Whether its help and completion offer this one of the [`super::HTTP_FLAGS`].
+    pub fn offers(&self, flag: &str) -> bool {
+        !matches!(flag, "datacenter" | "stale") || !OF_THE_AGENT.contains(&self.name)
     }
 
     /// Refuses flags that would have no effect. `-datacenter` is accepted wherever it names the agent's own datacenter, which
@@ -81,7 +81,7 @@ impl Command {
         own_datacenter: impl FnOnce() -> Option<String>,
     ) -> Result<(), UnusedFlag> {
         let value = |flag: &str| input.value(flag).filter(|value| !value.is_empty());
-        if input.on("stale") && !self.honours("stale") {
+        if input.on("stale") && !self.offers("stale") {
             return Err(UnusedFlag::Stale(self.name));
         }
         if self.name == "members" && value("segment").is_some_and(|segment| segment != "_all") {
@@ -93,7 +93,8 @@ impl Command {
             }
         }
 
-        let is_local = !self.honours("datacenter")
+        let is_local = !self.offers("datacenter")
+            || OF_THE_DATACENTER.contains(&self.name)
             || self.name == "rtt" && input.on("wan")
             || self.name == "watch" && value("type") == Some("event");
         match value("datacenter").filter(|_| is_local) {
@@ -117,7 +118,7 @@ mod tests {
     #[test]
     fn the_tables_name_commands_and_flags_that_exist() {
         for name in OF_THE_AGENT.iter().chain(OF_THE_DATACENTER) {
-            assert!(command(name).http && !command(name).flag_names().contains(&"datacenter"), "{name}");
+            assert!(command(name).http, "{name}");
         }
         for (name, flag, switches) in DEPENDENT {
             assert!(switches.iter().chain([flag]).all(|flag| command(name).find_flag(flag).is_some()), "{name}");
@@ -131,6 +132,7 @@ mod tests {
             ("maint", &[("datacenter", "dc2")], false),
             ("maint", &[("datacenter", "DC1")], true),
             ("maint", &[("stale", "true")], false),
+            ("services register", &[("datacenter", "dc2")], false),
             ("catalog datacenters", &[("stale", "true")], true),
             ("kv put", &[("datacenter", "dc2")], true),
             ("kv put", &[("modify-index", "7")], false),
