@@ -750,7 +750,8 @@ mod tests {
             };
             // Reported positions are always within the text.
             if let Err(error) = parse(&text) {
-                assert!(error.line >= 1 && error.line <= text.matches('\n').count() + 1, "seed {seed}: {text:?}");
+                let lines = text.replace("\r\n", "\n").split(['\r', '\n']).count();
+                assert!(error.line >= 1 && error.line <= lines, "seed {seed}: {text:?}");
             }
         }
     }
