@@ -46,6 +46,8 @@ impl Inner {
                     known.imports.clone_from(&reply.imports);
                     self.define(&reply.entries, reply.imports);
                 }
+                // A datacenter that runs Consul has no rules for its gateway.
+                Err(status) if Reason::of(&status) == Reason::Refused => failures = failures.saturating_add(1),
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
