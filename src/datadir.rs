@@ -178,6 +178,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
 }
 
 impl DataDir {
+    /// Whether it lies in the data directory of a Consul agent.
+    pub fn is_in_consuls(&self) -> bool {
+        self.consul.is_some()
+    }
+
     /// Creates and locks the directory, records the node's name and ID in it, and takes over the state of a Consul agent.
     pub fn claim(&mut self) -> Result<(), DataDirError> {
         let Some(dir) = self.dir.clone() else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! Bridge to a datacenter that still runs Consul: answers its gateway's calls in place of Causeway's servers.
 //!
 //! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted back ([`json`]). Views use blocking
-//! queries ([`view`]). Read-only: other datacenters can change nothing, and see what one configured token may read. Optionally, services
+//! queries ([`view`]). Read-only: other datacenters can change nothing, and see at most what one configured token may read. Optionally, services
 //! of other datacenters are registered in its catalog ([`external`]).
 
 mod client;
@@ -64,8 +64,9 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
     limit_reached(datacenter, limit, "gateway")
 }
 
-/// A door that replaces the servers of a datacenter.
-pub fn door(consul: Consul) -> Door {
+/// A door that replaces the servers of a datacenter. `guard` adds access control; it runs inside the limits, which so cover the responses
+/// that it filters.
+pub fn door(consul: Consul, guard: impl FnOnce(Door) -> Door) -> Door {
     let consul = Arc::new(consul);
     let service = service::Service(Arc::clone(&consul));
     macro_rules! limited {
@@ -80,7 +81,7 @@ pub fn door(consul: Consul) -> Door {
         .with(limited!(QueriesServer))
         .with(limited!(StatusServer))
         .with(limited!(ViewsServer));
-    let answered = Door::new(services);
+    let answered = guard(Door::new(services));
     let calls: Arc<Quotas<String>> = Arc::default();
     let requests: Arc<RequestBytes<String>> = Arc::default();
     Door::from_fn(move |request: Request| {
@@ -139,6 +140,11 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
+
+    /// The door without access control.
+    fn door(consul: Consul) -> Door {
+        super::door(consul, std::convert::identity)
+    }
 
     /// Requests that never end, of 20 MiB each.
     #[tokio::test]

@@ -87,7 +87,7 @@ pub(super) fn encryption(
         https_tls: (!https.is_empty()).then_some(HttpsPlan { files: https_files, rules }),
         https,
         dns,
-        verify_incoming_rpc,
+        verify_incoming_rpc: verify_incoming_rpc || verifies_by_default(s),
         verify_incoming_https,
         rpc_may_be_clear,
         asks,
@@ -120,6 +120,18 @@ fn https_with(
     }
     // Consul would listen and refuse every client.
     Ok((Vec::new(), Some(check.0.error(&t::PORTS_HTTPS, format!("{text}: there is no HTTPS")).to_string())))
+}
+
+/// Whether `gateway.lan_port` requires certificates although no option says so. The gateway of a Consul datacenter has no servers or agents
+/// that would call it, so an open port only lends its identity to strangers.
+fn verifies_by_default(s: &Settings) -> bool {
+    let options = [
+        &t::VERIFY_INCOMING,
+        &t::VERIFY_INCOMING_RPC,
+        &t::TLS_DEFAULTS_VERIFY_INCOMING,
+        &t::TLS_INTERNAL_RPC_VERIFY_INCOMING,
+    ];
+    s.some_text(&t::GATEWAY_CONSUL).is_some() && options.iter().all(|def| s.some_on(def).is_none())
 }
 
 /// Whether RPC and HTTPS require client certificates.

@@ -221,7 +221,15 @@ pub fn copies(s: &Settings, datacenter: &str) -> Result<Vec<Job>, ConfigError> {
 /// Rejects these options on agents, where they would have no effect and give a false sense of security.
 pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
     let set = |def: &'static Def| s.raw(def).next().map(|(_, origin)| (def, origin.to_owned()));
-    match set(&t::EXPORTS).or_else(|| set(&t::IMPORTS)).or_else(|| set(&t::KV_REPLICATION)) {
+    // The gateway of a Consul datacenter applies `exports` in place of servers.
+    let is_consuls = s.some_text(&t::GATEWAY_CONSUL).is_some();
+    if is_consuls && !exports(s, "")?.connect.is_empty() {
+        let text =
+            "allows \"connect\", but the gateway of a Consul datacenter carries no connections: remove that operation";
+        return Err(s.error(&t::EXPORTS, text));
+    }
+
+    match set(&t::EXPORTS).filter(|_| !is_consuls).or_else(|| set(&t::IMPORTS)).or_else(|| set(&t::KV_REPLICATION)) {
         Some((def, origin)) if !server => Err(ConfigError::new(
             origin,
             format!("key {:?} has its effect on servers only: set it on every server of this datacenter", def.key),

@@ -9,7 +9,6 @@ use causeway_agent::http::call::backend::{
     BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose, TokenRequest,
 };
 use causeway_agent::servers::Servers;
-use causeway_agent::views::Views;
 use causeway_certs::authority::Authority;
 use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
@@ -28,8 +27,6 @@ use futures::future::BoxFuture;
 
 use super::error::StartError;
 use super::shared::Shared;
-use crate::consul::external::Remote;
-use crate::consul::{self, Consul, external};
 use crate::options::{ConfigError, nearest};
 use crate::plan::{GatewayPlan, GatewayProxy, Plan};
 
@@ -144,26 +141,6 @@ fn settled_by_servers(gateway: Door, keyring: Door, own: &str) -> Door {
             if request.uri().path() == REPLACE && by_server() && is_ours() { keyring.clone() } else { gateway.clone() };
         async move { door.call(request).await }
     })
-}
-
-/// Client for the Consul agent behind the gateway, and the remote services to register there.
-fn consul_agent(plan: &Plan) -> Result<Option<(Consul, Vec<Remote>)>, ConfigError> {
-    let Some(wanted) = plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref()) else { return Ok(None) };
-    let agent = Consul::new(&plan.datacenter, &wanted.address, wanted.token.get());
-    Ok(Some((agent.map_err(|e| ConfigError::new("gateway.consul", e.to_string()))?, wanted.services.clone())))
-}
-
-/// Door that replaces the servers if the gateway's datacenter runs Consul.
-pub(super) fn consul(plan: &Plan) -> Result<Option<Door>, ConfigError> {
-    Ok(consul_agent(plan)?.map(|(agent, _)| consul::door(agent)))
-}
-
-/// Registers services of other datacenters in Consul's catalog, if configured.
-pub(super) fn keep_external(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
-    if let Some((agent, services)) = consul_agent(&shared.plan)? {
-        shared.spawn(external::driver::keep(agent, views.clone(), services));
-    }
-    Ok(())
 }
 
 /// HTTP proxy for links; `env` reads an environment variable.

@@ -8,6 +8,7 @@ mod calls;
 mod certificates;
 mod check;
 mod checks;
+mod consul_member;
 mod dns;
 mod error;
 mod gateway;

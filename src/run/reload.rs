@@ -94,9 +94,11 @@ impl Reloader {
         shared.limits.set(&wanted, self.calls.as_ref());
         shared.acl.adopt(&tokens, &agent.views, &agent.sync);
         agent.views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
-        if let (Some(exports), Some(copies)) = (&self.exports, &self.copies) {
+        if let Some(exports) = &self.exports {
             exports.set(plan.exports.clone());
             exports.set_imports(plan.imports.clone());
+        }
+        if let Some(copies) = &self.copies {
             copies.set(plan.copies.clone());
         }
         if let Some(gateway) = &self.gateway {

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::acl::Acl;
 use super::calls::{DeferredDoor, by_way_of};
 use super::certificates::{self, Materials, TlsRules};
+use super::consul_member::{self, ConsulMember};
 use super::error::StartError;
 use super::node::{Node, leave_action};
 use super::rate_limits::{LimitSettings, RateLimits};
@@ -48,7 +49,7 @@ pub(super) async fn start(
     let mut data_dir = datadir::inspect(&plan)?;
     let materials = Materials::load(&plan, &mut warnings)?;
     let tls_rules = TlsRules::of(&plan)?;
-    let acl = Acl::of(&plan)?;
+    let mut acl = Acl::of(&plan)?;
     let naming = telemetry::naming(&plan)?;
     let sinks = Sinks::of(&plan.settings)?;
     let wanted = LimitSettings::of(&plan)?;
@@ -60,12 +61,17 @@ pub(super) async fn start(
     ports::probe(&plan)?;
     // From here on files are written.
     data_dir.claim()?;
+    if data_dir.is_in_consuls() {
+        // Its persisted tokens may just have been taken over.
+        acl = Acl::of(&plan)?;
+    }
+    let member = ConsulMember::of(&plan)?;
     let metrics = telemetry::install();
     let shared = Arc::new(Shared {
         node_id: data_dir.node_id.clone(),
         dialer: Dialer::new(materials.rpc.clone(), &plan.datacenter, &plan.domain),
         limits: RateLimits::new(&wanted),
-        consul: gateway::consul(&plan)?,
+        consul: member.as_ref().map(|member| member.door.clone()),
         to_do: watch::Sender::new(None),
         stop: CancellationToken::new(),
         tasks: Tasks::new(),
@@ -102,6 +108,9 @@ pub(super) async fn start(
     let (services, flows) = (DeferredDoor::default(), DeferredDoor::default());
     let asked = gateway::servers(&shared, &servers, &gossip, server.is_some());
     let gateway = gateway::start(&shared, authority, &asked, &gossip, (services.door(), flows.door())).await?;
+    if let (Some(member), Some(gateway)) = (&member, &gateway) {
+        member.gateway.set(gateway.door());
+    }
     let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
     let agent = Arc::new(agent);
     services.set(agent.services.door());
@@ -112,7 +121,7 @@ pub(super) async fn start(
         neighbors.connect(gateway.as_ref().map(|gateway| gateway.door()), agent.events.door(), gossip.clone());
     }
 
-    gateway::keep_external(&shared, &agent.views)?;
+    consul_member::keep_external(&shared, &agent.views)?;
     shared.materials.watch(&shared.tasks, stop);
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
@@ -143,7 +152,7 @@ pub(super) async fn start(
         shared: shared.clone(),
         agent: agent.clone(),
         level,
-        exports: server.as_ref().map(Server::exports),
+        exports: server.as_ref().map(Server::exports).or(member.map(|member| member.exports)),
         copies: server.as_ref().map(Server::copies),
         gateway: gateway.clone(),
         metrics: metrics.clone(),

@@ -233,11 +233,9 @@ fn datacenter_is_copied_until_the_switch_and_back() {
 }
 
 #[test]
+#[ignore = "needs Consul"]
 fn consul_is_copied_until_the_switch_and_back() {
-    match std::env::var("CONSUL_BIN") {
-        Ok(consul) => there_and_back("import-consul", Some(&consul)),
-        Err(_) => println!("SKIPPED: CONSUL_BIN names no Consul 1.8.7 to copy from"),
-    }
+    there_and_back("import-consul", Some(&crate::harness::consul()));
 }
 
 /// Config entries and ACL objects belong to the whole federation. A datacenter that replaces Consul must not delete those of the others,

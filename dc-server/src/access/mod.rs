@@ -1,6 +1,7 @@
 //! Access control: tokens, exports, logins and agents' certificates.
 
 pub mod acl;
+pub mod bridge;
 pub mod exports;
 pub(crate) mod frame;
 pub mod login;

@@ -67,9 +67,9 @@ pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deploy
 }
 
 #[test]
-#[ignore = "needs Consul: CONSUL_BIN"]
+#[ignore = "needs Consul"]
 fn the_files_of_a_real_consul_agent_are_read_and_kept() {
-    let consul = std::env::var("CONSUL_BIN").expect("CONSUL_BIN names Consul's executable");
+    let consul = crate::harness::consul();
     let dir = Dir::new("takeover");
     let mut node = Node::new("agent", "dc1", Part::Agent, &dir.0);
     let data = node.dir.join("data");

@@ -1,0 +1,64 @@
+//! Wires the gateway of a datacenter that runs Consul: the door that replaces the servers, and the access control in front of it.
+
+use causeway_agent::views::Views;
+use causeway_proto::door::Door;
+use causeway_server::access::acl::DownPolicy;
+use causeway_server::access::bridge::{Bridge, Settings};
+use causeway_server::access::exports::driver::Exports;
+
+use super::calls::DeferredDoor;
+use super::shared::Shared;
+use crate::consul::external;
+use crate::consul::{self, Consul};
+use crate::options::{ConfigError, table as t};
+use crate::plan::Plan;
+
+/// The parts of such a gateway that the rest of the node uses.
+pub(super) struct ConsulMember {
+    /// Answers in place of the servers.
+    pub(super) door: Door,
+    pub(super) exports: Exports,
+    /// Leads to the gateway once it runs, for lookups of tokens.
+    pub(super) gateway: DeferredDoor,
+}
+
+impl ConsulMember {
+    /// Builds the parts if `gateway.consul` is set.
+    pub(super) fn of(plan: &Plan) -> Result<Option<Self>, ConfigError> {
+        let Some(agent) = agent(plan)? else { return Ok(None) };
+
+        let primary = plan.primary_datacenter.clone().filter(|primary| *primary != plan.datacenter);
+        if primary.is_none() {
+            tracing::warn!(
+                "each calling datacenter decides which tokens may read this Consul datacenter; set primary_datacenter to the primary of the federation"
+            );
+        }
+        let denies = plan.settings.text_or_default(&t::ACL_DOWN_POLICY) == "deny";
+        let (exports, gateway) = (Exports::new(plan.exports.clone()), DeferredDoor::default());
+        let settings = Settings {
+            datacenter: plan.datacenter.clone(),
+            primary,
+            down: if denies { DownPolicy::Deny } else { DownPolicy::Extend },
+            gateway: gateway.door(),
+        };
+
+        let door = consul::door(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
+        Ok(Some(Self { door, exports, gateway }))
+    }
+}
+
+/// A client for the Consul agent behind the gateway, if there is one.
+fn agent(plan: &Plan) -> Result<Option<Consul>, ConfigError> {
+    let wanted = plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
+    let agent = wanted.map(|wanted| Consul::new(&plan.datacenter, &wanted.address, wanted.token.get()));
+    agent.transpose().map_err(|e| ConfigError::new("gateway.consul", e.to_string()))
+}
+
+/// Registers services of other datacenters in Consul's catalog, if configured.
+pub(super) fn keep_external(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
+    let wanted = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
+    if let Some((agent, wanted)) = agent(&shared.plan)?.zip(wanted) {
+        shared.spawn(external::driver::keep(agent, views.clone(), wanted.services.clone()));
+    }
+    Ok(())
+}
