@@ -124,15 +124,7 @@ fn is_filled(at: &Datacenter) {
     assert_eq!(ask(&at.node, "DELETE", "/v1/kv/app/new", SECRET, "").code, 200);
     let key = &at.read("/v1/kv/app/042")[0];
     assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
-    assert_eq!(
-        at.read("/v1/kv/?keys")
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|key| !key.to_string().contains("causeway/import/"))
-            .count(),
-        102
-    );
+    assert_eq!(at.read("/v1/kv/?keys").as_array().unwrap().len(), 102);
     assert_eq!(at.read("/v1/query")[0]["Service"]["Failover"]["NearestN"], 2);
     assert_eq!(at.read("/v1/acl/binding-rules")[0]["BindName"], "team");
     assert_eq!(at.read("/v1/config/service-defaults/web")["Protocol"], "http");

@@ -73,6 +73,7 @@ fn a_recent_consul_is_copied_with_permissions_for_dc3_alone(deployment: &Deploym
 
     let dc3 = deployment.server("dc3");
     assert_eq!(dc3.get("/v1/kv/app/?keys", &management).json(), Ok(json!(["app/done", "app/old", "app/version"])));
+    assert!(!dc3.run(&["kv", "export"]).contains("causeway/import"));
     assert_eq!(dc3.get("/v1/config/service-resolver/db", &management).code, 200);
     assert_eq!(dc3.get("/v1/acl/policy/name/builtin/global-read-only", &management).json().unwrap()["ID"], BUILT_IN);
     for token in (1..=5).map(secret) {
@@ -126,6 +127,15 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
         json!({"AccessorID": BUILT_IN, "SecretID": "anonymous", "Policies": links}),
     );
 
+    // Both ends have an equal role, whose policy differs.
+    dc1.run(&["acl", "policy", "create", "-name", "ops", "-rules", r#"key_prefix "" { policy = "write" }"#]);
+    dc1.run(&["acl", "role", "create", "-name", "ops", "-policy-name", "ops"]);
+    wait("dc3 to know the role", SOON, || deployment.server("dc3").get("/v1/acl/role/name/ops", &management).ok());
+    add_policy(consul, "ops", r#"key_prefix "" { policy = "read" }"#);
+    let role = json!({"ID": "id-of-role", "Name": "ops", "Policies": [{"ID": "id-of-ops", "Name": "ops"}]});
+    consul.set("/v1/acl/roles", json!([role]));
+    add_token(consul, 7, json!({"Roles": [{"ID": "id-of-role", "Name": "ops"}]}));
+
     let (code, said) = import(deployment, consul, &["-overwrite"]);
     assert!(
         code == Some(1) && said.contains("DNS: conflict") && said.contains("anonymous token has"),
@@ -133,6 +143,8 @@ fn the_policies_and_the_anonymous_token_of_the_federation_stay(deployment: &Depl
     );
     assert_eq!(shared(), before);
     assert_eq!(dc1.get("/v1/acl/token/self", &secret(6)).code, 403, "it would have the federation's policy");
+    assert_eq!(dc1.get("/v1/acl/token/self", &secret(7)).code, 403, "it would have it through the role");
+    consul.set("/v1/acl/roles", json!([]));
 
     // With the flag, the anonymous token gains permissions in dc3 and loses none.
     consul.set("/v1/acl/policies", json!([{"ID": "id-of-team-app", "Name": "team/app"}]));

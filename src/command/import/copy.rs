@@ -247,7 +247,7 @@ impl<'a> Import<'a> {
         let is_anonymous = kind == Kind::Token && key == ANONYMOUS;
         let missing = item.references().into_iter().find(|reference| self.failed.contains(reference));
         let why = match (decide(item, replaces, written, returned, self.may_overwrite(kind)), missing) {
-            (Decision::Same, _) => {
+            (Decision::Same, None) => {
                 self.report.counts(kind).same += 1;
                 return false;
             }
@@ -262,7 +262,8 @@ impl<'a> Import<'a> {
                 self.report.difference(if replaces.is_some() { '~' } else { '+' }, kind, &item.name);
                 return true;
             }
-            (Decision::Write, Some((of, name))) => {
+            // An equal role is no exception: its links are names, which mean other policies at the destination.
+            (Decision::Same | Decision::Write, Some((of, name))) => {
                 format!("it refers to {name} of the {}, which was not copied", of.name())
             }
             (Decision::Conflict(_), _) if is_anonymous => {
