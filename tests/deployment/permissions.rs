@@ -178,7 +178,7 @@ fn gateways_limit_the_machines_that_connect() {
 
 #[test]
 #[ignore = "needs an earlier release: CAUSEWAY_OLD"]
-fn agents_of_the_earlier_release_connect_until_the_gateways_demand_tokens() {
+fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_datacenter() {
     let deployment = Deployment::start_with("flow-upgrade", &Options { published: false, ..Options::default() });
     let (caller, gateway) = (deployment.agent("dc2"), deployment.server("dc2"));
     let token = deployment.create_token(r#"service "web" { policy = "read" } node_prefix "" { policy = "read" }"#);
@@ -190,14 +190,16 @@ fn agents_of_the_earlier_release_connect_until_the_gateways_demand_tokens() {
     caller.write_config("dns.json", &json!({"acl": {"tokens": {"dns": token.secret}}}));
     caller.start();
     let at = virtual_address(caller, "web.service.dc1.consul");
+    assert_refused(&deployment, caller, at, "service:read");
+
+    // The files of an earlier release do not have the key.
+    gateway.terminate();
+    gateway.edit_config("server.json", |config| {
+        config["gateway"].as_object_mut().unwrap().remove("connect_without_token").unwrap();
+    });
+    gateway.start();
     assert_eq!(wait("an answer", SOON, || answer(caller, at)), "dc1-agent");
     assert!(gateway.log().contains("gateway.connect_without_token"), "{}", gateway.log());
-
-    gateway.terminate();
-    gateway.write_config("callers.json", &json!({"gateway": {"connect_without_token": false}}));
-    gateway.start();
-    deployment.leader("dc2");
-    assert_refused(&deployment, caller, at, "service:read");
 }
 
 #[test]

@@ -115,6 +115,8 @@ impl Site {
             let tokens = own.tokens.as_ref();
             let secret = |of: fn(&Tokens) -> &String| tokens.map(of).cloned().unwrap_or_default();
             config["primary_datacenter"] = json!(primary);
+            // A new datacenter has no agents of a release that sends no token.
+            config["gateway"]["connect_without_token"] = json!(false);
             config["acl"] = json!({
                 "enabled": true, "default_policy": default_policy,
                 "tokens": { "agent": secret(|own| &own.agent), "replication": secret(|own| &own.replication) },
