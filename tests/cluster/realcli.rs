@@ -176,9 +176,15 @@ impl Agent {
             .output()
             .unwrap();
         let volatile = Regex::new("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]+").unwrap();
+        // Our nodes have the metadata of later Consul releases, which `tests/conformance/differences.rs` lists.
+        let later_metadata = Regex::new(r#", consul-version=[0-9.]+|,\s+"consul-version": "[0-9.]+""#).unwrap();
         let plain = |bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes).replace(&dir, "DIR");
-            volatile.replace_all(&text, "#").split_whitespace().collect::<Vec<_>>().join(" ")
+            volatile
+                .replace_all(&later_metadata.replace_all(&text, ""), "#")
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         (out.status.code(), plain(&out.stdout), plain(&out.stderr))
     }
