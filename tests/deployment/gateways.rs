@@ -198,41 +198,37 @@ fn a_killed_gateway_is_one_event() {
         deployment.add_datacenter(&format!("dc{number}"), &private(number, 1), &Uplink::Routed);
     }
     deployment.create("causeway federation create dc1=10.1.0.1 dc2=10.2.0.1 dc3=10.3.0.1", &Options::default());
-    let observers = [(deployment.server("dc1"), "dc2"), (deployment.server("dc2"), "dc1")];
-    let events = |observer: &Machine| -> Vec<Value> {
-        let found = observer.get("/v1/internal/federation?changes=100", &deployment.token("dc1")).json().unwrap();
-        found["History"]["Changes"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|change| change["Datacenter"] == "dc3")
-            .cloned()
-            .collect()
+    let observer = deployment.server("dc1");
+    let events_up_to = |field: &str, value: &str| {
+        wait(&format!("an event with the {field} {value}"), SOON, || {
+            let found = observer.get("/v1/internal/federation?changes=100", &deployment.token("dc1")).json()?;
+            let all = found["History"]["Changes"].as_array().into_iter().flatten();
+            let events: Vec<Value> = all.filter(|change| change["Datacenter"] == "dc3").cloned().collect();
+            if events.last().is_some_and(|last| last[field] == value) { Ok(events) } else { Err(format!("{events:?}")) }
+        })
     };
-    // The other observer offers a relay path to dc3 for as long as it names it as a neighbour.
-    let wait_for_relay_path = |observer: &Machine, other: &str, expected: bool| {
-        wait(&format!("{} to learn the links of {other}", observer.name), SOON, || {
-            let row = status(&deployment, observer, other)?;
+    // dc2 offers a relay path to dc3 for as long as it names it as a neighbour.
+    let wait_for_relay_path = |expected: bool| {
+        wait("dc1 to learn the links of dc2", SOON, || {
+            let row = status(&deployment, observer, "dc2")?;
             let has_path = row["Neighbours"].as_array().unwrap().contains(&json!("dc3"));
             if has_path == expected { Ok(()) } else { Err(row.to_string()) }
         });
     };
 
-    let before = observers.map(|(observer, other)| {
-        wait_for_relay_path(observer, other, true);
-        wait("a link by QUIC", SOON, || match events(observer) {
-            all if all.last().is_some_and(|last| last["Path"] == "quic") => Ok(all.len()),
-            all => Err(format!("{all:?}")),
-        })
+    wait_for_relay_path(true);
+    wait("a standby over TCP, whose end reveals the kill at once", SOON, || {
+        let links = status(&deployment, observer, "dc3")?["Links"].clone();
+        let is_standby = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
+        if links.as_array().into_iter().flatten().any(is_standby) { Ok(()) } else { Err(links.to_string()) }
     });
+    let before = events_up_to("Path", "quic").len();
+
+    // dc2 does not see the connections close, so it notices the loss a second after dc1.
+    deployment.namespaces().filter("dc3", "ip daddr 10.2.0.1 drop");
     deployment.server("dc3").kill();
 
-    for ((observer, other), before) in observers.into_iter().zip(before) {
-        wait_for_relay_path(observer, other, false);
-        let after = wait("the loss to be recorded", SOON, || match events(observer) {
-            all if all.last().is_some_and(|last| last["State"] == "unreachable") => Ok(all),
-            all => Err(format!("{all:?}")),
-        });
-        assert_eq!(after.len(), before + 1, "on {}: {after:#?}", observer.name);
-    }
+    wait_for_relay_path(false);
+    let after = events_up_to("State", "unreachable");
+    assert_eq!(after.len(), before + 1, "{after:#?}");
 }
