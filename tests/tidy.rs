@@ -235,6 +235,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "reload",
             "rotation",
             "node",
+            "consul_member",
             "start",
         ],
     ),

@@ -322,7 +322,7 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
 }
 
 #[test]
-#[ignore = "needs an earlier release: CAUSEWAY_OLD"]
+#[ignore = "needs an earlier release"]
 fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     let old = PathBuf::from(std::env::var_os("CAUSEWAY_OLD").expect("needs an earlier release: CAUSEWAY_OLD"));
     let mut federation = Federation::prepare_each("old-gateway", &[3, 1]);

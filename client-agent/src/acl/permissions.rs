@@ -1,5 +1,5 @@
-//! What a token may read in other datacenters, as far as this one knows. While they are unreachable, this decides who gets copies of their
-//! data.
+//! The read permissions of a token in other datacenters, as far as this one knows them. While those datacenters are unreachable, these
+//! permissions decide who gets copies of their data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
