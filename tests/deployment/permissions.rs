@@ -177,7 +177,7 @@ fn gateways_limit_the_machines_that_connect() {
 }
 
 #[test]
-#[ignore = "needs an earlier release"]
+#[ignore = "needs release 0.2.0"]
 fn agents_of_the_earlier_release_connect_without_a_token_only_in_an_upgraded_datacenter() {
     let deployment = Deployment::start_with("flow-upgrade", &Options { published: false, ..Options::default() });
     let (caller, gateway) = (deployment.agent("dc2"), deployment.server("dc2"));
