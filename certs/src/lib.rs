@@ -20,7 +20,6 @@ pub mod tls;
 mod trust;
 pub mod verify;
 
+pub use causeway_proto::peer::{Identity, Peer, Role};
 pub use issue::{authority, certificates, requests};
 pub use trust::{agents, material, signed_statement, succession};
-
-pub use causeway_proto::peer::{Identity, Peer, Role};

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::certificates::Kind;
-use causeway_certs::link;
 use causeway_certs::material::{Files, Material};
-use causeway_certs::{Identity, Role};
+use causeway_certs::{Identity, Role, link};
 use common::{Dir, PATIENCE, authority, data, files, material, subject};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject;

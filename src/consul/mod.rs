@@ -25,12 +25,11 @@ use causeway_proto::rejection::{Reason, limit_reached};
 use causeway_proto::services::Services;
 use causeway_proto::status::status_server::StatusServer;
 use causeway_proto::view::views_server::ViewsServer;
+use client::Reserved;
+pub use client::{AddressError, Consul};
 use http_body_util::{BodyExt, Full, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
-
-use client::Reserved;
-pub use client::{AddressError, Consul};
 
 /// Maximum message size, as for servers.
 const MAX_MESSAGE: usize = 64 << 20;

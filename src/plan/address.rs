@@ -3,8 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use super::sockaddr;
-use super::{Listen, advertise};
+use super::{Listen, advertise, sockaddr};
 use crate::options::{ConfigError, Def, Settings, table as t};
 
 /// The host name, the default for the node's name.

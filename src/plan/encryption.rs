@@ -8,8 +8,7 @@ use causeway_certs::material::Files;
 
 use super::address::Checker;
 use super::{CertificateRequest, EncryptedDns, HttpsPlan, agents, dns, tls};
-use crate::options::table as t;
-use crate::options::{ConfigError, Def, Settings};
+use crate::options::{ConfigError, Def, Settings, table as t};
 
 /// Options that require TLS for RPC.
 const VERIFIED_OUTGOING: [&Def; 6] = [

@@ -39,8 +39,7 @@ use self::identity::Identity;
 use self::network::Network;
 use self::tokens::InitialToken;
 use self::watches::WatchPlans;
-use crate::options::table as t;
-use crate::options::{ConfigError, Def, Settings};
+use crate::options::{ConfigError, Def, Settings, table as t};
 
 /// A listener of the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use causeway_certs::link::{self, HttpsRules};
 use causeway_certs::material::Files;
 
-use crate::options::table as t;
-use crate::options::{ConfigError, Def, Settings};
+use crate::options::{ConfigError, Def, Settings, table as t};
 
 /// Certificate files for all purposes, for RPC and for HTTPS.
 pub(crate) fn files(s: &Settings) -> Result<(Files, Files, Files), ConfigError> {

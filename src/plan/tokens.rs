@@ -1,8 +1,7 @@
 //! Tokens that servers create together with the first one (`acl.initial_tokens`).
 
 use causeway_proto::access::{Ruleset, Secret};
-use causeway_proto::name;
-use causeway_proto::uuid;
+use causeway_proto::{name, uuid};
 pub use causeway_server::access::acl::InitialToken;
 use causeway_server::access::names::is_name;
 

@@ -8,8 +8,7 @@ use causeway_server::access::exports::driver::Exports;
 
 use super::calls::DeferredDoor;
 use super::shared::Shared;
-use crate::consul::external;
-use crate::consul::{self, Consul};
+use crate::consul::{self, Consul, external};
 use crate::options::{ConfigError, table as t};
 use crate::plan::Plan;
 

@@ -29,12 +29,11 @@ use super::{
     address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server, systemd, telemetry,
     watches,
 };
-use crate::datadir;
 use crate::log::Level;
 use crate::options::table as t;
 use crate::plan::Plan;
 use crate::plan::sources::Sources;
-use crate::version;
+use crate::{datadir, version};
 
 /// Starts all components. Returns when the API and DNS are listening.
 pub(super) async fn start(

@@ -9,13 +9,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 use causeway_certs::dial::Dialer;
-use causeway_certs::link;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::serve::{Limits, Tls, serve};
-use causeway_certs::{Identity, Role};
+use causeway_certs::{Identity, Role, link};
 use causeway_proto::door::Door;
 use causeway_proto::kv::GetRequest;
 use causeway_proto::kv::kv_client::KvClient;
@@ -28,6 +26,8 @@ use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 
 fn prepare(name: &str, life: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 2);

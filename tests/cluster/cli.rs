@@ -6,8 +6,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::harness::{Dir, Federation, Node, SOON, causeway};
 use serde_json::json;
+
+use crate::harness::{Dir, Federation, Node, SOON, causeway};
 
 #[derive(Debug, PartialEq, Eq)]
 struct CommandOutput {

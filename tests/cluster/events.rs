@@ -4,8 +4,9 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn heard(node: &Node, name: &str) -> Vec<Value> {
     let list = node.get(&format!("/v1/event/list?name={name}")).json().unwrap();

@@ -4,10 +4,11 @@
 use std::process::Command;
 use std::time::Instant;
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
     for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {

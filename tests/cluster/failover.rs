@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, http, wait};
-use crate::relay::hub_and_spokes;
-use crate::wan::Wan;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
+
+use crate::harness::{Federation, Node, Part, SOON, http, wait};
+use crate::relay::hub_and_spokes;
+use crate::wan::Wan;
 
 #[test]
 fn a_prepared_query_goes_to_the_other_site() {

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
 
 /// HTTP server for health checks: 200, or 503 while unhealthy.
 struct Backend {

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
-use crate::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
+
+use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
+use crate::wan::Wan;
 
 const RTT: Duration = Duration::from_millis(80);
 

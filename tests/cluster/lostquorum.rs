@@ -3,8 +3,9 @@
 
 use std::fs;
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn voters(at: &Node) -> Result<Vec<String>, String> {
     let servers = at.get("/v1/operator/raft/configuration?stale").json()?;

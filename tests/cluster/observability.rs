@@ -2,10 +2,11 @@
 
 use std::process::Command;
 
-use crate::harness::{Federation, Node, SOON, causeway, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
+
+use crate::harness::{Federation, Node, SOON, causeway, wait};
 
 /// Log lines of a node with this trace ID.
 fn lines(node: &Node, trace: &str) -> Vec<String> {

@@ -5,8 +5,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 
 /// Runs a command against a node. Returns whether it succeeded, and its output.
 pub(crate) fn run(node: &Node, arguments: &str) -> (bool, String) {

@@ -5,9 +5,10 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 
 /// A single server without TLS.
 fn alone(name: &str, more: &Value) -> (crate::harness::Dir, Node) {

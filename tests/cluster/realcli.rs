@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::harness::{Dir, SOON, causeway, free_port, http, wait};
 use regex::Regex;
 use serde_json::json;
+
+use crate::harness::{Dir, SOON, causeway, free_port, http, wait};
 
 /// What a row must have in common.
 #[allow(dead_code, reason = "the reasons are for who reads them")]

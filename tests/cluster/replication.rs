@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
     for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {

@@ -5,13 +5,14 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::LazyLock;
 
-use crate::harness::target::{Target, resident_kib};
-use crate::harness::{SOON, StopOnDrop, http};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hickory_proto::rr::RecordType;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
+
+use crate::harness::target::{Target, resident_kib};
+use crate::harness::{SOON, StopOnDrop, http};
 
 /// Method, path, body, expected status, and part of the response.
 const REQUESTS: &[(&str, &str, &str, u16, &str)] = &[

@@ -2,8 +2,9 @@
 
 use std::process::{Command, Output};
 
-use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 use serde_json::json;
+
+use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 
 fn run(node: &Node, arguments: &[&str]) -> Output {
     Command::new(causeway())

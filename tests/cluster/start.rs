@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use crate::harness::{Dir, Federation, Part, SOON, causeway, free_port, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Dir, Federation, Part, SOON, causeway, free_port, wait};
 
 fn agent(config: &Path) -> Output {
     let began = Instant::now();

@@ -7,9 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{self, Federation, Node, Part, SOON, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
+
+use crate::harness::{self, Federation, Node, Part, SOON, wait};
 
 const NODES: usize = 30;
 const VICTIMS: usize = 3;

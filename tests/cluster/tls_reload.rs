@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::harness::{Dir, Federation, Node, Part, SOON, causeway, free_port, signal, wait};
 use hickory_proto::rr::RecordType;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use serde_json::{Value, json};
+
+use crate::harness::{Dir, Federation, Node, Part, SOON, causeway, free_port, signal, wait};
 
 const ANY: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 const ONLY_12: &[&SupportedProtocolVersion] = &[&TLS12];

@@ -5,13 +5,14 @@ use std::net::{SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::harness::target::resident_kib;
-use crate::harness::{Federation, Node, SOON, StopOnDrop, http, wait};
-use crate::wan::{Wan, Way};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
+
+use crate::harness::target::resident_kib;
+use crate::harness::{Federation, Node, SOON, StopOnDrop, http, wait};
+use crate::wan::{Wan, Way};
 
 const WEB: &str = "/v1/health/service/web?dc=dc2";
 const CUT: &str = "Remote DC has no server currently reachable: no link to dc2 for ";

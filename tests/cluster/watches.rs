@@ -8,8 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use crate::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
+
+use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn lines(path: &Path) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap_or_default();

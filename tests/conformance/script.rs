@@ -5,12 +5,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use crate::cli;
 use crate::client::{self, Dig};
 use crate::differences::{self, DIFFERENCES};
 use crate::harness::{self, SOON, http};
 use crate::subject::Subject;
-use crate::target;
+use crate::{cli, target};
 
 /// A request with its expected responses.
 #[derive(Default)]

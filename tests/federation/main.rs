@@ -62,10 +62,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use caught::caught;
 // The simulated gateways import these as modules of their own crate.
 use causeway_gateway::{directory, federation, gateway, link, transport};
-
-use caught::caught;
 use datacenters::Federation;
 use faults::{Fault, plan};
 use raft::Flaw;

@@ -19,15 +19,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use hickory_proto::rr::{RData, RecordType};
+use peers::Peers;
 use serde_json::{Value, json};
+use table::{Goal, Table};
+use usage::Usage;
 
 use crate::harness::wait;
 use crate::lab::Pair;
 use crate::reads::percentile;
 use crate::subject::Subject;
-use peers::Peers;
-use table::{Goal, Table};
-use usage::Usage;
 
 const MBIT: u32 = 100;
 pub(crate) const SOON: Duration = Duration::from_secs(60);

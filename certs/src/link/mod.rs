@@ -20,9 +20,8 @@ use self::verifier::{ClientAuth, ClientVerifier, ServerVerifier};
 use crate::trust::agents::SIGN_ALPN;
 use crate::trust::material::{LoadError, Material};
 use crate::trust::tls_builders::{ONLY_13, WITH_12, client_of, no_suites};
-use crate::verify::{self, Rule};
-
 pub use crate::verify::peer_identities;
+use crate::verify::{self, Rule};
 
 /// ALPN protocol of QUIC connections between gateways.
 pub const WAN_ALPN: &[u8] = b"causeway-wan/1";

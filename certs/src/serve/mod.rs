@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 use causeway_proto::bound::Bound;
 use causeway_proto::door::Door;
 use causeway_proto::quota::{QuotaGuard, Quotas};
-
-use crate::trust::material::Material;
-
-pub use crate::link::verifier::ClientAuth;
 pub use driver::dropped::{OPEN_FILES, dropped_at_limit};
 pub use driver::{accept, serve};
 pub use prefixed::Prefixed;
+
+pub use crate::link::verifier::ClientAuth;
+use crate::trust::material::Material;
 
 /// Limits of a listener.
 #[derive(Debug, Clone)]

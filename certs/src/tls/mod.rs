@@ -6,10 +6,10 @@ mod driver;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+pub use driver::{DevFiles, create_ca, create_cert, issue_for_dev, revoke};
+
 use crate::issue::authority::IssueError;
 pub use crate::issue::certificates::Kind;
-
-pub use driver::{DevFiles, create_ca, create_cert, issue_for_dev, revoke};
 
 /// Error of a command; the text is for the user.
 #[derive(Debug, thiserror::Error)]

@@ -224,11 +224,10 @@ mod tests {
     use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
     use causeway_proto::access::Access;
-    use causeway_proto::acl::Policy;
     use causeway_proto::acl::acl_server::{Acl, AclServer};
     use causeway_proto::acl::{
         BootstrapRequest, DeleteReply, DeleteRequest, GetRequest, ItemReply, ItemsReply, ListRequest, LoginRequest,
-        LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest, ReplicationReply, SetRequest,
+        LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest, Policy, ReplicationReply, SetRequest,
     };
     use causeway_proto::rejection::acl_not_bootstrapped;
     use tonic::{Request, Response};

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use causeway_proto::access::{Access, Authorizer, DefaultPolicy, Kind, NOT_BOOTSTRAPPED, Ruleset, Tokens};
 use causeway_proto::rejection::Reason;
-
 pub use driver::Acls;
 pub use permissions::{Authorizers, Permissions, TokenState};
 

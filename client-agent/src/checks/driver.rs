@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_certs::material::system_bundles;
-use causeway_proto::catalog::{NodeServicesRequest, catalog_client::CatalogClient};
+use causeway_proto::catalog::NodeServicesRequest;
+use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::door::Door;
-use causeway_proto::health::{NodeChecksRequest, health_client::HealthClient};
+use causeway_proto::health::NodeChecksRequest;
+use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::jobs::{self, Job};
 use causeway_proto::meta::{Consistency, Meta};
 use rand::rngs::StdRng;

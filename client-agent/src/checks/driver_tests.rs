@@ -11,8 +11,7 @@ use tonic::{Request, Response};
 
 use super::*;
 use crate::PATIENCE;
-use crate::registry::Policy;
-use crate::registry::{ChangeError, CheckTls, ScriptCheck, ServiceDefinition, Source};
+use crate::registry::{ChangeError, CheckTls, Policy, ScriptCheck, ServiceDefinition, Source};
 use crate::views::fake::{Fake, instance};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -32,9 +32,8 @@ mod tests {
     #![allow(clippy::disallowed_methods, reason = "tests start from the present")]
 
     use super::*;
-    use crate::registry::Policy;
     use crate::registry::state::State;
-    use crate::registry::{CheckDefinition, ServiceDefinition, Source, Status};
+    use crate::registry::{CheckDefinition, Policy, ServiceDefinition, Source, Status};
 
     #[test]
     fn services_go_when_critical_for_long_and_not_before() {

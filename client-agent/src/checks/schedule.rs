@@ -200,9 +200,8 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::registry::Policy;
     use crate::registry::state::State;
-    use crate::registry::{CheckTls, Source};
+    use crate::registry::{CheckTls, Policy, Source};
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -12,9 +12,8 @@ use rand::rngs::SmallRng;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
-use super::lookup::answer;
 use super::lookup::answer::Setup;
-use super::lookup::recursor;
+use super::lookup::{answer, recursor};
 use super::message::packet;
 use super::message::packet::Packet;
 use super::response_limit;

@@ -464,7 +464,8 @@ async fn datacenters_are_names() {
 /// The flags DO, CD and AD are forwarded, and the response returns them.
 #[tokio::test]
 async fn recursors_hear_of_dnssec() {
-    use hickory_proto::rr::{RData, Record, rdata::NULL};
+    use hickory_proto::rr::rdata::NULL;
+    use hickory_proto::rr::{RData, Record};
     let signing = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let recursors = vec![signing.local_addr().unwrap().into()];
     tokio::spawn(async move {

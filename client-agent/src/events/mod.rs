@@ -12,12 +12,12 @@ pub(crate) mod tests;
 
 use causeway_proto::event::Event as Message;
 use causeway_proto::uuid;
-use futures::future::BoxFuture;
-
-pub use crate::gossip::{Event, FireError};
 pub use driver::Events;
 pub use filter::{FilterError, Filters};
+use futures::future::BoxFuture;
 pub use ring::Ring;
+
+pub use crate::gossip::{Event, FireError};
 
 /// The supported version of the event format.
 pub const VERSION: u8 = 1;

@@ -8,9 +8,9 @@
 mod driver;
 mod output;
 
-use crate::http::json::exec_job::Call;
-
 pub use driver::{Dependencies, serve};
+
+use crate::http::json::exec_job::Call;
 
 /// Why a job failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::config::{Entry, Imports};
+use causeway_proto::duration;
 use causeway_proto::imports::takes;
 
 use super::Site;
-use causeway_proto::duration;
 
 /// Default time for which a preferred datacenter must be healthy before it answers again.
 pub const HYSTERESIS: Duration = Duration::from_secs(10);

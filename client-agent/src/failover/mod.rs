@@ -11,10 +11,9 @@ pub mod machine;
 #[cfg(test)]
 mod driver_tests;
 
+use causeway_proto::catalog::ServiceHealth;
 pub use definition::{Definition, Definitions, Order};
 pub use driver::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices, Selection};
-
-use causeway_proto::catalog::ServiceHealth;
 
 use crate::service_ports;
 

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -21,8 +22,10 @@ use causeway_certs::files::SavedContent;
 use causeway_certs::tasks::Tasks;
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::{MemberStatus, Members, tag};
+use causeway_proto::network::Network;
 use causeway_proto::quota::Quotas;
 use futures::future::BoxFuture;
+use owner::Owner;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
@@ -36,8 +39,6 @@ use super::machine::{ForceLeaveError, Machine};
 use super::settings::SettingsBackend;
 use super::wire::{Claim, Id, MAX_TAGS, Snapshot, tags_len};
 use super::{Config, JoinError, StartError};
-use causeway_proto::network::Network;
-use owner::Owner;
 
 /// Maximum number of incoming connections, and of outgoing ones.
 const CONNECTIONS: usize = 32;

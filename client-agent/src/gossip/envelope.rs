@@ -149,7 +149,8 @@ impl fmt::Debug for Envelope {
 
 #[cfg(test)]
 mod tests {
-    use rand::{RngExt, SeedableRng, rngs::SmallRng};
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::super::key::KeyError;
     use super::*;

@@ -31,7 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::vivaldi::Vivaldi;
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use listing::MemberTimes;
+use probe::{Probe, Suspicion};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 use super::broadcast::BroadcastQueue;
 use super::envelope::OVERHEAD;
@@ -39,8 +42,6 @@ use super::event::{Event, EventHistory, FireError};
 use super::intents::Intents;
 use super::table::Table;
 use super::wire::{Claim, Header, Id, Item, MAX_MEMBERS, Message, Packet, Record, State, Update, WireError, sender};
-use listing::MemberTimes;
-use probe::{Probe, Suspicion};
 
 /// Largest datagram accepted, in bytes, envelope included.
 pub const MAX_PACKET: usize = 1400;

@@ -32,7 +32,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use causeway_proto::network::Network;
-
 pub use driver::Gossip;
 pub use driver::join::{RetryJoin, RetryJoinError};
 pub use event::{Event, FireError};

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use causeway_proto::member::MemberStatus::{self, Alive, Failed, Left};
 use causeway_proto::vivaldi;
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 use super::machine::{Effect, ForceLeaveError, MAX_SENT, Machine, StateOffer, Timing};
 use super::wire::Id;

@@ -15,13 +15,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::BufMut;
-
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi::DIMENSIONS;
-
-use super::event::Event;
 pub use frame::{Claim, Frame, MemberSnapshot, Snapshot};
 pub use packet::{Header, Message, Packet, sender};
+
+use super::event::Event;
 
 /// Maximum length of a node name in bytes, as in `causeway_proto::name::node`.
 pub const MAX_NAME: usize = 128;
@@ -414,12 +413,12 @@ impl Update {
 
 #[cfg(test)]
 mod tests {
-    use rand::{RngExt, SeedableRng, rngs::SmallRng};
+    use causeway_proto::keyring::AuthorityChange;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::gossip::key::Key;
-    use causeway_proto::keyring::AuthorityChange;
-
     use crate::gossip::keyring::{KeyringError, KeyringOperation, Ring};
 
     fn id(name: &str, addr: &str) -> Id {

@@ -10,16 +10,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Reads;
-use super::json::archive;
 use super::json::archive::Meta;
-use super::json::decode;
 use super::json::decode::Fields;
-use super::json::{config_entry, filter_fields, watch};
+use super::json::{archive, config_entry, decode, filter_fields, watch};
 use super::message::failure::Failure;
 use super::message::filter::{Filter, FilterError};
-use super::message::params;
-use super::message::params as url;
 use super::message::params::Params;
+use super::message::{params, params as url};
 use super::v1::operator::autopilot;
 use super::v1::{catalog, coordinate, query, session, txn};
 

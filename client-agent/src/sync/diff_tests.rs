@@ -7,9 +7,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::registry::Policy;
 use crate::registry::state::State;
-use crate::registry::{CheckDefinition, ServiceDefinition, Source, Status};
+use crate::registry::{CheckDefinition, Policy, ServiceDefinition, Source, Status};
 
 fn node() -> catalog::Node {
     catalog::Node { id: "u".into(), name: "n1".into(), address: "10.0.0.1".into(), ..catalog::Node::default() }

@@ -9,9 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::access::{TokenKind, Tokens};
-use causeway_proto::catalog::{self, Locality, catalog_client::CatalogClient};
+use causeway_proto::catalog::catalog_client::CatalogClient;
+use causeway_proto::catalog::{self, Locality};
 use causeway_proto::door::Door;
-use causeway_proto::health::{self, health_client::HealthClient};
+use causeway_proto::health::health_client::HealthClient;
+use causeway_proto::health::{self};
 use causeway_proto::jobs::{self, Job};
 use causeway_proto::member::{Members, tag};
 use causeway_proto::meta::Meta;
@@ -23,14 +25,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use writer::Progress;
+pub use writer::Writer;
 
 use super::diff::{Action, ForcedUpdates, Remote, Scope, diff};
 use super::pace;
 use crate::registry::Status::Critical;
 use crate::registry::{Local, Registry, Secret, Source};
 use crate::views::Views;
-use writer::Progress;
-pub use writer::Writer;
 
 /// Timeout of a call.
 const CALL: Duration = Duration::from_secs(10);

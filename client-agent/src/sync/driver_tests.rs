@@ -13,8 +13,7 @@ use tonic::{Request, Response};
 
 use super::*;
 use crate::PATIENCE;
-use crate::registry::Policy;
-use crate::registry::{CheckDefinition, ServiceDefinition, Source, Status as CheckStatus};
+use crate::registry::{CheckDefinition, Policy, ServiceDefinition, Source, Status as CheckStatus};
 
 /// A catalog of one node.
 #[derive(Default)]

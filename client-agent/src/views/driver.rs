@@ -7,12 +7,11 @@ mod token;
 mod written;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-
-use std::net::IpAddr;
-use std::path::PathBuf;
 
 use arc_swap::ArcSwapOption;
 use causeway_certs::clock;

@@ -21,15 +21,14 @@ mod revocation_tests;
 #[cfg(test)]
 mod tests;
 
-pub use driver::{Limits, Lookup, Views};
-pub use reverse::Owners;
-pub use table::{LiveValue, ViewVersion};
-pub use view::{NamesView, NodeView, ServiceView, State};
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
+pub use driver::{Limits, Lookup, Views};
+pub use reverse::Owners;
+pub use table::{LiveValue, ViewVersion};
+pub use view::{NamesView, NodeView, ServiceView, State};
 
 /// Largest message accepted from a server, in bytes.
 const MAX_MESSAGE: usize = 16 << 20;

@@ -7,10 +7,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use causeway_proto::rejection::Reason;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use causeway_proto::rejection::Reason;
 
 use super::view::{self, BEHIND, State};
 use super::{ViewError, ViewValue};

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::{Node, ServiceHealth};
 use causeway_proto::rejection::Reason;
-use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent, view_event::Change};
+use causeway_proto::view::view_event::Change;
+use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
 
 /// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a second.
 pub const SILENCE: Duration = Duration::from_secs(4);
@@ -425,9 +426,10 @@ pub fn backoff(attempt: u32, chance: f64) -> Duration {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test's clock")]
-    use super::*;
     use causeway_proto::catalog::Service;
     use causeway_proto::view::{Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange};
+
+    use super::*;
 
     fn instance(node: &str, id: &str, port: i32) -> ServiceHealth {
         ServiceHealth {

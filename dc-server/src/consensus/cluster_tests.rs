@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use causeway_proto::command::{self, Outcome, command::Command};
+use causeway_proto::command::command::Command;
+use causeway_proto::command::{self, Outcome};
 use causeway_proto::door::Door;
 use causeway_proto::kv::{ApplyRequest, Verb};
 use causeway_proto::raft as wire;

@@ -27,9 +27,9 @@ mod suspension;
 mod tests;
 pub mod types;
 
-pub use driver::{Consensus, Leadership, NotLeading, Settings};
-
 use std::path::PathBuf;
+
+pub use driver::{Consensus, Leadership, NotLeading, Settings};
 
 /// Why consensus could not be started.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,6 @@ pub(crate) mod rendezvous;
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
-
 pub use driver::Gateways;
 
 /// Minimum interval of blocking queries to a source that has changed each time.

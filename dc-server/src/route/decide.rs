@@ -164,9 +164,10 @@ pub fn may_repeat(method: &Method, meta: &Meta) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use causeway_proto::method::{TABLE, find};
     use causeway_proto::peer::Identity;
+
+    use super::*;
 
     const HERE: ServerState<'static> =
         ServerState { datacenter: "dc1", leadership: Leadership::Here(3), draining: false, tls: true };

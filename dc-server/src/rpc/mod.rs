@@ -50,6 +50,7 @@ use causeway_proto::session::sessions_server::SessionsServer;
 use causeway_proto::snapshot::snapshots_server::SnapshotsServer;
 use causeway_proto::txn::txn_server::TxnServer;
 use causeway_proto::view::views_server::ViewsServer;
+pub use driver::ViewPublishers;
 use http::HeaderMap;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -60,8 +61,6 @@ use crate::access::exports::driver::Exports;
 use crate::replicate::config::driver::ConfigReplica;
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::store::{self, KeyedWrite, State, Store, Topic};
-
-pub use driver::ViewPublishers;
 
 /// Contact of a server with its leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -21,8 +21,9 @@ use causeway_proto::session::sessions_client::SessionsClient;
 use causeway_proto::session::{self, CreateRequest, DestroyRequest, RenewRequest, Session};
 use causeway_proto::txn::txn_client::TxnClient;
 use causeway_proto::txn::{self, KvOp, TxnRequest, op};
+use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
-use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent, view_event::Change};
+use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent};
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 

@@ -3,8 +3,9 @@
 use causeway_proto::command::command::Command;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
+use causeway_proto::txn::op::Op;
 use causeway_proto::txn::txn_server::Txn;
-use causeway_proto::txn::{OpError, TxnReply, TxnRequest, op::Op};
+use causeway_proto::txn::{OpError, TxnReply, TxnRequest};
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, catalog, kv, reserved};

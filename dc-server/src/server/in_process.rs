@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use causeway_proto::catalog;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::door::Door;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
 use causeway_proto::in_process::{Attempt, InProcess};
-use causeway_proto::kv;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_proto::method::{self, Method};
+use causeway_proto::{catalog, kv};
 use tonic::Status;
 
 use super::node::Node;

@@ -31,12 +31,12 @@ use tokio_util::sync::CancellationToken;
 use self::in_process::InProcessCalls;
 use self::node::Node;
 use self::settings::Agent;
+pub use self::settings::{Dependencies, ServerConfig};
 use self::status::StatusService;
-use crate::access::acl;
 use crate::access::acl::Acls;
 use crate::access::exports::driver::Exports;
-use crate::access::signing;
 use crate::access::signing::ProofCheck;
+use crate::access::{acl, signing};
 use crate::consensus::network::{Addresses, Doors, MAX_MESSAGE};
 use crate::consensus::types::{Peer, raft_id};
 use crate::consensus::{Consensus, Leadership, OpenError, Settings};
@@ -52,8 +52,6 @@ use crate::rpc::events::Events;
 use crate::rpc::keyring::Keyring;
 use crate::rpc::{self, Handlers};
 use crate::store::Store;
-
-pub use self::settings::{Dependencies, ServerConfig};
 
 /// Why a server could not be started.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,7 @@
 //! Entry point of `fuzz/` to saved states: a state that was read is written identically, and can be changed.
 
-use causeway_proto::command::{Command, SnapshotEnd, SnapshotHeader, SnapshotRecord, snapshot_record::Record};
+use causeway_proto::command::snapshot_record::Record;
+use causeway_proto::command::{Command, SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use prost::Message as _;
 
 use super::Store;

@@ -31,26 +31,24 @@ mod watch;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+pub(crate) use acl::{reference as acl_reference, same as same_acl};
 use arc_swap::ArcSwap;
 use causeway_proto::command::{self, Outcome};
 use causeway_proto::kv::Verb;
-
-use self::dedup::{EXPIRED, KEY_REUSED};
-pub(crate) use self::dedup::{KeyedWrite, RequestDigest};
-pub(crate) use acl::{reference as acl_reference, same as same_acl};
 pub(crate) use config::same as same_config;
 pub use health::CheckStatus;
 pub use kv::MAX_KEY;
 pub use restore::{MAX_PIECE, MAX_STATE};
 pub use snapshot::RestoreError;
 pub(crate) use state::fold;
+use state::{ChangeSet, Writer};
 pub use state::{Instance, NameConflict, NodeRow, Refusal, ServiceRow, State};
 pub use txn::MAX_TXN_OPS;
+use watch::Watches;
 pub use watch::{Topic, Watch};
 
-use self::dedup::Lookup;
-use state::{ChangeSet, Writer};
-use watch::Watches;
+use self::dedup::{EXPIRED, KEY_REUSED, Lookup};
+pub(crate) use self::dedup::{KeyedWrite, RequestDigest};
 
 /// Longest lock delay, milliseconds (Consul's `MaxLockDelay`, 60 s).
 pub const MAX_LOCK_DELAY_MS: u64 = 60_000;

@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use causeway_proto::snapshot::RestoreRequest;
 
-use super::Event;
-use super::snapshot;
 use super::state::{PendingRestore, Refusal, State, Writer};
+use super::{Event, snapshot};
 
 /// Longest piece, bytes.
 pub const MAX_PIECE: usize = 512 << 10;

@@ -1,11 +1,10 @@
 //! Shell completion: computes the candidates from the table of commands, and installs the hooks in the shells' startup files. As with
 //! Consul, the shell runs this executable with the current line in `COMP_LINE`.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fs, io};
 
 use causeway_certs::files;
 

@@ -12,10 +12,9 @@ use std::process::ExitCode;
 
 use causeway_proto::{boolean, duration};
 
-use crate::options::reference as options;
-
 pub use self::help::{beginning, family, help, overview};
 pub use self::output::{columns, is_terminal, name, names, pretty, print_out};
+use crate::options::reference as options;
 
 /// A flag of a command.
 pub struct Flag {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use causeway_agent::base64;
+pub use causeway_agent::exec::join;
 use serde_json::{Value, json};
 
 use super::{Api, ApiError, escape, text};
-
-pub use causeway_agent::exec::join;
 
 /// TTL of sessions, in the API's format; Consul's.
 pub const TTL: &str = "15s";

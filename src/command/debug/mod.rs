@@ -4,22 +4,21 @@
 
 mod scrub;
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use causeway_certs::files;
 use causeway_proto::duration::format as go;
+use scrub::Scrub;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::cli::child::Signals;
 use super::cli::{Command, Input, flag, pretty, print_out};
 use super::client::{Api, ApiError, text};
-use scrub::Scrub;
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -8,10 +8,11 @@ mod tokens;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use retries::{Retries, is_passing};
+
 use super::misuse;
 use crate::command::cli::{Command, Input, flag, print_out};
 use crate::command::client::{self, Api, ApiError, escape, text};
-use retries::{Retries, is_passing};
 
 /// Default time for retrying a failed step, in nanoseconds.
 const TIMEOUT: i64 = 300 * 1_000_000_000;

@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use causeway_agent::http::Info;
-use causeway_agent::http::Setting;
+use causeway_agent::http::{Info, Setting};
 use serde_json::Value;
 
 use crate::options::{Settings, table as t};

@@ -24,10 +24,9 @@ use tokio::runtime::Handle;
 
 use super::agent::Agent;
 use super::error::{StartError, bind};
-use super::gateway;
-use super::process_limits;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
+use super::{gateway, process_limits};
 use crate::options::{ConfigError, table as t};
 use crate::plan::{Listen, Plan};
 

@@ -1,8 +1,7 @@
 //! Blocking queries wait as Consul's do, also across the restore of a snapshot.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use serde_json::json;
 

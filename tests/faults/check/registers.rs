@@ -204,9 +204,10 @@ fn explain(history: &[Operation], order: &[usize], stuck: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
 
     fn op(client: usize, start: Time, end: Time, call: Call, answer: Answer) -> Operation {
         Op { client, start, end, call, answer: Some(answer) }

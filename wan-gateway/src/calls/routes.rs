@@ -11,9 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::calls::siblings::Sibling;
-use crate::directory::NameStatus;
-use crate::directory::path;
 use crate::directory::path::{DirectLink, Topology};
+use crate::directory::{NameStatus, path};
 use crate::link::driver::handle::{Link, LinkEvent};
 use crate::link::{ConnId, State};
 use crate::transport::TransportKind;

@@ -22,17 +22,17 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use self::merge::{Origin, Record, RecordChange, rank};
-use self::rtt_damping::RttDamping;
-use self::validate::{MAX_ADDRESS, MAX_COLLEAGUES, MAX_LISTED, checked, fit, take_sources};
 use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, Server, SignedRecord};
+pub use skew::SkewWarnings;
 
+use self::merge::{Origin, Record, RecordChange, rank};
 pub use self::names::MAX_CLAIM;
 pub use self::queries::{Anomalies, Dialable};
+use self::rtt_damping::RttDamping;
 pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD;
-pub use skew::SkewWarnings;
+use self::validate::{MAX_ADDRESS, MAX_COLLEAGUES, MAX_LISTED, checked, fit, take_sources};
 
 /// Time after which a record is dropped if it was neither updated nor linked.
 pub const FORGET: Duration = Duration::from_secs(72 * 3600);

@@ -11,9 +11,8 @@ use std::sync::Arc;
 use causeway_certs::material::Material;
 use causeway_proto::door::Door;
 use causeway_proto::member::Members;
-use tokio::sync::watch;
-
 pub use driver::Gateway;
+use tokio::sync::watch;
 
 /// Dependencies of a gateway.
 #[derive(Debug, Clone)]

@@ -15,12 +15,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use dial::Dialing;
+pub use dial::{Target, learnt_key};
 use rand::rngs::StdRng;
 
 use self::standby::Standby;
-use dial::Dialing;
-pub use dial::{Target, learnt_key};
-
 use crate::transport::{CloseCode, DelayedTransport, End, TransportKind};
 
 /// Number of a connection, unique while this process runs.

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use causeway_proto::federation::v1::Server;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
 use station::Plan;
 use world::{CLOCKS, World};
 

@@ -7,9 +7,8 @@ use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use crate::directory::path;
 use crate::directory::path::{DirectLink, Table};
-use crate::directory::{Directory, Source};
+use crate::directory::{Directory, Source, path};
 use crate::federation::membership::Membership;
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;

@@ -10,8 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::station::{Plan, SimGateway, SimLink};
 use crate::link::{ConnId, Effect, Event};
-use crate::transport::{CloseCode, End};
-use crate::transport::{DelayedTransport, TransportKind};
+use crate::transport::{CloseCode, DelayedTransport, End, TransportKind};
 
 /// Idle timeout of QUIC.
 const IDLE: Duration = Duration::from_secs(6);

@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use causeway_gateway::Proxy;
+use http_body_util::BodyExt;
+
 use crate::load::{STILL, standby, through};
 use crate::support::*;
 use crate::wan::{ConnectProxy, ProxyBehaviour, Wan};
-use causeway_gateway::Proxy;
-use http_body_util::BodyExt;
 
 async fn on(site: &Site, datacenter: &str, wanted: &str) {
     until(&format!("{datacenter} by {wanted}"), || site.path(datacenter) == wanted).await;

@@ -3,9 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use crate::load::{one_link, standby};
-use crate::support::*;
-use crate::wan::Wan;
 use bytes::Bytes;
 use causeway_gateway::link::DRAIN;
 use causeway_proto::access::DerivedToken;
@@ -16,6 +13,10 @@ use http::HeaderValue;
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use tonic::body::Body;
+
+use crate::load::{one_link, standby};
+use crate::support::*;
+use crate::wan::Wan;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_both_ways_over_one_connection() {

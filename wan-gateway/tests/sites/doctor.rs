@@ -4,9 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::rogue::{Rogue, both_transports};
-use crate::support::*;
-use crate::wan::Wan;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Issued, Kind, Subject};
 use causeway_certs::material::{Files, Material};
@@ -19,6 +16,10 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+
+use crate::rogue::{Rogue, both_transports};
+use crate::support::*;
+use crate::wan::Wan;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -1,8 +1,9 @@
 //! Gateways that were removed for good.
 
+use causeway_gateway::federation::membership::GatewayError;
+
 use crate::rogue::eventually;
 use crate::support::*;
-use causeway_gateway::federation::membership::GatewayError;
 
 /// The record of the removed gateway would remain valid for days, and other gateways could send it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{Federation, Plan, SOON, free_port, unary, until};
 use causeway_certs::authority::Authority;
 use causeway_certs::link::join::{client, pin};
 use causeway_certs::link::wan_client;
@@ -23,6 +22,8 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, Endpoint};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::support::{Federation, Plan, SOON, free_port, unary, until};
 
 const LIFE: Duration = Duration::from_secs(600);
 

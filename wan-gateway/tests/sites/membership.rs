@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::*;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
@@ -17,6 +16,8 @@ use causeway_proto::federation::v1::{SiteState, SiteStatus};
 use causeway_proto::member::Members;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::support::*;
 
 /// A gateway with all optional parts.
 struct Full {

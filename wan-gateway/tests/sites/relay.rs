@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
+
 use crate::load::ms;
 use crate::support::*;
 use crate::wan::Wan;
-use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
 
 fn status(site: &Site, datacenter: &str) -> SiteStatus {
     let sites = site.gateway().sites().borrow().clone();

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
+
 use crate::load::through;
 use crate::support::*;
-use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
 
 fn links(site: &Site, datacenter: &str) -> Vec<LinkStatus> {
     let sites = site.gateway().sites();

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::{Federation, Plan, SOON, StallMonitor, until};
-use crate::wan::{Wan, Way};
 use causeway_gateway::{Dependencies, Gateway};
 use causeway_proto::door::Door;
 use causeway_proto::federation::v1::SiteState;
@@ -21,6 +19,9 @@ use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::support::{Federation, Plan, SOON, StallMonitor, until};
+use crate::wan::{Wan, Way};
 
 /// A server whose only topic is a growing list of names.
 #[derive(Clone)]

@@ -31,13 +31,12 @@ use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+#[allow(unused_imports, reason = "not every target uses all of it")]
+pub use pulse::{StallMonitor, longest_stall};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
-
-#[allow(unused_imports, reason = "not every target uses all of it")]
-pub use pulse::{StallMonitor, longest_stall};
 
 pub const GET: &str = "/causeway.kv.v1.Kv/Get";
 pub const APPLY: &str = "/causeway.kv.v1.Kv/Apply";

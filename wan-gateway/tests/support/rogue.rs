@@ -12,10 +12,9 @@ use prost::Message;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinHandle;
 
-use crate::support::{Federation, Site};
-
 #[allow(unused_imports, reason = "not every target uses all of it")]
 pub use crate::peer::{FRAME, Peer, record};
+use crate::support::{Federation, Site};
 
 /// First bytes of unidirectional streams.
 pub const EXAMINE: u8 = 4;

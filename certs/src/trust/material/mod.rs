@@ -11,6 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_proto::peer::{Identity, Role};
+pub use driver::system_bundles;
+pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -19,13 +21,10 @@ use super::expiry::Validity;
 use super::refused_callers::{self, RefusedCallers};
 use super::revocation;
 use super::tls_builders::TlsBuilders;
+pub use crate::error::LoadError;
 use crate::issue::renewal;
 use crate::issue_time;
 use crate::verify::{DatacenterMismatch, datacenters_of, of_datacenter};
-
-pub use crate::error::LoadError;
-pub use driver::system_bundles;
-pub(crate) use parse::Current;
 
 /// Maximum wait for the first certificate of an agent whose servers issue it. Connections made earlier would be closed without a reason.
 /// Servers that do not require certificates may issue none, hence the limit.

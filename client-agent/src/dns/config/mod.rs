@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::response_limit;
-
 pub use self::encrypted::Encrypted;
 pub use self::recursor::{Recursor, RecursorError, Transport};
+use super::response_limit;
 
 /// Limits of connections over TCP and QUIC. A reload may change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

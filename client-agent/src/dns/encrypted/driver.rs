@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use causeway_certs::link::dns_server;
 use causeway_certs::material::Material;
+pub(in crate::dns) use https::serve as serve_https;
+pub(in crate::dns) use quic::{accept as accept_quic, listen as listen_quic};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -20,9 +22,6 @@ use tokio_rustls::server::TlsStream;
 use crate::dns::server::shared::Shared;
 use crate::dns::server::tcp::WRITE_TIMEOUT;
 use crate::dns::server::tcp::driver::{Slot, serve_connection};
-
-pub(in crate::dns) use https::serve as serve_https;
-pub(in crate::dns) use quic::{accept as accept_quic, listen as listen_quic};
 
 /// Timeout of a handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
+use causeway_proto::duration;
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
 use hickory_proto::op::ResponseCode;
@@ -23,7 +24,6 @@ use crate::service_ports;
 use crate::sync::VERSION_META;
 use crate::views::{NodeView, ServiceView, ViewError};
 use crate::wan_address::{node_address, service_address};
-use causeway_proto::duration;
 
 /// Maximum number of addresses in a response, before it is truncated to the message size.
 const MAX_ADDRESSES: usize = 4096;

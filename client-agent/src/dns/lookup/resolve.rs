@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use causeway_proto::name::ANY;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
 use rand::RngExt;
@@ -14,7 +15,6 @@ use crate::failover::{Failover, FailoverQuery, Guard, Selection};
 use crate::reach::Reach;
 use crate::reach::host::{Host, Kind};
 use crate::views::{LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views};
-use causeway_proto::name::ANY;
 
 /// Maximum length of CNAME chains in this agent's zones (as in Consul).
 const MAX_LEVELS: usize = 3;
@@ -439,8 +439,9 @@ async fn step(
 
 /// Seeds the shuffle. It needs no cryptographic randomness.
 fn rng(ask: &QueryContext, now: Instant) -> rand::rngs::SmallRng {
-    use rand::SeedableRng;
     use std::hash::{BuildHasher, RandomState};
+
+    use rand::SeedableRng;
     rand::rngs::SmallRng::seed_from_u64(RandomState::new().hash_one((ask.unix, now)))
 }
 

@@ -13,11 +13,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use causeway_proto::network::{self, Network};
+use cookie::{CookieSigner, CookieStatus};
+use rate::Rates;
 
 use super::message::layout::Layout;
 use super::message::reply::MAX_UDP;
-use cookie::{CookieSigner, CookieStatus};
-use rate::Rates;
 
 /// Query type for all records.
 const ANY: u16 = 255;

@@ -11,13 +11,12 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio_util::sync::CancellationToken;
 
+pub(in crate::dns) use self::socket::AnswerSocket;
 use self::socket::{Batch, QueryAddresses};
 use super::metrics::Tally;
 use super::shared::Shared;
 use super::worker::{Outcome, PendingQuery, Worker};
 use crate::dns::response_limit::{self, ClientLimit};
-
-pub(in crate::dns) use self::socket::AnswerSocket;
 
 /// Number of packets after which other tasks run.
 const TURN: usize = 64;

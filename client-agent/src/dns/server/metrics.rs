@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use crate::dns::response_limit::LimitReason;
 use metrics::{Counter, Histogram, counter, histogram};
+
+use crate::dns::response_limit::LimitReason;
 
 /// Labels by response code. Extended codes, which need EDNS, count as the last one.
 const CODES: [&str; 12] = [

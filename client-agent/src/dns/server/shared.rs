@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use causeway_proto::trace::Trace;
 use hickory_proto::op::ResponseCode;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -22,7 +23,6 @@ use crate::dns::message::reply::Reply;
 use crate::dns::response_limit::ResponseLimiter;
 use crate::failover::Failover;
 use crate::views::Views;
-use causeway_proto::trace::Trace;
 
 /// Sources of time and randomness.
 #[derive(Debug, Clone, Copy)]

@@ -18,8 +18,7 @@ use futures::StreamExt;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 
-use super::tcp;
-use super::{Gossip, Link};
+use super::{Gossip, Link, tcp};
 use crate::gossip::StartError;
 use crate::gossip::fingerprint::fingerprint;
 use crate::gossip::key::{Key, KeyError};

@@ -18,7 +18,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use causeway_proto::member::MemberStatus;
-use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 use crate::gossip::machine::{Effect, Machine, StateOffer, Timing};
 use crate::gossip::wire::{Id, MemberSnapshot, Snapshot};

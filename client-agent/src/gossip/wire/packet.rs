@@ -132,7 +132,8 @@ impl Packet {
 mod tests {
     use std::sync::Arc;
 
-    use rand::{RngExt, SeedableRng, rngs::SmallRng};
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::super::State;
     use super::*;

@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::door::Door;
-use causeway_proto::member;
 use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
-use causeway_proto::registration;
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
+use causeway_proto::{member, registration};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
@@ -430,4 +429,5 @@ macro_rules! ask {
         $crate::http::call::once(&$meta, client.$method(request)).await
     }};
 }
-pub(crate) use {ask, read};
+pub(crate) use ask;
+pub(crate) use read;

@@ -13,12 +13,11 @@ use causeway_proto::{duration, text};
 use serde_json::{Map, Value};
 
 use self::registration::BESIDES;
-use crate::base64;
-
 pub(crate) use self::registration::{
     BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
     catalog_check, catalog_node, catalog_service, check, service,
 };
+use crate::base64;
 
 /// Maximum nesting depth that `serde_json` accepts.
 const MAX_DEPTH: usize = 127;

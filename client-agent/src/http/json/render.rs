@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use causeway_proto::catalog::{
     Check, CheckDefinition, Locality, Node, Service, ServiceAddress, ServiceHealth, ServiceNode, ServicePort,
 };
+use causeway_proto::duration;
 use causeway_proto::kv::Entry;
 use causeway_proto::member::{Member, MemberStatus, tag};
 use causeway_proto::session::Session;
@@ -17,7 +18,6 @@ use causeway_proto::time::TimeText;
 use serde::ser::{Serialize, SerializeMap, SerializeStruct, Serializer};
 
 use crate::wan_address::{node_address, service_address};
-use causeway_proto::duration;
 
 /// How nodes and services are shown: their datacenter, and which addresses.
 #[derive(Debug, Clone, Copy)]

@@ -12,9 +12,8 @@ impl From<FilterError> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use causeway_proto::filter::MAX_PATTERNS;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::http::json::filter_fields::{NODE, SERVICE, SERVICE_HEALTH};

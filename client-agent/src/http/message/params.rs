@@ -3,15 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use causeway_proto::boolean;
 use causeway_proto::meta::{Consistency, DEFAULT_WAIT, MAX_WAIT, Meta};
-use causeway_proto::name;
-use causeway_proto::percent;
+use causeway_proto::{boolean, duration, name, percent};
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use super::failure::Failure;
 use super::filter::Filter;
-use causeway_proto::duration;
 
 /// Decodes `%41` and, in queries, `+`. `None`: an invalid escape, or not UTF-8.
 pub(crate) fn unescape(text: &str, plus: bool) -> Option<String> {

@@ -16,12 +16,10 @@ use serde_json::json;
 
 use super::no_effect;
 use crate::http::cache;
-use crate::http::call::view;
-use crate::http::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read};
-use crate::http::json::decode;
+use crate::http::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read, view};
 use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::filter_fields;
 use crate::http::json::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
+use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::filter::Filter;
 use crate::http::message::params::Options;

@@ -15,6 +15,7 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{Candidate, ExamineRequest, SiteState, SiteStatus, SitesReply, SitesRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_proto::{duration, uuid};
 use http::Method;
 use serde::Serialize;
 use serde_json::Value;
@@ -27,7 +28,6 @@ use crate::http::json::decode::Fields;
 use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use causeway_proto::{duration, uuid};
 
 /// Maximum number of ACL tokens for a new datacenter: for its operators, its servers, and replication.
 const MAX_TOKENS: usize = 3;

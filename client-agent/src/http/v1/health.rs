@@ -18,8 +18,7 @@ use causeway_proto::rejection::Reason;
 use http::HeaderName;
 
 use crate::failover::{ClientFailover, Failover, FailoverQuery};
-use crate::http::call::view;
-use crate::http::call::{Call, headed, read};
+use crate::http::call::{Call, headed, read, view};
 use crate::http::json::filter_fields;
 use crate::http::json::render::{CheckJson, ServiceHealthJson, Site};
 use crate::http::message::failure::Failure;

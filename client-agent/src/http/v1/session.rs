@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use causeway_proto::duration;
 use causeway_proto::session::sessions_client::SessionsClient;
 use causeway_proto::session::{
     CreateRequest, DestroyRequest, GetRequest, ListRequest, RenewRequest, Session, SessionsReply,
@@ -15,7 +16,6 @@ use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::json::render::{Seq, SessionJson};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use causeway_proto::duration;
 
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// A shorter lock delay counts seconds: old clients send bare numbers.

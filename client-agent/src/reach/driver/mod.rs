@@ -30,6 +30,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use accept::AcceptLoop;
+pub use admission::{AdmissionParts, admitting};
 use arc_swap::ArcSwap;
 use causeway_certs::files::SavedContent;
 use causeway_certs::tasks::Tasks;
@@ -39,12 +41,19 @@ use causeway_proto::meta::Meta;
 use causeway_proto::quota::Quotas;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
+pub use connect::RegisteredService;
+pub use dial::Gateways;
+use dial::Path;
+use end::Budgets;
 use futures::StreamExt;
+pub use serve::{Services, ServicesParts};
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+pub use self::metrics::Counts;
+use self::metrics::{Metrics, Side};
 use super::claims::Claims;
 use super::flow::FIRST_WINDOW;
 use super::grants::Grants;
@@ -52,17 +61,6 @@ use super::host::{Host, Kind};
 use super::listeners::UsedBy;
 use super::{address, instances, listeners};
 use crate::views::{Lookup, ViewVersion, Views};
-
-use self::metrics::{Metrics, Side};
-use accept::AcceptLoop;
-use dial::Path;
-use end::Budgets;
-
-pub use self::metrics::Counts;
-pub use admission::{AdmissionParts, admitting};
-pub use connect::RegisteredService;
-pub use dial::Gateways;
-pub use serve::{Services, ServicesParts};
 
 /// Names of the services on this node; `None`: of all nodes, at a gateway.
 pub type LocalServices = Arc<dyn Fn() -> Option<Vec<String>> + Send + Sync>;

@@ -2,12 +2,11 @@
 
 mod driver;
 
-pub(super) use driver::{Catalog, Reverse};
-
 use std::collections::HashMap;
 use std::net::IpAddr;
 
 use causeway_proto::catalog::{Node, ServiceNode};
+pub(super) use driver::{Catalog, Reverse};
 
 /// Nodes and services with a given address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

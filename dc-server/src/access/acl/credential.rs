@@ -1,10 +1,10 @@
 //! Credentials of a call: a token's secret, or a key that another datacenter derived from it for this one.
 
+use std::sync::Arc;
+
 use causeway_proto::access::{ANONYMOUS_SECRET, DerivedToken};
 use causeway_proto::acl::Token;
 use causeway_proto::meta::Meta;
-
-use std::sync::Arc;
 
 use crate::store::State;
 

@@ -22,8 +22,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::clock::Clock;
-use super::primary;
-use super::{Credential, DownPolicy, Identity, Settings, find, identify, identify_remote};
+use super::{Credential, DownPolicy, Identity, Settings, find, identify, identify_remote, primary};
 use crate::access::login::driver::Keys;
 use crate::gateways::Gateways;
 use crate::gateways::driver::client;

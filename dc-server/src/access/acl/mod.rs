@@ -22,12 +22,11 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use causeway_proto::access::{Authorizer, DefaultPolicy, RuleError, Secret, Tokens, compile};
 use causeway_proto::acl::{NodeIdentity, Policy, ResolveReply, ServiceIdentity, TemplatedPolicy, Token};
+pub use credential::Credential;
+pub use driver::Acls;
 
 use crate::access::login::driver::Proxy;
 use crate::store::State;
-
-pub use credential::Credential;
-pub use driver::Acls;
 
 /// How cached tokens are treated while the primary datacenter is unreachable (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

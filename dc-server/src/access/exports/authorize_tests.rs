@@ -3,30 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::acl;
 use causeway_proto::catalog::{
     self, Check, ListServicesRequest, Node, NodeServicesReply, NodesReply, RegisterRequest, Service,
     ServiceNodesRequest, ServicesReply,
 };
 use causeway_proto::command::{Command, command};
-use causeway_proto::config;
-use causeway_proto::coordinate;
-use causeway_proto::event;
-use causeway_proto::federation;
 use causeway_proto::health::{self, ChecksReply};
-use causeway_proto::journal;
-use causeway_proto::keyring;
-use causeway_proto::kv;
 use causeway_proto::method::{Kind, TABLE};
-use causeway_proto::operator;
 use causeway_proto::query::{self, ExecuteReply, PreparedQuery, ServiceQuery};
 use causeway_proto::rejection::Reason;
-use causeway_proto::session;
-use causeway_proto::snapshot;
-use causeway_proto::status;
 use causeway_proto::txn::{self, op};
-use causeway_proto::view::{
-    NamesChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent, view_event::Change,
+use causeway_proto::view::view_event::Change;
+use causeway_proto::view::{NamesChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent};
+use causeway_proto::{
+    acl, config, coordinate, event, federation, journal, keyring, kv, operator, session, snapshot, status,
 };
 use prost::Message;
 

@@ -299,9 +299,10 @@ fn bad(error: impl std::fmt::Display) -> RecordError {
 
 #[cfg(test)]
 mod tests {
+    use openraft::vote::RaftLeaderId as _;
+
     use super::*;
     use crate::consensus::types::entry_out;
-    use openraft::vote::RaftLeaderId as _;
 
     fn id(term: u64, index: u64) -> LogId {
         LogId { leader_id: LeaderId::new(term, 1), index }

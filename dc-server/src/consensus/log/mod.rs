@@ -29,9 +29,9 @@ pub mod driver;
 pub mod format;
 pub mod memory;
 
-pub use driver::{Log, Options};
-
 use std::path::PathBuf;
+
+pub use driver::{Log, Options};
 
 /// Why a log could not be opened.
 #[derive(Debug, thiserror::Error)]

@@ -92,10 +92,12 @@ pub fn name(last: Option<&LogId>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use openraft::vote::RaftLeaderId as _;
+
     use super::*;
     use crate::consensus::types::{LeaderId, Membership, Peer};
-    use openraft::vote::RaftLeaderId as _;
-    use std::collections::{BTreeMap, BTreeSet};
 
     fn sample() -> SnapshotMeta {
         let id = |index| LogId { leader_id: LeaderId::new(3, 7), index };

@@ -3,9 +3,9 @@
 pub mod driver;
 pub mod file;
 
-pub use driver::{Machine, SnapshotFile};
-
 use std::path::PathBuf;
+
+pub use driver::{Machine, SnapshotFile};
 
 /// Why the snapshots could not be opened.
 #[derive(Debug, thiserror::Error)]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use causeway_proto::command::{self, command::Command};
+use causeway_proto::command::command::Command;
+use causeway_proto::command::{self};
 use causeway_proto::kv::{ApplyRequest, Verb};
 
 use super::cluster::Member;

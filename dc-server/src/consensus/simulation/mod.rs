@@ -33,12 +33,12 @@ mod steps;
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::suite::Dir;
 use cluster::Cluster;
 use faults::{Fault, plan};
 use steps::Recorder;
+use tokio::time::Instant;
+
+use super::suite::Dir;
 
 /// Servers that found a cluster, and slots for servers.
 const FOUNDERS: usize = 3;

@@ -5,9 +5,8 @@ pub mod changes;
 pub mod driver;
 pub mod loops;
 
-pub use driver::{ReplicatedPrefixes, Replicator};
-
 use causeway_proto::access::Secret;
+pub use driver::{ReplicatedPrefixes, Replicator};
 
 /// A prefix of another datacenter that is replicated here.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord)]

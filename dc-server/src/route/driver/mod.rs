@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tracing::Instrument;
 
+pub use self::admission::Limits;
 use self::admission::{BODY_TIMEOUT, REMOTE_SHARE};
 use self::body::{compact, encoded, hold_until_sent};
 use self::call::{Attempt, Call, is_again, is_in_doubt, timed_out};
@@ -41,8 +42,6 @@ use crate::consensus::Consensus;
 use crate::consensus::driver::leadership;
 use crate::gateways::Gateways;
 use crate::store::{KeyedWrite, RequestDigest, Store};
-
-pub use self::admission::Limits;
 
 /// The layer in front of a server's services.
 pub struct Router {

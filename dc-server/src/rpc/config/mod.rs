@@ -11,10 +11,10 @@ use causeway_proto::kinds;
 use causeway_proto::meta::{FROM, INDEX, Meta};
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
+use validate::{ConfigError, check, check_kind};
 
 use super::{Log, Service, call_id, time_left};
 use crate::store::Topic;
-use validate::{ConfigError, check, check_kind};
 
 /// Timeout for a write that is forwarded to the primary datacenter.
 const FORWARDED: Duration = Duration::from_secs(9);

@@ -21,6 +21,7 @@ use causeway_proto::query::{
 };
 use causeway_proto::rejection::Reason;
 use causeway_proto::uuid::random as uuid_v4;
+use failover::{candidates, time_for};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tonic::{Request, Response, Status};
@@ -30,7 +31,6 @@ use crate::access::neighbour::Neighbour;
 use crate::replicate::queries::{derive, lend};
 use crate::store::Topic;
 use crate::store::query::is_template;
-use failover::{candidates, time_for};
 
 /// Timeout for an execution, including failover.
 const WHOLE: Duration = Duration::from_secs(9);

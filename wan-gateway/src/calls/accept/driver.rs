@@ -23,14 +23,11 @@ use tonic::body::Body;
 use tracing::Instrument;
 
 use super::check;
-use crate::calls::admission;
 use crate::calls::admission::Class;
-use crate::calls::credentials;
 use crate::calls::flows::driver::Flows;
-use crate::calls::frame;
 use crate::calls::frame::Item;
-use crate::calls::relay;
 use crate::calls::stream::{Incoming, Outgoing};
+use crate::calls::{admission, credentials, frame, relay};
 use crate::link::driver::handle::{Link, USUAL_STREAMS};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::DisconnectReason;

@@ -25,12 +25,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tracing::Instrument;
 
-use crate::calls::admission;
 use crate::calls::admission::Class;
-use crate::calls::frame;
 use crate::calls::frame::{FrameError, Item};
 use crate::calls::routes::Routes;
 use crate::calls::stream::{Incoming, Outgoing, StreamError};
+use crate::calls::{admission, frame};
 use crate::directory::NameStatus;
 use crate::link::driver::handle::Link;
 use crate::link::{ConnId, State};

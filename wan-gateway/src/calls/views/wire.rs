@@ -113,9 +113,10 @@ impl Splitter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use causeway_proto::view::view_event::Change;
     use causeway_proto::view::{NamesChange, ViewEvent};
+
+    use super::*;
 
     fn framed(event: &ViewEvent) -> Vec<u8> {
         let body = event.encode_to_vec();

@@ -16,11 +16,11 @@ mod wire;
 
 use std::time::Duration;
 
-use crate::config::Access;
-
 pub use driver::redeem::{Keys, redeem, redeem_through};
 pub use token::{Purpose, Token};
 pub use wire::{Kind, Refusal};
+
+use crate::config::Access;
 
 /// Default lifetime of a token.
 pub const LIFETIME: Duration = Duration::from_secs(15 * 60);

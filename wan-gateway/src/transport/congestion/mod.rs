@@ -12,9 +12,8 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
-
 use model::Model;
+use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics};
 
 /// Creates a controller for each path.
 #[derive(Debug)]

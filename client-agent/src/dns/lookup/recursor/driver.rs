@@ -7,12 +7,11 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+pub use encrypted::Connections;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout_at;
-
-pub use encrypted::Connections;
 
 use super::{Dnssec, RecursorReply, judge, order, question};
 use crate::dns::config::Config;

@@ -3,7 +3,6 @@
 mod driver;
 
 pub use driver::{Connections, ask};
-
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -83,8 +82,9 @@ pub fn judge(bytes: &[u8], asked: &Message, tcp: bool) -> RecursorReply {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use hickory_proto::rr::{Name, RecordType};
+
+    use super::*;
 
     #[test]
     fn judged() {

@@ -5,12 +5,12 @@ pub mod progress;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_proto::duration;
 use causeway_proto::percent::encode;
 use serde_json::Map;
 pub use serde_json::Value;
 
 use crate::registry::{HttpCheck, Secret};
-use causeway_proto::duration;
 
 /// Default timeout of an HTTP handler.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);

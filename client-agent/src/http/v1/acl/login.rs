@@ -2,6 +2,7 @@
 
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{AuthMethod, BindingRule, LoginRequest, LogoutRequest};
+use causeway_proto::duration;
 use causeway_proto::meta::Meta;
 use http::StatusCode;
 use serde::Serialize;
@@ -13,7 +14,6 @@ use crate::http::json::decode;
 use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use causeway_proto::duration;
 
 /// Refuses unknown fields, in Consul's words.
 fn only(fields: &Fields<'_>, known: &[&str]) -> Result<(), DecodeError> {

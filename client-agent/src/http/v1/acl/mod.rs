@@ -15,7 +15,7 @@ use causeway_proto::acl::{
     BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, MoveRequest, OwnRequest, Ref,
     ReplicationRequest, SetRequest, Token,
 };
-use causeway_proto::{member, time};
+use causeway_proto::{duration, member, time};
 use http::{Method, StatusCode};
 use serde::Serialize;
 use serde_json::Value;
@@ -30,7 +30,6 @@ use crate::http::json::render::Seq;
 use crate::http::message::access;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use causeway_proto::duration;
 
 fn refused_as(word: &'static str) -> impl Fn(DecodeError) -> Failure {
     move |error| Failure::bad(format!("Bad request: {word} decoding failed: {error}"))

@@ -5,10 +5,9 @@ use causeway_proto::catalog::Check;
 use serde::Serialize;
 
 use crate::http::call::{Call, filtered_by_name};
-use crate::http::json::decode;
 use crate::http::json::decode::Fields;
-use crate::http::json::filter_fields;
 use crate::http::json::render::{CheckJson, Object};
+use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::registry::definition::{DEFAULT_OUTPUT_MAX_SIZE, Status};

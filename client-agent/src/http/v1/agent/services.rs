@@ -10,9 +10,8 @@ use http::HeaderName;
 
 use crate::http::call::{Call, allowed, filtered_by_name};
 use crate::http::json::content_hash::content_hash;
-use crate::http::json::decode;
-use crate::http::json::filter_fields;
 use crate::http::json::render::{AgentServiceJson, Object};
+use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::no_effect;

@@ -8,7 +8,7 @@ use causeway_proto::operator::{
     Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest, ServerHealth,
     SetAutopilotRequest,
 };
-use causeway_proto::time;
+use causeway_proto::{duration, time};
 use http::{Method, StatusCode, header};
 use serde::Serialize;
 
@@ -18,7 +18,6 @@ use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::no_effect;
-use causeway_proto::duration;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]

@@ -13,12 +13,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use open::Reader;
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-
-use open::Reader;
 
 use super::LogError;
 use super::format::{self, Kind, RecordScan};
@@ -634,12 +633,13 @@ fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LogErr
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::consensus::suite::Dir;
-    use crate::consensus::types::{Command, LeaderId};
     use openraft::EntryPayload;
     use openraft::type_config::TypeConfigExt;
     use openraft::vote::RaftLeaderId as _;
+
+    use super::*;
+    use crate::consensus::suite::Dir;
+    use crate::consensus::types::{Command, LeaderId};
 
     fn id(index: u64) -> LogId {
         LogId { leader_id: LeaderId::new(1, 1), index }

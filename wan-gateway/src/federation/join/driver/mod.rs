@@ -34,10 +34,9 @@ use tonic::Status;
 
 use super::attempt_limit::{AttemptLimit, Throttled};
 use super::token::{self, Purpose, Token};
-use super::token_record;
 use super::token_record::{AclTokenCleanup, JoinDecision, TokenRecord};
 use super::wire::{JoinReply, JoinRequest, Kind, Refusal};
-use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret};
+use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret, token_record};
 use crate::config::Config;
 use crate::federation::shared_state::SharedState;
 use crate::transport::dial::is_private;

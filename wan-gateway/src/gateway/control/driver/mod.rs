@@ -49,27 +49,22 @@ use crate::diagnostics::doctor::driver::Doctor;
 use crate::diagnostics::link_status::{LinkMetrics, MeasuredGateways, TransportHistory};
 use crate::directory::catalog_summary::ExportedSummary;
 use crate::directory::driver::SavedRecords;
-use crate::directory::path;
-use crate::directory::{Anomalies, Directory, SiblingReports, SkewWarnings, Status, TOMBSTONE};
+use crate::directory::{Anomalies, Directory, SiblingReports, SkewWarnings, Status, TOMBSTONE, path};
 use crate::federation::identity::{Answers, Contests, Disputes, LastLinked, Names, Presence, UnprovenClaims};
 use crate::federation::membership::GatewayError;
 use crate::federation::membership::driver::RemovedDatacenters;
 use crate::federation::signed_record::{Fingerprint, RecordSigner};
-use crate::link::driver as links;
 use crate::link::driver::beside_calls;
 use crate::link::driver::handle::{Link, LinkEvent};
 use crate::link::driver::message::{Question, Report};
-use crate::link::peer_limits;
 use crate::link::peer_limits::{
     Bound, EXAMINE_EVERY, LINKS_EACH, LimitSettings, MAX_MET, PeerBudget, SlowedAddresses, TokenBucket,
 };
-use crate::link::{ConnId, Effect, Event, Links, State, Target};
-use crate::transport::TransportKind;
-use crate::transport::dial;
+use crate::link::{ConnId, Effect, Event, Links, State, Target, driver as links, peer_limits};
 use crate::transport::dial::driver::{DialTarget, DialledTransport, Dialler};
 use crate::transport::driver::Transport;
 use crate::transport::tls::Tls;
-use crate::transport::{CloseCode, End};
+use crate::transport::{CloseCode, End, TransportKind, dial};
 
 /// Longest pause between two looks at the connections.
 const LOOK: Duration = Duration::from_millis(250);

@@ -17,8 +17,7 @@ use crate::diagnostics::doctor::RENAME;
 use crate::directory::MAX_CLAIM;
 use crate::federation::identity::{self, Claim, Holder};
 use crate::federation::signed_record::{RecordError, is_timely};
-use crate::link::driver as links;
-use crate::link::{ConnId, State};
+use crate::link::{ConnId, State, driver as links};
 use crate::transport::CloseCode;
 
 /// How long a refused datacenter is shown after its last attempt; it retries every few seconds.

@@ -11,9 +11,8 @@ use crate::calls::relay;
 use crate::calls::relay::selection::{Relay, RelayAction};
 use crate::directory::path;
 use crate::directory::path::DirectLink;
-use crate::link::driver as links;
 use crate::link::driver::handle::LinkEvent;
-use crate::link::{ConnId, Event, State};
+use crate::link::{ConnId, Event, State, driver as links};
 use crate::transport::TransportKind;
 
 /// A relayed link with a call this recently is probed more often.

@@ -18,10 +18,8 @@ use crate::directory::{MAX_RECORDS, MergeResult, Source};
 use crate::federation::signed_record;
 use crate::federation::signed_record::{Fingerprint, RecordError};
 use crate::gateway::control::gossip;
-use crate::link::driver as links;
-use crate::link::peer_limits;
 use crate::link::peer_limits::{Bound, MAX_GREETING, TokenBucket};
-use crate::link::{ConnId, Event, State};
+use crate::link::{ConnId, Event, State, driver as links, peer_limits};
 use crate::transport::CloseCode;
 
 /// Age at which our record is signed anew.

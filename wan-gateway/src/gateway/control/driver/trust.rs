@@ -12,11 +12,9 @@ use super::site_gossip::NOTICES;
 use super::{ControlLoop, REVIEW, SAVE, certificate_time};
 use crate::directory::TOMBSTONE;
 use crate::federation::membership::GatewayError;
-use crate::link::driver as links;
-use crate::link::{Event, State};
-use crate::transport::CloseCode;
-use crate::transport::TransportKind;
+use crate::link::{Event, State, driver as links};
 use crate::transport::fault::DialError;
+use crate::transport::{CloseCode, TransportKind};
 
 impl ControlLoop {
     /// Closes the links of removed datacenters.
