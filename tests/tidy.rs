@@ -108,7 +108,7 @@ fn only_run_sees_all_roles() {
         let allowed = if path.starts_with("src/run") { 3 } else { 1 };
         // The log module contains the names in strings, to set log levels.
         assert!(
-            named <= allowed || path == Path::new("src/log/mod.rs"),
+            named <= allowed || path == Path::new("src/log.rs"),
             "{} names {named} roles; src/run alone wires them",
             path.display()
         );
@@ -583,8 +583,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
 /// The modules of its crate that a file imports, by `crate::` or by as many `super::` as lead to the crate root.
 fn modules_named(path: &Path, text: &str) -> Vec<String> {
     let below = path.components().skip_while(|c| c.as_os_str() != "src").skip(1).count();
-    let depth = if path.ends_with("mod.rs") { below - 1 } else { below };
-    let code = code(text).replace(&"super::".repeat(depth), "crate::");
+    let code = code(text).replace(&"super::".repeat(below), "crate::");
     let name =
         |rest: &str| rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default().to_owned();
     code.split("crate::").skip(1).map(name).collect()
@@ -597,13 +596,8 @@ fn modules_name_only_what_is_below_them() {
         ["d", "f"]
     );
     for (folder, module, below) in LAYERS {
-        let single = root().join(format!("{folder}/src/{module}.rs"));
-        let files = if single.exists() {
-            vec![(PathBuf::from(format!("{folder}/src/{module}.rs")), fs::read_to_string(single).unwrap())]
-        } else {
-            product(&format!("{folder}/src/{module}"))
-        };
-        for (path, text) in files {
+        let files = product(&format!("{folder}/src")).into_iter();
+        for (path, text) in files.filter(|(path, _)| self::module(path).first().is_some_and(|name| name == module)) {
             for name in modules_named(&path, &text) {
                 let allowed = name == *module || below.contains(&name.as_str());
                 assert!(allowed, "{} names crate::{name}; {module} may name {below:?}", path.display());

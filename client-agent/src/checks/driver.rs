@@ -451,5 +451,4 @@ async fn is_registered(node: &str, service: &str, door: &Door) -> Result<bool, t
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

@@ -220,5 +220,4 @@ fn go_method(method: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "http_tests.rs"]
 mod tests;

@@ -548,5 +548,4 @@ fn set_aside(path: &Path, error: &DecodeError) {
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

@@ -667,5 +667,4 @@ fn as_catalog(definition: ServiceDefinition) -> catalog::Service {
 }
 
 #[cfg(test)]
-#[path = "state_tests.rs"]
 mod tests;

@@ -353,5 +353,4 @@ impl Template {
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

@@ -371,5 +371,4 @@ fn same_service(there: &catalog::Service, here: &catalog::Service) -> bool {
 }
 
 #[cfg(test)]
-#[path = "diff_tests.rs"]
 mod tests;

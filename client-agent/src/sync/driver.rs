@@ -591,5 +591,4 @@ async fn member_change(members: &mut Option<watch::Receiver<Members>>) {
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

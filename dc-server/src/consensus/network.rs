@@ -294,5 +294,4 @@ impl RaftNetworkV2<Types> for Link {
 }
 
 #[cfg(test)]
-#[path = "network_tests.rs"]
 mod tests;

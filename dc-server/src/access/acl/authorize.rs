@@ -834,5 +834,4 @@ pub fn captured(path: &str, request: &Bytes, state: &State) -> Option<(String, b
 }
 
 #[cfg(test)]
-#[path = "authorize_tests.rs"]
 mod tests;

@@ -536,5 +536,4 @@ fn is_expired(who: &Identity) -> bool {
 }
 
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

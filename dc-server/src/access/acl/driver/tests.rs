@@ -17,7 +17,6 @@ use super::*;
 use crate::access::frame;
 use crate::feature;
 
-#[path = "convergence_tests.rs"]
 mod convergence;
 
 const SECRET: &str = "9f2b7c1e-0000-4000-8000-000000000001";
