@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use causeway_certs::link::HttpsRules;
 use causeway_certs::material::Files;
+use causeway_certs::tls_config::HttpsRules;
 use causeway_proto::catalog::Locality;
 use causeway_proto::config::{Entry, Imports};
 

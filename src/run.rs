@@ -18,7 +18,6 @@ mod node;
 mod ports;
 mod process_limits;
 mod rate_limits;
-mod reach;
 mod reload;
 mod remote_exec;
 mod renewal;
@@ -28,6 +27,7 @@ mod shared;
 mod start;
 mod systemd;
 mod telemetry;
+mod tunnel;
 mod watches;
 
 use std::process::ExitCode;

@@ -644,7 +644,7 @@ fn formats_are_known_in_one_place_each() {
         ),
         ("hickory_proto", &["client-agent/src/dns"]),
         // Decisions about permissions: one gate for all calls of a server.
-        ("authorize::", &["dc-server/src/access", "dc-server/src/route/driver/authorize.rs"]),
+        ("authorize::", &["dc-server/src/access", "dc-server/src/route/router/authorize.rs"]),
         // Links between datacenters, and DNS over QUIC.
         (
             "quinn::",
@@ -652,7 +652,7 @@ fn formats_are_known_in_one_place_each() {
                 "wan-gateway/src/transport",
                 "wan-gateway/src/gateway",
                 "wan-gateway/src/federation/join",
-                "wan-gateway/src/calls/flows",
+                "wan-gateway/src/calls/tunnel",
                 "client-agent/src/dns/encrypted",
             ],
         ),
@@ -661,7 +661,7 @@ fn formats_are_known_in_one_place_each() {
             &[
                 "dc-server/src/consensus",
                 "dc-server/src/leader",
-                "dc-server/src/route/driver",
+                "dc-server/src/route/router",
                 "dc-server/src/server/status.rs",
             ],
         ),

@@ -1,7 +1,7 @@
 //! Client connections to processes of the own datacenter.
 
-mod driver;
 pub mod http1;
+mod pool;
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -15,7 +15,7 @@ use rustls_pki_types::ServerName;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
 
-use crate::link;
+use crate::tls_config;
 use crate::trust::material::Material;
 
 /// Timeout for a connect attempt, TLS included.
@@ -97,11 +97,11 @@ impl Dialer {
 
     /// A door to a server's signing service for agents ([`crate::trust::agents`]), on its own connection; `None` without TLS.
     pub fn signing_door(&self, addr: SocketAddr) -> Option<Door> {
-        self.0.tls.is_some().then(|| self.make_with(addr, Role::Server, false, link::sign_client))
+        self.0.tls.is_some().then(|| self.make_with(addr, Role::Server, false, tls_config::sign_client))
     }
 
     fn make(&self, addr: SocketAddr, role: Role) -> Door {
-        self.make_with(addr, role, true, link::rpc_client)
+        self.make_with(addr, role, true, tls_config::rpc_client)
     }
 
     fn make_with(
@@ -128,7 +128,7 @@ impl Dialer {
                 }
             },
         };
-        driver::door(Target { addr, name, tls, timeouts: self.0.timeouts, home: self.0.home.clone() })
+        pool::door(Target { addr, name, tls, timeouts: self.0.timeouts, home: self.0.home.clone() })
     }
 }
 

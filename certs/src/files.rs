@@ -1,7 +1,7 @@
 //! Atomic replacement of small files: keys, configuration and state.
 
-mod driver;
+mod atomic;
 mod retries;
 
-pub use driver::{PRIVATE, PUBLIC, replace, update};
+pub use atomic::{PRIVATE, PUBLIC, replace, update};
 pub use retries::{SaveRetries, SavedContent};

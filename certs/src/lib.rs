@@ -2,7 +2,7 @@
 //!
 //! Every connection within a federation verifies the peer's name, `role.datacenter.domain` ([`causeway_proto::peer::Identity`]).
 //!
-//! [`material`] holds the certificate, key and trusted authorities of a process, and reloads them; [`link`] builds a TLS configuration
+//! [`material`] holds the certificate, key and trusted authorities of a process, and reloads them; [`tls_config`] builds a TLS configuration
 //! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
 //! issue certificates. [`dial`] makes doors to other processes, [`serve`] accepts their calls.
 
@@ -12,11 +12,11 @@ mod error;
 pub mod files;
 mod issue;
 pub mod issue_time;
-pub mod link;
 pub mod serve;
 pub mod stream;
 pub mod tasks;
-pub mod tls;
+pub mod tls_command;
+pub mod tls_config;
 mod trust;
 pub mod verify;
 

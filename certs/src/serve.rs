@@ -1,6 +1,6 @@
 //! Server for gRPC over TCP, with or without TLS.
 
-mod driver;
+mod listener;
 mod prefixed;
 
 use std::collections::HashMap;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use causeway_proto::bound::Bound;
 use causeway_proto::door::Door;
 use causeway_proto::quota::{QuotaGuard, Quotas};
-pub use driver::dropped::{OPEN_FILES, dropped_at_limit};
-pub use driver::{accept, serve};
+pub use listener::dropped::{OPEN_FILES, dropped_at_limit};
+pub use listener::{accept, serve};
 pub use prefixed::Prefixed;
 
-pub use crate::link::verifier::ClientAuth;
+pub use crate::tls_config::verifier::ClientAuth;
 use crate::trust::material::Material;
 
 /// Limits of a listener.

@@ -218,7 +218,7 @@ async fn renewed_files_count_without_a_restart() {
         let agent = material(&dir, &ours, Kind::Client, "dc1");
         let expect =
             causeway_certs::Identity { role: Role::Server, datacenter: "dc1".to_owned(), domain: "consul".to_owned() };
-        let connector = tokio_rustls::TlsConnector::from(causeway_certs::link::rpc_client(&agent, &expect));
+        let connector = tokio_rustls::TlsConnector::from(causeway_certs::tls_config::rpc_client(&agent, &expect));
         let tcp = TcpStream::connect(server.addr).await.unwrap();
         let stream = connector.connect("server.dc1.consul".try_into().unwrap(), tcp).await.unwrap();
         let chain = stream.get_ref().1.peer_certificates().unwrap();

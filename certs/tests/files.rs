@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
-use causeway_certs::tls::{CaOptions, CertOptions, create_ca, create_cert, issue_for_dev};
+use causeway_certs::tls_command::{CaOptions, CertOptions, create_ca, create_cert, issue_for_dev};
 use causeway_certs::{Identity, Role};
 use common::{Dir, authority, data, files, subject};
 
@@ -145,8 +145,8 @@ fn texts_and_names_are_consuls() {
     assert!(text.starts_with("Error reading CA:") && text.contains("consul-agent-ca.pem"), "{text}");
     let node = CertOptions { node: Some("n".to_owned()), ..CertOptions::new(Kind::Client) };
     assert_eq!(create_cert(&dir.0, &node).unwrap_err().to_string(), "-node requires -server");
-    assert!(causeway_certs::tls::kind(true, true, false, false).is_err());
-    assert!(causeway_certs::tls::kind(false, false, false, false).is_err());
+    assert!(causeway_certs::tls_command::kind(true, true, false, false).is_err());
+    assert!(causeway_certs::tls_command::kind(false, false, false, false).is_err());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
-use causeway_certs::{Identity, Role, link};
+use causeway_certs::{Identity, Role, tls_config};
 use common::{Dir, PATIENCE, authority, data, files, material, subject};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject;
@@ -59,7 +59,7 @@ fn rpc_proves_role_and_datacenter() {
     let (ours, other) = (authority(), authority());
     let (dir, elsewhere) = (Dir::new(), Dir::new());
     let agent = material(&dir, &ours, Kind::Client, "dc1");
-    let expect = link::rpc_client(&agent, &identity(Role::Server, "dc1"));
+    let expect = tls_config::rpc_client(&agent, &identity(Role::Server, "dc1"));
     // (kind of the server, issued by our authority, accepted)
     for (kind, datacenter, is_ours, accepted) in [
         (Kind::Server, "dc1", true, true),
@@ -73,7 +73,7 @@ fn rpc_proves_role_and_datacenter() {
         } else {
             material(&elsewhere, &other, kind, datacenter)
         };
-        let result = shake(&expect, &link::rpc_server(&server, false), "server.dc1.consul");
+        let result = shake(&expect, &tls_config::rpc_server(&server, false), "server.dc1.consul");
         assert_eq!(result.is_ok(), accepted, "{kind:?} {datacenter} ours: {is_ours}: {:?}", result.err());
         if let (Err(text), true) = (&result, is_ours) {
             assert!(text.contains("server.dc1.consul is required"), "{text}");
@@ -103,13 +103,17 @@ fn rpc_listeners_verify_those_who_call() {
         (&stranger_trusting, false, false),
         (&stranger, true, false),
     ] {
-        let result =
-            shake(&link::rpc_client(client, &expect), &link::rpc_server(&server, mandatory), "server.dc1.consul");
+        let result = shake(
+            &tls_config::rpc_client(client, &expect),
+            &tls_config::rpc_server(&server, mandatory),
+            "server.dc1.consul",
+        );
         assert_eq!(result.is_ok(), accepted, "{client:?} {mandatory}: {:?}", result.err());
         if let Ok((_, s)) = result {
-            let names = s.peer_certificates().map(|chain| link::peer_identities(chain, "consul")).unwrap_or_default();
+            let names =
+                s.peer_certificates().map(|chain| tls_config::peer_identities(chain, "consul")).unwrap_or_default();
             assert_eq!(names, client.identities());
-            assert_eq!(s.alpn_protocol(), Some(link::RPC_ALPN));
+            assert_eq!(s.alpn_protocol(), Some(tls_config::RPC_ALPN));
             assert_eq!(s.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
         }
     }
@@ -135,10 +139,11 @@ fn only_gateways_link_sites() {
         (&one, &stranger, None, false),
         (&nameless(&dir, "ca.pem"), &two, Some("dc2"), false),
     ] {
-        let result = shake(&link::wan_client(client, datacenter), &link::wan_server(listener), "gateway.dc2.consul");
+        let result =
+            shake(&tls_config::wan_client(client, datacenter), &tls_config::wan_server(listener), "gateway.dc2.consul");
         assert_eq!(result.is_ok(), accepted, "{client:?} to {listener:?} as {datacenter:?}: {:?}", result.err());
         if let Ok((c, _)) = result {
-            assert_eq!(c.alpn_protocol(), Some(link::WAN_ALPN));
+            assert_eq!(c.alpn_protocol(), Some(tls_config::WAN_ALPN));
         }
     }
 }
@@ -153,11 +158,13 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
         let (one, two) = (material(&looks, &ours, kind, "dc1"), material(&shows, &ours, kind, "dc1"));
         let name = format!("{}.dc1.consul", if kind == Kind::Client { "agent" } else { kind.as_str() });
         let meet = |one: &Arc<Material>, two: &Arc<Material>| match kind {
-            Kind::Gateway => shake(&link::wan_client(one, None), &link::wan_server(two), &name),
-            Kind::Server => {
-                shake(&link::rpc_client(one, &identity(Role::Server, "dc1")), &link::rpc_server(two, true), &name)
-            }
-            _ => shake(&link::https_client(one, None), &link::https_server(two, true), &name),
+            Kind::Gateway => shake(&tls_config::wan_client(one, None), &tls_config::wan_server(two), &name),
+            Kind::Server => shake(
+                &tls_config::rpc_client(one, &identity(Role::Server, "dc1")),
+                &tls_config::rpc_server(two, true),
+                &name,
+            ),
+            _ => shake(&tls_config::https_client(one, None), &tls_config::https_server(two, true), &name),
         };
         meet(&one, &two).unwrap();
         meet(&two, &one).unwrap();
@@ -211,11 +218,13 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
         looks.set_readmitted([("dc2".to_owned(), unix)].into());
         let name = |dc: &str| format!("{}.{dc}.consul", if kind == Kind::Client { "agent" } else { kind.as_str() });
         let meet = |one: &Arc<Material>, two: &Arc<Material>, dc: &str| match kind {
-            Kind::Gateway => shake(&link::wan_client(one, None), &link::wan_server(two), &name(dc)),
-            Kind::Server => {
-                shake(&link::rpc_client(one, &identity(Role::Server, dc)), &link::rpc_server(two, true), &name(dc))
-            }
-            _ => shake(&link::https_client(one, None), &link::https_server(two, true), &name(dc)),
+            Kind::Gateway => shake(&tls_config::wan_client(one, None), &tls_config::wan_server(two), &name(dc)),
+            Kind::Server => shake(
+                &tls_config::rpc_client(one, &identity(Role::Server, dc)),
+                &tls_config::rpc_server(two, true),
+                &name(dc),
+            ),
+            _ => shake(&tls_config::https_client(one, None), &tls_config::https_server(two, true), &name(dc)),
         };
         // (datacenter, issued, accepted)
         for (datacenter, issued, accepted) in [
@@ -258,7 +267,7 @@ fn another_domain_makes_no_role() {
     assert_eq!(wrong.identities(), []);
     assert!(wrong.require(Role::Gateway, "dc2").unwrap_err().0.contains("tls cert create -gateway -dc dc2"));
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
-    assert!(shake(&link::wan_client(&one, None), &link::wan_server(&wrong), "x.y").is_err());
+    assert!(shake(&tls_config::wan_client(&one, None), &tls_config::wan_server(&wrong), "x.y").is_err());
 }
 
 #[test]
@@ -271,8 +280,8 @@ fn a_wildcard_is_no_server() {
     };
     let wild = Material::load(files(&dir, &ours, &wild, SystemTime::now()), "consul").unwrap();
     let agent = material(&dir, &ours, Kind::Client, "dc1");
-    let expect = link::rpc_client(&agent, &identity(Role::Server, "dc1"));
-    assert!(shake(&expect, &link::rpc_server(&wild, false), "server.dc1.consul").is_err());
+    let expect = tls_config::rpc_client(&agent, &identity(Role::Server, "dc1"));
+    assert!(shake(&expect, &tls_config::rpc_server(&wild, false), "server.dc1.consul").is_err());
 }
 
 #[test]
@@ -288,10 +297,10 @@ fn certificates_of_consuls_own_cli_are_accepted() {
     let (server, client) = (load("dc1-server-consul-0"), load("dc1-client-consul-0"));
     assert_eq!(server.identities(), [identity(Role::Server, "dc1")]);
     assert_eq!(client.identities(), [], "Consul knows no name for agents");
-    let expect = link::rpc_client(&client, &identity(Role::Server, "dc1"));
-    shake(&expect, &link::rpc_server(&server, true), "server.dc1.consul").unwrap();
-    let expect = link::rpc_client(&server, &identity(Role::Server, "dc1"));
-    shake(&expect, &link::rpc_server(&client, true), "server.dc1.consul").unwrap_err();
+    let expect = tls_config::rpc_client(&client, &identity(Role::Server, "dc1"));
+    shake(&expect, &tls_config::rpc_server(&server, true), "server.dc1.consul").unwrap();
+    let expect = tls_config::rpc_client(&server, &identity(Role::Server, "dc1"));
+    shake(&expect, &tls_config::rpc_server(&client, true), "server.dc1.consul").unwrap_err();
 }
 
 #[test]
@@ -304,13 +313,13 @@ fn listeners_refuse_certificates_of_other_datacenters() {
         Material::load(files(&callers, &ours, subject, SystemTime::now()), "consul").unwrap()
     };
     let enter = |caller: &Arc<Material>| {
-        let rpc = link::rpc_client(caller, &identity(Role::Server, "dc1"));
-        let https = link::https_client(caller, None);
+        let rpc = tls_config::rpc_client(caller, &identity(Role::Server, "dc1"));
+        let https = tls_config::https_client(caller, None);
         [
-            shake(&rpc, &link::rpc_server(&server, true), "server.dc1.consul"),
-            shake(&rpc, &link::rpc_server(&server, false), "server.dc1.consul"),
-            shake(&https, &link::https_server(&server, true), "localhost"),
-            shake(&https, &link::https_server(&server, false), "localhost"),
+            shake(&rpc, &tls_config::rpc_server(&server, true), "server.dc1.consul"),
+            shake(&rpc, &tls_config::rpc_server(&server, false), "server.dc1.consul"),
+            shake(&https, &tls_config::https_server(&server, true), "localhost"),
+            shake(&https, &tls_config::https_server(&server, false), "localhost"),
         ]
         .map(|result| result.map(drop))
     };
@@ -338,8 +347,8 @@ fn no_session_is_resumed() {
     let ours = authority();
     let dir = Dir::new();
     let server = material(&dir, &ours, Kind::Server, "dc1");
-    let client = link::rpc_client(&server, &identity(Role::Server, "dc1"));
-    let listener = link::rpc_server(&server, true);
+    let client = tls_config::rpc_client(&server, &identity(Role::Server, "dc1"));
+    let listener = tls_config::rpc_server(&server, true);
     for _ in 0..3 {
         let (c, s) = shake(&client, &listener, "server.dc1.consul").unwrap();
         assert_eq!((c.handshake_kind(), s.handshake_kind()), (Some(HandshakeKind::Full), Some(HandshakeKind::Full)));
@@ -351,7 +360,7 @@ fn https_verifies_the_host_and_takes_tls_12() {
     let ours = authority();
     let dir = Dir::new();
     let server = material(&dir, &ours, Kind::Server, "dc1");
-    let listener = link::https_server(&server, false);
+    let listener = tls_config::https_server(&server, false);
     let browser = nameless(&dir, "ca.pem");
     for (dialled, instead, accepted) in [
         ("localhost", None, true),
@@ -363,11 +372,14 @@ fn https_verifies_the_host_and_takes_tls_12() {
         ("localhost", Some("server.dc2.consul"), false),
         ("localhost", Some("no name!"), false),
     ] {
-        let result = shake(&link::https_client(&browser, instead), &listener, dialled);
+        let result = shake(&tls_config::https_client(&browser, instead), &listener, dialled);
         assert_eq!(result.is_ok(), accepted, "{dialled} {instead:?}: {:?}", result.err());
     }
-    shake(&link::https_client_unverified().unwrap(), &listener, "example.com").unwrap();
-    assert!(shake(&link::https_client(&browser, None), &link::https_server(&server, true), "localhost").is_err());
+    shake(&tls_config::https_client_unverified().unwrap(), &listener, "example.com").unwrap();
+    assert!(
+        shake(&tls_config::https_client(&browser, None), &tls_config::https_server(&server, true), "localhost")
+            .is_err()
+    );
 
     let mut roots = rustls::RootCertStore::empty();
     let pem = std::fs::read(dir.0.join("ca.pem")).unwrap();
@@ -379,25 +391,25 @@ fn https_verifies_the_host_and_takes_tls_12() {
         .with_no_client_auth();
     let old = Arc::new(old);
     shake(&old, &listener, "localhost").unwrap();
-    shake(&old, &link::rpc_server(&server, false), "server.dc1.consul").unwrap_err();
+    shake(&old, &tls_config::rpc_server(&server, false), "server.dc1.consul").unwrap_err();
 
     // Configured rules, checked by the negotiated parameters.
-    let agreed = |rules: &link::HttpsRules, client: &Arc<ClientConfig>| {
+    let agreed = |rules: &tls_config::HttpsRules, client: &Arc<ClientConfig>| {
         let (c, _) =
-            shake(client, &link::https_server_by(&server, false, &rules.settle().unwrap()), "localhost").ok()?;
+            shake(client, &tls_config::https_server_by(&server, false, &rules.settle().unwrap()), "localhost").ok()?;
         Some((c.protocol_version()?, c.negotiated_cipher_suite()?.suite()))
     };
-    let only_13 = link::HttpsRules { only_13: true, ..link::HttpsRules::default() };
-    assert!(agreed(&only_13, &old).is_none() && agreed(&only_13, &link::https_client(&browser, None)).is_some());
-    let (suites, without) = link::suites(
+    let only_13 = tls_config::HttpsRules { only_13: true, ..tls_config::HttpsRules::default() };
+    assert!(agreed(&only_13, &old).is_none() && agreed(&only_13, &tls_config::https_client(&browser, None)).is_some());
+    let (suites, without) = tls_config::suites(
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA",
     )
     .unwrap();
     assert_eq!((suites.len(), without.len()), (2, 1));
-    let one = link::HttpsRules { suites, ..link::HttpsRules::default() };
+    let one = tls_config::HttpsRules { suites, ..tls_config::HttpsRules::default() };
     let (version, suite) = agreed(&one, &old).unwrap();
     assert!(version == rustls::ProtocolVersion::TLSv1_2 && format!("{suite:?}").contains("CHACHA20"), "{suite:?}");
-    assert_eq!(link::suites("TLS_FOO"), Err("TLS_FOO".to_owned()));
+    assert_eq!(tls_config::suites("TLS_FOO"), Err("TLS_FOO".to_owned()));
 }
 
 #[test]
@@ -422,10 +434,10 @@ fn clocks_half_an_hour_apart_link_and_days_do_not() {
         let result = Material::load(files(&dir, &ours, &subject(Kind::Gateway, "dc2"), at), "consul");
         assert_eq!(result.is_ok(), accepted, "{what}: {:?}", result.err());
         let Ok(two) = result else { continue };
-        shake(&link::wan_client(&one, Some("dc2")), &link::wan_server(&two), "gateway.dc2.consul")
+        shake(&tls_config::wan_client(&one, Some("dc2")), &tls_config::wan_server(&two), "gateway.dc2.consul")
             .map_err(|e| format!("{what}: {e}"))
             .unwrap();
-        shake(&link::wan_client(&two, Some("dc1")), &link::wan_server(&one), "gateway.dc1.consul")
+        shake(&tls_config::wan_client(&two, Some("dc1")), &tls_config::wan_server(&one), "gateway.dc1.consul")
             .map_err(|e| format!("{what}, dialling: {e}"))
             .unwrap();
     }
@@ -449,8 +461,8 @@ fn an_expired_peer_is_refused() {
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .unwrap();
-    config.alpn_protocols = vec![link::WAN_ALPN.to_vec()];
-    let text = shake(&link::wan_client(&one, Some("dc2")), &Arc::new(config), "gateway.dc2.consul").unwrap_err();
+    config.alpn_protocols = vec![tls_config::WAN_ALPN.to_vec()];
+    let text = shake(&tls_config::wan_client(&one, Some("dc2")), &Arc::new(config), "gateway.dc2.consul").unwrap_err();
     assert!(text.contains("no longer valid"), "{text}");
 }
 
@@ -471,11 +483,11 @@ fn an_expired_caller_is_told_apart_and_remembered() {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(link::verifier::NoVerification))
+            .with_custom_certificate_verifier(Arc::new(tls_config::verifier::NoVerification))
             .with_client_auth_cert(chain, key)
             .unwrap();
-        config.alpn_protocols = vec![link::WAN_ALPN.to_vec()];
-        let text = shake(&Arc::new(config), &link::wan_server(&one), "gateway.dc1.consul").unwrap_err();
+        config.alpn_protocols = vec![tls_config::WAN_ALPN.to_vec()];
+        let text = shake(&Arc::new(config), &tls_config::wan_server(&one), "gateway.dc1.consul").unwrap_err();
         assert!(text.starts_with("server: ") && (datacenter == "dc3" || text.contains("expired")), "{text}");
     }
     let why = one.refused_caller("dc2", now).unwrap().to_string();
@@ -492,7 +504,7 @@ async fn quic_takes_the_configurations() {
     let two = material(&dir, &ours, Kind::Gateway, "dc2");
     let agent = material(&dir, &ours, Kind::Client, "dc1");
 
-    let config = QuicServerConfig::try_from(link::wan_server(&two)).unwrap();
+    let config = QuicServerConfig::try_from(tls_config::wan_server(&two)).unwrap();
     let config = quinn::ServerConfig::with_crypto(Arc::new(config));
     let listener = quinn::Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap();
     let addr = listener.local_addr().unwrap();
@@ -503,7 +515,7 @@ async fn quic_takes_the_configurations() {
             if let Ok(connection) = incoming.await {
                 let chain = connection.peer_identity().unwrap();
                 let chain = chain.downcast::<Vec<rustls_pki_types::CertificateDer<'static>>>().unwrap();
-                names.extend(link::peer_identities(&chain, "consul"));
+                names.extend(tls_config::peer_identities(&chain, "consul"));
                 connection.open_uni().await.unwrap().write_all(b"welcome").await.unwrap();
                 connection.closed().await;
             }
@@ -511,7 +523,7 @@ async fn quic_takes_the_configurations() {
         names
     });
     for (material, accepted) in [(&one, true), (&agent, false)] {
-        let config = QuicClientConfig::try_from(link::wan_client(material, Some("dc2"))).unwrap();
+        let config = QuicClientConfig::try_from(tls_config::wan_client(material, Some("dc2"))).unwrap();
         let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let config = quinn::ClientConfig::new(Arc::new(config));
         let connection = endpoint.connect_with(config, addr, "gateway.dc2.consul").unwrap().await.unwrap();

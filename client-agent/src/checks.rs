@@ -2,20 +2,20 @@
 
 pub mod alias;
 mod docker;
-mod driver;
 mod grpc;
 mod h2ping;
 pub(crate) mod http;
 mod os_service;
 pub mod reap;
+mod runner;
 pub mod schedule;
 mod script;
 mod tcp;
 pub(crate) mod tls;
 mod udp;
 
-pub(crate) use driver::authorities;
-pub use driver::{AgentTls, Checks, Settings, StagedTls, StartError, TlsInUse};
+pub(crate) use runner::authorities;
+pub use runner::{AgentTls, Checks, Settings, StagedTls, StartError, TlsInUse};
 
 use crate::registry::Status;
 

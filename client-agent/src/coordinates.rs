@@ -2,11 +2,11 @@
 //!
 //! The agents of a datacenter share a rate limit, so that a large one does not overload its servers.
 
-mod driver;
+mod sender;
 
 use std::time::Duration;
 
-pub use driver::tell;
+pub use sender::tell;
 
 /// Rate limits of coordinate updates.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -11,11 +11,11 @@
 //! ```
 
 pub mod config;
-mod driver;
 mod encrypted;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod listeners;
 pub mod lookup;
 pub mod message;
 mod reference;
@@ -28,5 +28,5 @@ mod golden_tests;
 mod tests;
 
 pub use self::config::{Config, Encrypted, Recursor, RecursorStrategy, Soa};
-pub use self::driver::{ConfigError, Dns, Sources, StartError};
+pub use self::listeners::{ConfigError, Dns, Sources, StartError};
 pub use self::reference::page as reference;

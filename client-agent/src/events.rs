@@ -1,10 +1,10 @@
 //! User events: fired in this or another datacenter, spread by gossip. Each agent keeps the latest [`ring::KEPT`] that match it.
 //!
 //! The firing agent validates the [`filter`]s, so that the user sees mistakes. Each receiving agent applies them to its own name
-//! and its current services. [`driver::Events`] is the interface for the rest of the agent.
+//! and its current services. [`receiver::Events`] is the interface for the rest of the agent.
 
-pub mod driver;
 pub mod filter;
+pub mod receiver;
 pub mod ring;
 
 #[cfg(test)]
@@ -12,9 +12,9 @@ pub(crate) mod tests;
 
 use causeway_proto::event::Event as Message;
 use causeway_proto::uuid;
-pub use driver::Events;
 pub use filter::{FilterError, Filters};
 use futures::future::BoxFuture;
+pub use receiver::Events;
 pub use ring::Ring;
 
 pub use crate::gossip::{Event, FireError};

@@ -5,10 +5,10 @@
 //! Off unless the configuration sets `disable_remote_exec = false`, since it lets anyone who may write keys and fire events run
 //! programs as the agent's user. The client is the command `exec`.
 
-mod driver;
 mod output;
+mod runner;
 
-pub use driver::{Dependencies, serve};
+pub use runner::{Dependencies, serve};
 
 use crate::http::json::exec_job::Call;
 

@@ -5,15 +5,15 @@
 //! own and the next datacenters stay open, so failover costs no network: [`machine`] decides from their content.
 
 pub mod definition;
-mod driver;
 pub mod machine;
+mod tracker;
 
 #[cfg(test)]
 mod driver_tests;
 
 use causeway_proto::catalog::ServiceHealth;
 pub use definition::{Definition, Definitions, Order};
-pub use driver::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices, Selection};
+pub use tracker::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices, Selection};
 
 use crate::service_ports;
 

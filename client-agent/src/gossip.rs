@@ -1,13 +1,12 @@
 //! LAN gossip: membership of the datacenter and failure detection.
 //!
 //! SWIM over UDP; joins, anti-entropy and fallback probes over TCP on the same port; both in an [`envelope`]. The [`machine`] is
-//! pure and makes all decisions; [`driver`] has the sockets, the clock and the tasks.
+//! pure and makes all decisions; [`runtime`] has the sockets, the clock and the tasks.
 //!
 //! A node is identified by its name. A node that restarts under its name, at the old or another address, replaces the old one at
 //! once. If the old one is still alive at another address, the new one is refused with an explanation.
 
 pub mod broadcast;
-pub mod driver;
 pub mod envelope;
 pub mod event;
 mod fingerprint;
@@ -19,6 +18,7 @@ mod key;
 pub mod keyring;
 pub mod machine;
 pub mod retry_join;
+pub mod runtime;
 pub mod settings;
 pub mod successor;
 pub mod table;
@@ -32,11 +32,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use causeway_proto::network::Network;
-pub use driver::Gossip;
-pub use driver::join::{RetryJoin, RetryJoinError};
 pub use event::{Event, FireError};
 pub use key::{Key, KeyError};
 pub use machine::{ForceLeaveError, Timing};
+pub use runtime::Gossip;
+pub use runtime::join::{RetryJoin, RetryJoinError};
 
 /// Configuration of gossip.
 #[derive(Debug, Clone)]

@@ -38,5 +38,5 @@ pub use self::json::config_entry::config_entry;
 pub use self::json::render::Setting;
 pub use self::message::params::Reads;
 pub use self::records::document as snapshot_document;
-pub use self::router::driver::Api;
-pub use self::server::driver::{Limits, Listener, Tls, serve};
+pub use self::router::api::Api;
+pub use self::server::connections::{Limits, Listener, Tls, serve};

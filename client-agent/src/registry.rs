@@ -1,8 +1,8 @@
 //! Services and checks registered with this agent, kept across restarts.
 
 pub mod definition;
-mod driver;
 mod file;
+mod handle;
 pub mod policy;
 pub mod state;
 pub mod validate;
@@ -10,8 +10,8 @@ pub mod validate;
 pub use definition::{
     CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Source, Status,
 };
-pub use driver::{OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
 pub use file::Folder;
+pub use handle::{OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
 pub use policy::Policy;
 pub use state::{ChangeError, Local, LocalCheck, LocalService, RegisterError};
 pub use validate::meta as check_meta;

@@ -2,6 +2,6 @@
 
 mod answers;
 pub mod choose;
-mod driver;
+mod pool;
 
-pub use driver::Servers;
+pub use pool::Servers;

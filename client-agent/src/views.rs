@@ -3,12 +3,12 @@
 //! A view is subscribed at its first use, kept current by deltas that a server pushes, and dropped when it is idle. While its
 //! stream is down, readers get its last content with its age.
 
-mod driver;
 pub(crate) mod expiring_cache;
 mod node_services;
 mod prepared;
 mod reverse;
 mod saved;
+mod subscriptions;
 mod table;
 pub mod view;
 
@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
-pub use driver::{Limits, Lookup, Views};
 pub use reverse::Owners;
+pub use subscriptions::{Limits, Lookup, Views};
 pub use table::{LiveValue, ViewVersion};
 pub use view::{NamesView, NodeView, ServiceView, State};
 

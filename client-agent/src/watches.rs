@@ -1,5 +1,268 @@
 //! Watches: run a handler when the result of a read changes. [`crate::http::json::watch`] defines them and tracks their progress.
+//!
+//! Runs watches and their handlers.
+#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and processes")]
 
-mod driver;
+use std::future::Future;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
-pub use driver::{Answer, SendRequest, Watches};
+use bytes::Bytes;
+use causeway_proto::redact;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::checks;
+use crate::checks::tls::Tls;
+use crate::http::json::watch::progress::Progress;
+use crate::http::json::watch::{Handler, Plan, Value};
+use crate::process::{Group, Tail, read_both};
+use crate::registry::{HttpCheck, Secret, Status};
+
+/// Longest wait of a blocking query.
+const WAIT: Duration = Duration::from_secs(300);
+/// Timeout of a query: the wait, its jitter and some seconds.
+const ANSWER: Duration = Duration::from_secs(345);
+/// Minimum time between queries if the server answers without a change instead of waiting.
+const TOO_SOON: Duration = Duration::from_secs(1);
+/// Limit of a handler's output in the log, in bytes.
+const OUTPUT: usize = 4096;
+
+/// A response of the HTTP API.
+#[derive(Debug, Clone)]
+pub struct Answer {
+    /// Status code.
+    pub status: u16,
+    /// Index; 0: none.
+    pub index: u64,
+    /// Body.
+    pub body: Bytes,
+}
+
+type AnswerFuture = Pin<Box<dyn Future<Output = Result<Answer, String>> + Send>>;
+/// Sends a request to the HTTP API, given its path with the query, and a token.
+pub type SendRequest = Arc<dyn Fn(String, Secret) -> AnswerFuture + Send + Sync>;
+
+/// The watches of this agent. Dropping this ends them and kills running handlers.
+pub struct Watches {
+    ask: SendRequest,
+    hands: Arc<HandlerContext>,
+    running: Mutex<WatchTasks>,
+}
+
+#[derive(Default)]
+struct WatchTasks {
+    tasks: JoinSet<()>,
+    plans: Vec<(Plan, AbortHandle)>,
+}
+
+/// Dependencies of handlers.
+struct HandlerContext {
+    ca_files: Vec<PathBuf>,
+    /// Created for the first HTTP handler, since it holds all the system's authorities.
+    tls: OnceLock<Option<Tls>>,
+}
+
+impl Watches {
+    /// Starts without watches. `ca_files`: authorities that HTTP handlers trust in addition to the system's.
+    pub fn new(ask: SendRequest, ca_files: Vec<PathBuf>) -> Self {
+        let hands = Arc::new(HandlerContext { ca_files, tls: OnceLock::new() });
+        Self { ask, hands, running: Mutex::default() }
+    }
+
+    /// Replaces the watches. Call it inside a Tokio runtime. Unchanged watches continue; the handlers of removed ones are killed.
+    pub fn set(&self, plans: Vec<Plan>) {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = std::mem::take(&mut running.plans);
+        for plan in plans {
+            let handle = match before.iter().position(|(other, _)| *other == plan) {
+                Some(at) => before.swap_remove(at).1,
+                None => running.tasks.spawn(follow(plan.clone(), self.ask.clone(), self.hands.clone())),
+            };
+            running.plans.push((plan, handle));
+        }
+        for (_, handle) in before {
+            handle.abort();
+        }
+        // Removes finished tasks.
+        while running.tasks.try_join_next().is_some() {}
+    }
+
+    /// Ends all watches and waits for their tasks.
+    pub async fn stop(&self) {
+        let mut tasks = {
+            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+            running.plans.clear();
+            std::mem::take(&mut running.tasks)
+        };
+        tasks.shutdown().await;
+    }
+}
+
+async fn follow(plan: Plan, ask: SendRequest, hands: Arc<HandlerContext>) {
+    let mut progress = Progress::default();
+    loop {
+        let (began, before) = (Instant::now(), progress.index());
+        let question = ask(plan.watch.path(before, WAIT), plan.watch.token.clone());
+        let answer = match timeout(ANSWER, question).await {
+            Ok(answer) => answer,
+            Err(_) => Err("no answer in time".to_owned()),
+        };
+        let data = answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body)?)));
+        match data {
+            Err(error) => {
+                let wait = progress.failed();
+                tracing::error!(kind = ?plan.watch.kind, retry = ?wait, error, "watch errored");
+                sleep(wait).await;
+            }
+            Ok((index, data)) => {
+                // Without an index the server cannot wait for a change, so the next query follows soon.
+                match progress.answered(&plan.watch, index.max(1), data) {
+                    Some(data) => hands.handle(&plan, index, &data).await,
+                    None if index <= before => sleep(TOO_SOON.saturating_sub(began.elapsed())).await,
+                    None => {}
+                }
+            }
+        }
+    }
+}
+
+impl HandlerContext {
+    async fn handle(&self, plan: &Plan, index: u64, data: &Value) {
+        // Go's encoder ends the document with a line break.
+        let input = format!("{data}\n");
+        let kind = &plan.watch.kind;
+        let outcome = match &plan.handler {
+            Handler::Args(args) => match args.split_first() {
+                Some((program, args)) => script(program, args, index, &input).await,
+                None => Err("it names no program".to_owned()),
+            },
+            Handler::Shell(line) => script("/bin/sh", &["-c".to_owned(), line.clone()], index, &input).await,
+            Handler::Http { request, timeout } => self.http(request, *timeout, index, input).await,
+        };
+        match outcome {
+            Ok(output) => tracing::debug!(?kind, output, "watch handler output"),
+            Err(error) => tracing::error!(?kind, error, "failed to run watch handler"),
+        }
+    }
+
+    async fn http(&self, request: &HttpCheck, within: Duration, index: u64, body: String) -> Result<String, String> {
+        let made = || Tls::new(&checks::authorities(&self.ca_files)).ok();
+        let Some(tls) = self.tls.get_or_init(made) else { return Err("TLS cannot be set up".to_owned()) };
+        let mut request = HttpCheck { body, ..request.clone() };
+        for (name, value) in [("Content-Type", "application/json".to_owned()), ("X-Consul-Index", index.to_string())] {
+            if !request.header.keys().any(|k| k.eq_ignore_ascii_case(name)) {
+                request.header.insert(name.to_owned(), vec![value]);
+            }
+        }
+        if !request.header.keys().any(|k| k.eq_ignore_ascii_case("user-agent")) {
+            request.header.insert("User-Agent".to_owned(), vec!["Consul Watch".to_owned()]);
+        }
+
+        // The output goes to the log, and the path of a webhook is often its password.
+        let without_path = |output: String| output.replace(&redact::url(&request.url), &redact::origin(&request.url));
+        match timeout(within, checks::http::run(&request, OUTPUT, tls)).await {
+            Err(_) => Err(without_path(checks::http::timed_out(&request))),
+            Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
+            Ok(outcome) => Err(without_path(outcome.output)),
+        }
+    }
+}
+
+/// Runs a handler until it ends. Its process group is killed if this future is dropped earlier.
+async fn script(program: &str, args: &[String], index: u64, input: &str) -> Result<String, String> {
+    let mut command = Command::new(program);
+    command.args(args).env("CONSUL_INDEX", index.to_string());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.process_group(0).kill_on_drop(true);
+    let mut child = command.spawn().map_err(|e| format!("fork/exec {program}: {e}"))?;
+    let group = Group::of(&child);
+    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let mut tail = Tail::new(OUTPUT);
+    let tell = async {
+        if let Some(mut stdin) = stdin {
+            // Fails if the handler does not read its input, which it need not.
+            let _ = stdin.write_all(input.as_bytes()).await;
+        }
+    };
+    tokio::join!(tell, read_both(stdout, stderr, &mut tail));
+    let status = child.wait().await.map_err(|e| format!("waiting for {program}: {e}"))?;
+    group.release();
+    let output = tail.captured();
+    if status.success() { Ok(output) } else { Err(format!("{program}: {status}; it said {output:?}")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use serde_json::json;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// Returns these responses, then waits for ever. The channel receives the paths.
+    fn fake(answers: &[(u64, &'static str)]) -> (SendRequest, mpsc::UnboundedReceiver<String>) {
+        let answers = Arc::new(Mutex::new(answers.iter().copied().collect::<VecDeque<_>>()));
+        let (asked, paths) = mpsc::unbounded_channel();
+        let ask: SendRequest = Arc::new(move |path, _| {
+            let _ = asked.send(path);
+            let next = answers.lock().unwrap().pop_front();
+            Box::pin(async move {
+                match next {
+                    Some((index, body)) => Ok(Answer { status: 200, index, body: Bytes::from_static(body.as_bytes()) }),
+                    None => std::future::pending().await,
+                }
+            })
+        });
+        (ask, paths)
+    }
+
+    fn plan(line: &str) -> Plan {
+        Plan::parse(json!({"type":"nodes","handler":line}).as_object().unwrap()).unwrap()
+    }
+
+    async fn until(what: &str, done: impl Fn() -> bool) {
+        let began = Instant::now();
+        while !done() {
+            assert!(began.elapsed() < crate::PATIENCE, "{what}");
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn handlers_get_each_new_answer_and_end_with_the_watch() {
+        let dir = tempfile::tempdir().unwrap();
+        let (out, pid) = (dir.path().join("out"), dir.path().join("pid"));
+        let (ask, mut paths) = fake(&[(3, "[1]"), (4, "[1]"), (5, "[2]")]);
+        let watches = Watches::new(ask, Vec::new());
+        let first = plan(&format!("(echo $CONSUL_INDEX; cat) >> {}", out.display()));
+        watches.set(vec![first.clone()]);
+        let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap_or_default();
+        until("both answers", || read(&out) == "3\n[1]\n5\n[2]\n").await;
+        for index in [0, 3, 4, 5] {
+            assert_eq!(paths.recv().await.unwrap(), format!("/v1/catalog/nodes?index={index}&wait=300s"));
+        }
+        // Setting the same watch again starts no new query.
+        watches.set(vec![first]);
+        assert!(paths.try_recv().is_err());
+        watches.stop().await;
+        // A hanging handler is killed when its watch ends.
+        let (ask, _paths) = fake(&[(3, "[]")]);
+        let watches = Watches::new(ask, Vec::new());
+        watches.set(vec![plan(&format!("echo $$ > {}; sleep 600", pid.display()))]);
+        until("the handler to start", || read(&pid).ends_with('\n')).await;
+        let child = read(&pid).trim().to_owned();
+        watches.set(Vec::new());
+        until("the handler to be killed", || {
+            std::fs::read_to_string(format!("/proc/{child}/stat")).map_or(true, |stat| stat.contains(") Z "))
+        })
+        .await;
+        watches.stop().await;
+    }
+}

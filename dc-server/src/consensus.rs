@@ -2,7 +2,6 @@
 
 #[cfg(test)]
 mod cluster_tests;
-pub mod driver;
 mod election_timeout;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
@@ -12,6 +11,7 @@ mod log_time;
 pub mod machine;
 mod messages;
 pub mod network;
+pub mod node;
 mod pipeline;
 mod read_index_batch;
 pub mod recovery;
@@ -29,7 +29,7 @@ pub mod types;
 
 use std::path::PathBuf;
 
-pub use driver::{Consensus, Leadership, NotLeading, Settings};
+pub use node::{Consensus, Leadership, NotLeading, Settings};
 
 /// Why consensus could not be started.
 #[derive(Debug, thiserror::Error)]

@@ -1,13 +1,13 @@
 //! Routes to other datacenters: the choice of gateways, and network distances.
 
+pub(crate) mod client;
 pub(crate) mod distance;
-pub(crate) mod driver;
 pub(crate) mod rendezvous;
 
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
-pub use driver::Gateways;
+pub use client::Gateways;
 
 /// Minimum interval of blocking queries to a source that has changed each time.
 const NEWS_EVERY: Duration = Duration::from_millis(20);

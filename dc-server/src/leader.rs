@@ -1,15 +1,15 @@
 //! Duties of the leader: reconciles the catalog with gossip, adapts the Raft configuration to the servers, expires sessions.
 //!
-//! [`reconcile`], [`peers`] and [`expiry`] decide; [`driver`] performs.
+//! [`reconcile`], [`peers`] and [`expiry`] decide; [`leadership`] performs.
 
 pub mod autopilot;
 pub(crate) mod coordinates;
-pub mod driver;
 pub mod duties;
 pub mod expiry;
+pub mod leadership;
 pub mod peers;
 pub mod reconcile;
 
-pub use driver::{Leader, Timers};
 pub use duties::Duties;
 pub use expiry::Renewal;
+pub use leadership::{Leader, Timers};

@@ -2,10 +2,10 @@
 
 mod client_limits;
 pub mod decide;
-pub mod driver;
 mod large;
 mod remote_limits;
+pub mod router;
 
-pub(crate) use driver::WriteOutcome;
-pub use driver::{Limits, Router};
 pub(crate) use large::has_many_instances;
+pub(crate) use router::WriteOutcome;
+pub use router::{Limits, Router};

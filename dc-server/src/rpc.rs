@@ -6,7 +6,6 @@ mod catalog;
 mod catch_up;
 pub(crate) mod config;
 mod coordinate;
-pub mod driver;
 pub(crate) mod events;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
@@ -15,6 +14,7 @@ pub(crate) mod health;
 pub(crate) mod keyring;
 mod kv;
 mod operator;
+pub mod publishers;
 mod query;
 mod reserved;
 mod session;
@@ -50,15 +50,15 @@ use causeway_proto::session::sessions_server::SessionsServer;
 use causeway_proto::snapshot::snapshots_server::SnapshotsServer;
 use causeway_proto::txn::txn_server::TxnServer;
 use causeway_proto::view::views_server::ViewsServer;
-pub use driver::ViewPublishers;
 use http::HeaderMap;
+pub use publishers::ViewPublishers;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::access::acl::Acls;
 use crate::access::exports::Policy;
-use crate::access::exports::driver::Exports;
-use crate::replicate::config::driver::ConfigReplica;
+use crate::access::exports::enforcer::Exports;
+use crate::replicate::config::replicator::ConfigReplica;
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::store::{self, KeyedWrite, State, Store, Topic};
 
@@ -166,7 +166,7 @@ pub struct Handlers<L> {
     pub datacenter: String,
     /// Limits on writes and views.
     pub limits: Limits,
-    /// Generates UUIDs and jitter; see [`driver::chance`].
+    /// Generates UUIDs and jitter; see [`publishers::chance`].
     pub chance: Chance,
     /// Publishers of views. The creator of the handlers must stop them with [`ViewPublishers::stop`].
     pub publishers: Arc<ViewPublishers>,
@@ -201,7 +201,7 @@ impl<L: Log> Handlers<L> {
             log,
             datacenter,
             limits: Limits::default(),
-            chance: driver::chance(),
+            chance: publishers::chance(),
             publishers,
             autopilot: store::autopilot::defaults(),
             acls: None,

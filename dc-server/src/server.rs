@@ -34,18 +34,18 @@ use self::settings::Agent;
 pub use self::settings::{Dependencies, ServerConfig};
 use self::status::StatusService;
 use crate::access::acl::Acls;
-use crate::access::exports::driver::Exports;
+use crate::access::exports::enforcer::Exports;
 use crate::access::signing::ProofCheck;
 use crate::access::{acl, signing};
 use crate::consensus::network::{Addresses, Doors, MAX_MESSAGE};
 use crate::consensus::types::{Peer, raft_id};
 use crate::consensus::{Consensus, Leadership, OpenError, Settings};
 use crate::gateways::Gateways;
-use crate::leader::autopilot::driver::Pilot;
+use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Duties, Leader, Timers};
-use crate::replicate::config::driver::ConfigReplica;
-use crate::replicate::keys::driver::HasToken;
+use crate::replicate::config::replicator::ConfigReplica;
+use crate::replicate::keys::replicator::HasToken;
 use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
 use crate::route::Router;
 use crate::rpc::events::Events;
@@ -257,12 +257,12 @@ impl Server {
     /// The service that issues certificates to agents that prove to know a gossip key, if enabled. The door serves nothing else.
     pub fn signing(&self, proven: ProofCheck) -> Option<Door> {
         let (datacenter, domain, life) = self.signs.as_ref()?;
-        Some(signing::driver::door(self.node.store.clone(), datacenter, domain, *life, proven))
+        Some(signing::signer::door(self.node.store.clone(), datacenter, domain, *life, proven))
     }
 
     /// Trust anchors for agents' certificates, also for those that another server of this datacenter issued.
     pub fn agents(&self) -> Agents {
-        signing::driver::agents(self.node.store.clone())
+        signing::signer::agents(self.node.store.clone())
     }
 
     /// The export policy, which can be changed.

@@ -11,7 +11,6 @@ pub mod backoff;
 mod call;
 pub mod clock;
 pub mod filter;
-pub mod flow;
 mod format;
 pub mod imports;
 pub mod jobs;
@@ -20,6 +19,7 @@ mod limits;
 pub mod member;
 pub mod name;
 pub mod registration;
+pub mod tunnel;
 pub mod vivaldi;
 
 pub use call::{body_token, door, in_process, meta, method, peer, rejection, services, trace};

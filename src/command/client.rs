@@ -196,7 +196,7 @@ impl Api {
                 let name = choose("tls-server-name", "CONSUL_TLS_SERVER_NAME")
                     .unwrap_or_else(|| host.rsplit_once(':').map_or(host.as_str(), |(h, _)| h).to_owned());
                 let config = if switch("CONSUL_HTTP_SSL_VERIFY")? == Some(false) {
-                    causeway_certs::link::https_client_unverified().map_err(|e| failed(&e))?
+                    causeway_certs::tls_config::https_client_unverified().map_err(|e| failed(&e))?
                 } else {
                     let material = if ca.is_empty() && cert.is_none() {
                         Material::system().map_err(|e| failed(&e))?
@@ -209,7 +209,7 @@ impl Api {
                     let own = material.expiry_notice(SystemTime::now()).filter(|_| material.has_certificate());
                     notice = own.map(|text| format!("-client-cert (CONSUL_CLIENT_CERT): {text}"));
                     trusted = Some(Arc::clone(&material));
-                    causeway_certs::link::https_client(&material, Some(name.as_str()))
+                    causeway_certs::tls_config::https_client(&material, Some(name.as_str()))
                 };
                 Some((config, name))
             }

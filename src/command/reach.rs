@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::process::{ExitCode, Stdio};
 
-use causeway_agent::reach::address::{REDIRECT_PORT, network};
+use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
 use serde_json::Value;
 
 use super::cli::printable::cell;

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use causeway_certs::tls::{self as certs_tls, CaOptions, CertOptions, TlsError};
+use causeway_certs::tls_command as certs_tls;
+use causeway_certs::tls_command::{CaOptions, CertOptions, TlsError};
 
 use super::cli::{Command, Input, flag, print_out};
 

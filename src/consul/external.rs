@@ -2,7 +2,7 @@
 //!
 //! Healthy instances are registered on separate nodes, marked by [`SOURCE`]; other entries are never changed.
 
-pub mod driver;
+pub mod sync;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;

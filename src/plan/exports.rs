@@ -2,7 +2,7 @@
 
 use causeway_proto::access::Secret;
 use causeway_proto::config::{Import, Imports};
-use causeway_proto::flow::CONNECT;
+use causeway_proto::tunnel::CONNECT;
 use causeway_proto::{name, network};
 pub use causeway_server::access::exports::{Connect, Family, Policy, Rule};
 pub use causeway_server::replicate::keys::Job;

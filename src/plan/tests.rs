@@ -139,7 +139,7 @@ fn https() {
     .unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(
         p.https_tls.unwrap().rules.suites,
-        [causeway_certs::link::CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256]
+        [causeway_certs::tls_config::CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256]
     );
     assert!(p.settings.warnings().iter().any(|w| w.contains("CBC")), "{:?}", p.settings.warnings());
 }

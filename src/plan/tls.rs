@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use causeway_certs::link::{self, HttpsRules};
 use causeway_certs::material::Files;
+use causeway_certs::tls_config;
+use causeway_certs::tls_config::HttpsRules;
 
 use crate::options::{ConfigError, Def, Settings, table as t};
 
@@ -64,7 +65,7 @@ pub(crate) fn https_rules(s: &mut Settings) -> Result<HttpsRules, ConfigError> {
     }
     let suites = [&t::TLS_HTTPS_TLS_CIPHER_SUITES, &t::TLS_DEFAULTS_TLS_CIPHER_SUITES, &t::TLS_CIPHER_SUITES];
     if let Some(def) = first(suites) {
-        let (found, without) = link::suites(&s.text(def))
+        let (found, without) = tls_config::suites(&s.text(def))
             .map_err(|name| s.error(def, format!("names {name:?}, which is no cipher suite")))?;
         if found.is_empty() && !rules.only_13 {
             return Err(s.error(def, "names only suites that Causeway does not have: use those with GCM or CHACHA20"));

@@ -9,11 +9,11 @@ use causeway_agent::dns::{self, Dns};
 use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
 use causeway_agent::gossip::{Event, Gossip};
-use causeway_agent::reach::callers::CallerRules;
-use causeway_agent::reach::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
+use causeway_agent::tunnel::callers::CallerRules;
+use causeway_agent::tunnel::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::views::{self, Views};
 use causeway_gateway::Gateway;
 use causeway_proto::access::{TokenKind, Tokens};
@@ -22,7 +22,7 @@ use tokio::sync::broadcast;
 
 use super::error::StartError;
 use super::shared::Shared;
-use super::{calls, reach, remote_exec};
+use super::{calls, remote_exec, tunnel};
 use crate::options::{ConfigError, table as t};
 use crate::plan::Plan;
 use crate::plan::definitions::Definitions;
@@ -145,12 +145,12 @@ pub(super) async fn start(
         views: views.clone(),
         servers: home.clone(),
         members: gossip.members(),
-        registered: reach::registered(&registry),
+        registered: tunnel::registered(&registry),
     };
     let services = Services::start(parts, stop.clone());
     services.offer_flows(
-        reach::local_services(&registry, gateway.is_some()),
-        reach::others(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
+        tunnel::local_services(&registry, gateway.is_some()),
+        tunnel::others(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
     );
     let flows = gateway.zip(plan.gateway.as_ref()).map(|(gateway, wanted)| {
         let parts = AdmissionParts {
@@ -166,15 +166,15 @@ pub(super) async fn start(
         };
         admitting(parts, shared.tasks.clone(), stop.clone())
     });
-    let gateways = reach::gateways(gossip.members(), shared.dialer.clone(), flows.clone(), &plan.datacenter);
+    let gateways = tunnel::gateways(gossip.members(), shared.dialer.clone(), flows.clone(), &plan.datacenter);
     let parts = ReachParts {
         views: views.clone(),
         door: door.clone(),
-        gateways: reach::with_token(gateways, acl.clone()),
+        gateways: tunnel::with_token(gateways, acl.clone()),
         node: plan.node_name.clone(),
         routed: plan.settings.list(&t::FEDERATION_ROUTED).iter().map(|name| name.to_lowercase()).collect(),
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
-        local_ports: Arc::new(reach::local_ports(&registry, plan.advertise)),
+        local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
     let reach = Reach::start(parts, stop.clone());
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {

@@ -3,10 +3,10 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use causeway_certs::link::Https;
 use causeway_certs::material::{Files, LoadError, Material, StagedMaterial};
 use causeway_certs::serve::ClientAuth;
 use causeway_certs::tasks::Tasks;
+use causeway_certs::tls_config::Https;
 use causeway_proto::peer::Role;
 use tokio_util::sync::CancellationToken;
 

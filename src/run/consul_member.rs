@@ -4,7 +4,7 @@ use causeway_agent::views::Views;
 use causeway_proto::door::Door;
 use causeway_server::access::acl::DownPolicy;
 use causeway_server::access::bridge::{Bridge, Settings};
-use causeway_server::access::exports::driver::Exports;
+use causeway_server::access::exports::enforcer::Exports;
 
 use super::calls::DeferredDoor;
 use super::shared::Shared;
@@ -57,7 +57,7 @@ fn agent(plan: &Plan) -> Result<Option<Consul>, ConfigError> {
 pub(super) fn keep_external(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
     let wanted = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
     if let Some((agent, wanted)) = agent(&shared.plan)?.zip(wanted) {
-        shared.spawn(external::driver::keep(agent, views.clone(), wanted.services.clone()));
+        shared.spawn(external::sync::keep(agent, views.clone(), wanted.services.clone()));
     }
     Ok(())
 }

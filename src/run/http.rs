@@ -178,7 +178,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
             let (shown, in_force) = (material.clone(), in_force.clone());
             let current = Arc::new(move || {
                 let (verify, rules) = &*in_force.read().unwrap_or_else(PoisonError::into_inner);
-                causeway_certs::link::https_server_by(&shown, *verify, rules)
+                causeway_certs::tls_config::https_server_by(&shown, *verify, rules)
             });
             let tls = api::Tls { current, material: material.clone() };
             listeners.push(Listener::Tls(bind(*addr, "HTTPS (ports.https)").await?, tls));

@@ -13,7 +13,7 @@ use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::servers::Servers;
 use causeway_agent::watches::Watches;
 use causeway_gateway::Gateway;
-use causeway_server::access::exports::driver::Exports;
+use causeway_server::access::exports::enforcer::Exports;
 use causeway_server::replicate::keys::ReplicatedPrefixes;
 use tokio::sync::watch;
 

@@ -277,7 +277,7 @@ mod tests {
     fn a_renewed_file_keeps_its_group() {
         let dir = std::env::temp_dir().join(format!("causeway-renewal-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
-        let made = causeway_certs::tls::issue_for_dev(&dir, "consul", &["dc1"]).unwrap().remove(0).agent;
+        let made = causeway_certs::tls_command::issue_for_dev(&dir, "consul", &["dc1"]).unwrap().remove(0).agent;
         let cert = made.cert.clone().unwrap();
         let group = 12_345;
         std::os::unix::fs::chown(&cert, None, Some(group)).expect("only root can give a file to any group");

@@ -9,7 +9,7 @@ use causeway_proto::door::Door;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
 use causeway_server::access::acl::Settings;
-use causeway_server::access::login::driver as login;
+use causeway_server::access::login::remote_keys as login;
 use causeway_server::access::signing::ProofCheck;
 use causeway_server::server::{Dependencies, Server, ServerConfig};
 use futures::FutureExt as _;

@@ -13,7 +13,7 @@ use causeway_certs::dial::Dialer;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::serve::{Limits, Tls, serve};
-use causeway_certs::{Identity, Role, link};
+use causeway_certs::{Identity, Role, tls_config};
 use causeway_proto::door::Door;
 use causeway_proto::kv::GetRequest;
 use causeway_proto::kv::kv_client::KvClient;
@@ -115,7 +115,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         [("web.example.net", true), ("10.9.8.7", true), ("client.dc1.consul", true), ("server.dc1.consul", false)]
     {
         let tcp = tokio::net::TcpStream::connect(("127.0.0.1", agent.wan)).await.unwrap();
-        let connector = tokio_rustls::TlsConnector::from(link::https_client(&trusting, None));
+        let connector = tokio_rustls::TlsConnector::from(tls_config::https_client(&trusting, None));
         let shaken = connector.connect(name.try_into().unwrap(), tcp).await;
         assert_eq!(shaken.is_ok(), known, "{name}: {:?}", shaken.err());
     }

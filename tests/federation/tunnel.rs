@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use causeway_agent::reach::flow::{FIRST_WINDOW, Flow};
-use causeway_agent::reach::frame::{Decoder, Frame};
+use causeway_agent::tunnel::flow::{FIRST_WINDOW, Flow};
+use causeway_agent::tunnel::frame::{Decoder, Frame};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_certs::link;
+use causeway_certs::tls_config;
 use causeway_gateway::{Dependencies, Gateway};
 use causeway_proto::door::{Door, Request};
 use causeway_proto::member::Members;
@@ -144,7 +144,7 @@ impl Bare {
     async fn start(federation: &Federation) -> Self {
         let (near, far) = (runtime(), runtime());
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
-        let crypto = QuicServerConfig::try_from(link::wan_server(&federation.material("dc2"))).unwrap();
+        let crypto = QuicServerConfig::try_from(tls_config::wan_server(&federation.material("dc2"))).unwrap();
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         server.transport_config(transport());
         let endpoint = far.spawn(async move { quinn::Endpoint::server(server, local).unwrap() }).await.unwrap();
@@ -164,7 +164,8 @@ impl Bare {
                 });
             }
         });
-        let crypto = QuicClientConfig::try_from(link::wan_client(&federation.material("dc1"), Some("dc2"))).unwrap();
+        let crypto =
+            QuicClientConfig::try_from(tls_config::wan_client(&federation.material("dc1"), Some("dc2"))).unwrap();
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(transport());
         let dial = near.spawn(async move {

@@ -3,11 +3,11 @@
 pub mod accept;
 pub mod admission;
 pub(crate) mod credentials;
-pub(crate) mod flows;
 pub mod forward;
 pub mod frame;
 pub mod relay;
 pub(crate) mod routes;
 pub(crate) mod siblings;
 pub(crate) mod stream;
+pub(crate) mod tunnel;
 pub mod views;

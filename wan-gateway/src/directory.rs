@@ -5,10 +5,10 @@
 //! the gateway's own and replaces nothing (`merge`). Links detect silent gateways; records do not expire while a gateway is linked.
 
 pub(crate) mod catalog_summary;
-pub(crate) mod driver;
 mod merge;
 mod names;
 pub mod path;
+pub(crate) mod persistence;
 mod queries;
 mod rtt_damping;
 mod siblings;

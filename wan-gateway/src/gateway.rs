@@ -2,8 +2,8 @@
 
 #[doc(hidden)]
 pub mod control;
-mod driver;
 mod handshakes;
+mod runtime;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use causeway_certs::material::Material;
 use causeway_proto::door::Door;
 use causeway_proto::member::Members;
-pub use driver::Gateway;
+pub use runtime::Gateway;
 use tokio::sync::watch;
 
 /// Dependencies of a gateway.

@@ -3,8 +3,8 @@
 //! [`Links`] handles both, since each decision concerns both: a silent connection starts a dial in parallel, an accepted connection ends
 //! one. Every state has a timer. `driver.rs` carries out the effects.
 
+pub(crate) mod connection;
 mod dial;
-pub(crate) mod driver;
 pub(crate) mod peer_limits;
 #[cfg(test)]
 mod simulation;

@@ -3,9 +3,9 @@
 //! Either end opens a stream for each call; gossip and probes are sent beside them.
 
 pub(crate) mod congestion;
-pub(crate) mod dial;
-pub(crate) mod driver;
+pub(crate) mod connection;
 pub(crate) mod fault;
+pub(crate) mod happy_eyeballs;
 pub(crate) mod proxy;
 pub(crate) mod qlog;
 pub(crate) mod quic;

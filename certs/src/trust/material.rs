@@ -1,6 +1,6 @@
 //! Certificate, key and trusted authorities of a process, reloaded when their files change.
 
-mod driver;
+mod loader;
 mod parse;
 pub(crate) mod pinned;
 
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_proto::peer::{Identity, Role};
-pub use driver::system_bundles;
+pub use loader::system_bundles;
 pub(crate) use parse::Current;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use causeway_certs::link::verifier::{HostVerifier, NoVerification};
+use causeway_certs::tls_config::verifier::{HostVerifier, NoVerification};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;

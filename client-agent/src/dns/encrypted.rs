@@ -3,7 +3,7 @@
 //! Responses are the same as over TCP, and connections share its limits. The transports are tokio-rustls, hyper and quinn. hickory-server
 //! also has such listeners, but does not limit connections, and its QUIC listener performs one handshake at a time.
 
-pub(super) mod driver;
+pub(super) mod connections;
 mod https;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Serves queries over UDP, TCP and encrypted connections, and caches responses.
 
 mod cache;
-pub(crate) mod driver;
 pub mod metrics;
 pub mod shared;
 pub mod tcp;
+pub(crate) mod udp;
 pub mod worker;

@@ -21,7 +21,7 @@ use super::lookup::answer::Setup;
 use super::server::worker::{Outcome, Worker};
 use super::{Config, Dns, Sources, StartError};
 use crate::PATIENCE;
-use crate::reach::{LocalPorts, Parts, Reach};
+use crate::tunnel::{LocalPorts, Parts, Reach};
 use crate::views::fake::{Fake, instance};
 use crate::views::{Limits, Views};
 

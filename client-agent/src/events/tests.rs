@@ -123,7 +123,7 @@ impl EventBroadcaster for Echo {
 /// An agent on node `s1` with one service.
 pub(crate) fn agent(echo: &Arc<Echo>) -> Events {
     let tags = vec!["v1".to_owned()];
-    let meant: driver::Services = Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
+    let meant: receiver::Services = Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
     Events::start_with(echo.clone(), echo.heard.subscribe(), meant, CancellationToken::new())
 }
 

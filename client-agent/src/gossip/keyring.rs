@@ -1,5 +1,5 @@
 //! The gossip keyring and its changes. A new key is installed on all members, then used by all, then the old one is removed, so
-//! that two members always share a key. [`super::driver`] sends the operations and writes the file.
+//! that two members always share a key. [`super::runtime`] sends the operations and writes the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Response cache for `?cached` on endpoints without a view. Services of a datacenter are refreshed with every change ([`driver`]);
+//! Response cache for `?cached` on endpoints without a view. Services of a datacenter are refreshed with every change ([`refresh`]);
 //! datacenters, which cannot be waited for, are at most a few seconds old. Responses carry their age.
 
-mod driver;
+mod refresh;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use causeway_proto::catalog::ServicesReply;
 use causeway_proto::meta::AnswerMeta;
 use http::{HeaderMap, HeaderName, header};
 
-use self::driver::{Fetch, Refreshed};
+use self::refresh::{Fetch, Refreshed};
 use super::message::failure::Failure;
 use super::message::reply::Reply;
 

@@ -26,8 +26,8 @@ use super::message::filter::Filter;
 use super::message::params::{self, CALL_TIMEOUT, Options, Params};
 use super::message::reply::{EndSignal, FILTERED, Reply};
 use crate::acl::{AclError, TokenIdentity};
-use crate::reach::host::{Host, Kind};
-use crate::reach::{Addressing, Reach};
+use crate::tunnel::host::{Host, Kind};
+use crate::tunnel::{Addressing, Reach};
 
 /// Maximum size of a server's response.
 pub(crate) const MAX_RESPONSE: usize = 256 << 20;

@@ -1,8 +1,8 @@
 //! Answers one request: finds its endpoint, checks the token, reads the body and calls the handler. Never opens a socket.
 
+pub(super) mod api;
 pub(super) mod coalesce;
 mod dispatch;
-pub(super) mod driver;
 pub(super) mod endpoints;
 mod large_reads;
 mod last_answers;

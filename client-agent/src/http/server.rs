@@ -1,6 +1,6 @@
 //! Serves connections: listeners, TLS, connection limits and timeouts. Never names an endpoint or JSON.
 
-pub mod driver;
+pub mod connections;
 pub(crate) mod first_request;
 pub(crate) mod slow_client;
 mod stream_limits;

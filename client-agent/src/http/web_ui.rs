@@ -3,7 +3,7 @@
 //! The page is served at any URL below `content_path`, which its script interprets. The files are in a folder named by a digest of all of
 //! them, so that browsers cache them forever and never mix two versions.
 
-pub(super) mod driver;
+pub(super) mod directory;
 mod files;
 
 use std::collections::BTreeMap;
@@ -212,7 +212,7 @@ impl WebUi {
                 reply.map(with_security_headers).ok_or_else(|| Failure::not_found(gone))
             }
             Source::Directory(dir) => {
-                driver::read(dir, rest, |page| self.fill_in(page)).await.map(|file| file.reply(headers, REVALIDATE))
+                directory::read(dir, rest, |page| self.fill_in(page)).await.map(|file| file.reply(headers, REVALIDATE))
             }
         })
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::rejection::Reason;
 
-use super::driver::outage::PACE;
 use super::fake::instance;
+use super::subscriptions::outage::PACE;
 use super::tests::{Stage, soon, stage, until};
 use super::view::BEHIND;
 use super::{LiveValue, Lookup, NodeView};

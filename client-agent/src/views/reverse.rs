@@ -1,12 +1,12 @@
 //! Reverse lookups, from address to name. They are rare, so they read the catalog instead of keeping a view.
 
-mod driver;
+mod reader;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
 use causeway_proto::catalog::{Node, ServiceNode};
-pub(super) use driver::{Catalog, Reverse};
+pub(super) use reader::{Catalog, Reverse};
 
 /// Nodes and services with a given address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! Saved views are used only when a view is opened and its datacenter cannot be reached.
 
-pub(super) mod driver;
+pub(super) mod file;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use causeway_proto::view::{ServiceHealthChange, TopicKind};
 use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, instance};
-use super::saved::driver::SavedFile;
+use super::saved::file::SavedFile;
 use super::table::Reader;
 use super::{Limits, Lookup, ViewError, Views};
 use crate::PATIENCE;

@@ -1,6 +1,6 @@
 //! Access control of a server: resolves tokens and checks their permissions.
 //!
-//! [`authorize`] has the permission of each method. [`driver`] checks it for every call that is answered here, from this process,
+//! [`authorize`] has the permission of each method. [`resolver`] checks it for every call that is answered here, from this process,
 //! agents, other servers and other datacenters alike. Tokens are looked up in this server's own store; a secondary datacenter
 //! asks the primary about unknown ones. While the primary is unreachable, tokens never seen before are refused (Consul 1.8.7
 //! accepts them), and `acl.down_policy` decides about cached ones.
@@ -10,9 +10,9 @@ pub mod clock;
 pub mod copies;
 pub mod copy_plan;
 pub mod credential;
-pub mod driver;
 pub mod outbound;
 pub mod primary;
+pub mod resolver;
 pub mod write;
 
 use std::path::PathBuf;
@@ -23,9 +23,9 @@ use arc_swap::ArcSwapOption;
 use causeway_proto::access::{Authorizer, DefaultPolicy, RuleError, Secret, Tokens, compile};
 use causeway_proto::acl::{NodeIdentity, Policy, ResolveReply, ServiceIdentity, TemplatedPolicy, Token};
 pub use credential::Credential;
-pub use driver::Acls;
+pub use resolver::Acls;
 
-use crate::access::login::driver::Proxy;
+use crate::access::login::remote_keys::Proxy;
 use crate::store::State;
 
 /// How cached tokens are treated while the primary datacenter is unreachable (`acl.down_policy`).

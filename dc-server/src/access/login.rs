@@ -3,16 +3,16 @@
 //!
 //! Untrusted input is validated in this order, and refused at the first error: length and form ([`jws`]), signature ([`key`]),
 //! times, issuer and audience ([`claims`]). Only then are the binding rules applied ([`bind`]). All of this is pure, with time
-//! and keys as arguments; [`driver`] fetches remote keys. JWTs and their content are never logged.
+//! and keys as arguments; [`remote_keys`] fetches remote keys. JWTs and their content are never logged.
 
 pub mod bind;
 pub mod claims;
 pub mod config;
-pub mod driver;
 mod json;
 pub mod jws;
 pub mod key;
 pub mod kubernetes;
+pub mod remote_keys;
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,10 @@ use causeway_proto::acl::{AuthMethod, BindingRule, Kind, Link, Token};
 use self::bind::{BindError, LoginGrants};
 use self::claims::{ClaimError, Claims};
 use self::config::{Config, ConfigError};
-use self::driver::FetchError;
 use self::jws::{Jws, JwsError};
 use self::key::Key;
 use self::kubernetes::ReviewError;
+use self::remote_keys::FetchError;
 use crate::store::State;
 
 /// Longest metadata of a login, bytes.

@@ -1,7 +1,7 @@
 //! Certificates for agents that have none (`auto_encrypt`). Any server signs them, with an authority that the leader created and
 //! the store replicates. They only authenticate agents: see [`causeway_certs::agents`].
 
-pub mod driver;
+pub mod signer;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

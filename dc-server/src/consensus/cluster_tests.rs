@@ -20,14 +20,14 @@ use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::driver::{Consensus, Leadership, Settings};
 use super::log::Options;
 use super::network::{Addresses, Doors};
+use super::node::{Consensus, Leadership, Settings};
 use super::service::RaftService;
 use super::suite::Dir;
 use super::types::{Peer, vote_out};
 use crate::feature;
-use crate::leader::peers::driver::{change, configuration};
+use crate::leader::peers::membership::{change, configuration};
 use crate::leader::peers::{Change, Rules, Tracker};
 use crate::store::Store;
 

@@ -23,15 +23,15 @@
 //! syncs succeed; and a process may end between a write and its sync. So the segment with the last write is rewritten and synced
 //! before the log is used.
 //!
-//! [`mod@format`] encodes records, [`memory`] indexes them, [`driver`] owns the files.
+//! [`mod@format`] encodes records, [`memory`] indexes them, [`writer`] owns the files.
 
-pub mod driver;
 pub mod format;
 pub mod memory;
+pub mod writer;
 
 use std::path::PathBuf;
 
-pub use driver::{Log, Options};
+pub use writer::{Log, Options};
 
 /// Why a log could not be opened.
 #[derive(Debug, thiserror::Error)]

@@ -1,11 +1,11 @@
 //! State machine of Raft: applies committed entries to the store, and keeps snapshots of it in files.
 
-pub mod driver;
 pub mod file;
+pub mod storage;
 
 use std::path::PathBuf;
 
-pub use driver::{Machine, SnapshotFile};
+pub use storage::{Machine, SnapshotFile};
 
 /// Why the snapshots could not be opened.
 #[derive(Debug, thiserror::Error)]

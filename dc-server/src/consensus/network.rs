@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::machine::driver::Outgoing;
+use super::machine::storage::Outgoing;
 use super::machine::{SnapshotFile, file};
 pub use super::messages::{Clock, Moment};
 use super::messages::{append_in, append_out, failure, malformed};

@@ -8,9 +8,9 @@
 //! there is a leader. Entries that were in the log and unacknowledged when the quorum was lost count as committed afterwards, as
 //! in Consul.
 //!
-//! This module parses and checks the file; [`driver`] reads it and writes the log.
+//! This module parses and checks the file; [`peers_file`] reads it and writes the log.
 
-pub mod driver;
+pub mod peers_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -14,17 +14,17 @@ use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::machine::driver::{Applied, Incoming};
+use super::machine::storage::{Applied, Incoming};
 use super::machine::{Machine, SnapshotFile, file};
 use super::staleness::Call;
-use super::staleness::driver::LeaderContact;
+use super::staleness::tracker::LeaderContact;
 use super::types::{MessageError, SnapshotMeta, Types, entry_in, log_id_opt, log_id_out, vote_in, vote_out};
 
 /// The `Raft` service.
 pub struct RaftService {
     follower: Arc<Follower>,
     snapshots: Arc<PathBuf>,
-    /// While true, this server gives no vote: see [`super::driver`].
+    /// While true, this server gives no vote: see [`super::node`].
     quiet: tokio::sync::watch::Receiver<bool>,
 }
 

@@ -1,6 +1,6 @@
 //! Computes an upper bound on a follower's staleness. Pure, and public for `tests/federation`, whose servers have a model of Raft.
 
-pub(super) mod driver;
+pub(super) mod tracker;
 
 /// Milliseconds for which the lowest latency of a leader's calls is remembered: clocks drift apart.
 const MEMORY: u64 = 30_000;

@@ -1,6 +1,6 @@
-//! Autopilot, as in Consul: judges the servers' health, which decides who votes and who is removed. Pure; [`driver`] polls them.
+//! Autopilot, as in Consul: judges the servers' health, which decides who votes and who is removed. Pure; [`monitor`] polls them.
 
-pub mod driver;
+pub mod monitor;
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};

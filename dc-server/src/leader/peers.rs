@@ -1,6 +1,6 @@
-//! Decides which servers belong to the Raft configuration: bootstrap, joining, leaving, cleanup. Pure; [`driver`] makes the changes.
+//! Decides which servers belong to the Raft configuration: bootstrap, joining, leaving, cleanup. Pure; [`membership`] makes the changes.
 
-pub mod driver;
+pub mod membership;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};

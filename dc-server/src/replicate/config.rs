@@ -3,7 +3,7 @@
 //! `primary_datacenter` is authoritative. Writes are forwarded to it. The leaders of the other datacenters follow it, and keep
 //! their replica while it is unreachable. Without that setting each datacenter has its own entries.
 
-pub(crate) mod driver;
+pub(crate) mod replicator;
 
 use std::sync::Arc;
 

@@ -1,12 +1,12 @@
 //! Replicates key prefixes from other datacenters, one way, on the leader: [`changes`] computes the writes, [`loops`] detects
-//! loops, [`driver`] runs it.
+//! loops, [`replicator`] runs it.
 
 pub mod changes;
-pub mod driver;
 pub mod loops;
+pub mod replicator;
 
 use causeway_proto::access::Secret;
-pub use driver::{ReplicatedPrefixes, Replicator};
+pub use replicator::{ReplicatedPrefixes, Replicator};
 
 /// A prefix of another datacenter that is replicated here.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,7 @@
 //! A copy keeps its ID and has no session; it is deleted with its original. Queries written here take precedence: a query whose
 //! name is taken is not copied, and a copy is replaced by a query that is written here.
 
-pub(crate) mod driver;
+pub(crate) mod replicator;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

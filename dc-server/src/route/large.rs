@@ -1,9 +1,9 @@
 //! Classifies large reads, and estimates how long they queue.
 //!
-//! Listing the whole catalog takes a core for about ten milliseconds. [`driver`] computes such responses on their own threads
+//! Listing the whole catalog takes a core for about ten milliseconds. [`executor`] computes such responses on their own threads
 //! (bulkhead), so that heartbeats, votes, writes and small reads never wait behind them.
 
-pub(super) mod driver;
+pub(super) mod executor;
 
 use std::time::Duration;
 

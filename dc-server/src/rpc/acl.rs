@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, time_left};
 use crate::access::acl::copies::given;
-use crate::access::acl::driver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::primary::{MoveError, ready};
+use crate::access::acl::resolver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::write::{ItemSeed, WriteError};
 use crate::access::acl::{Acls, Credential, holdings, write};
 use crate::access::login;

@@ -26,7 +26,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id, driver, time_left};
+use super::{Log, Service, call_id, publishers, time_left};
 use crate::access::neighbour::Neighbour;
 use crate::replicate::queries::{derive, lend};
 use crate::store::Topic;
@@ -95,7 +95,7 @@ impl<L: Log> Service<L> {
         if failover == Default::default() {
             return empty;
         }
-        let clock = driver::deadline(left);
+        let clock = publishers::deadline(left);
         // Unresponsive gateways must not use up the datacenters' time.
         let asked = tokio::time::timeout(time_for(left, false), self.log.others());
         let known = asked.await.ok().flatten();

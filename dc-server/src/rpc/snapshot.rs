@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id, driver};
+use super::{Log, Service, call_id, publishers};
 use crate::store::MAX_PIECE;
 
 #[tonic::async_trait]
@@ -20,7 +20,7 @@ impl<L: Log> Snapshots for Service<L> {
         let state = self.store.state();
         let index = state.index();
         let first = Piece { at: Some(SavedAt { index, term: self.log.term() }), ..Piece::default() };
-        let pieces = futures::stream::iter([first]).chain(driver::pieces(state, MAX_PIECE));
+        let pieces = futures::stream::iter([first]).chain(publishers::pieces(state, MAX_PIECE));
         let stream: Self::SaveStream = Box::pin(pieces.map(Ok));
         Ok(self.answer(index).response(stream))
     }

@@ -1,4 +1,4 @@
-//! Service `Views`: states of a subject, and the changes between them. Pure; [`super::driver`] has the tasks. Public for `tests/federation`.
+//! Service `Views`: states of a subject, and the changes between them. Pure; [`super::publishers`] has the tasks. Public for `tests/federation`.
 
 use std::ops::Bound;
 use std::sync::Arc;

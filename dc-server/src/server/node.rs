@@ -17,12 +17,12 @@ use tonic::Status;
 
 use crate::consensus::{Consensus, Leadership};
 use crate::gateways::Gateways;
+use crate::gateways::client::client;
 use crate::gateways::distance::{by_distance, datacenter_coordinates};
-use crate::gateways::driver::client;
-use crate::leader::autopilot::driver::Pilot;
+use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Renewal, Timers};
-use crate::replicate::config::driver as config;
+use crate::replicate::config::replicator as config;
 use crate::rpc::{self, Contact};
 use crate::store::Store;
 

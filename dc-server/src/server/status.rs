@@ -15,7 +15,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tonic::{Request, Response, Status};
 
-use crate::access::exports::driver::Exports;
+use crate::access::exports::enforcer::Exports;
 use crate::access::exports::readers::merged;
 use crate::consensus::{Consensus, Leadership};
 use crate::replicate::keys::ReplicatedPrefixes;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use causeway_certs::tls::{DevFiles, issue_for_dev};
+use causeway_certs::tls_command::{DevFiles, issue_for_dev};
 use serde_json::{Value, json};
 
 /// Role of a node.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use causeway_certs::tls::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
+use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_gateway::Access;
 use serde_json::{Value, json};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use causeway_proto::door::{Door, Request};
-use causeway_proto::flow;
 use causeway_proto::method::EXAMINE;
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
+use causeway_proto::tunnel;
 
 /// Sends flows to `flows`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
 pub(super) fn guarded(gateway: Door, flows: Door, datacenter: &str) -> Door {
@@ -17,7 +17,7 @@ pub(super) fn guarded(gateway: Door, flows: Door, datacenter: &str) -> Door {
             peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.is(role, &datacenter))
         };
         let door = match request.uri().path() {
-            flow::OPEN => flows.clone(),
+            tunnel::OPEN => flows.clone(),
             EXAMINE if request.extensions().get::<Peer>().is_some_and(is_agent) => refusal.clone(),
             _ => gateway.clone(),
         };
@@ -36,7 +36,7 @@ mod tests {
     async fn agents_pass_no_check_by_calling_the_gateway_themselves() {
         let door = guarded(Door::closed(Reason::NoPath.status("")), Door::closed(Reason::Overloaded.status("")), "dc1");
         for (role, path, wanted) in [
-            (Role::Agent, flow::OPEN, Reason::Overloaded),
+            (Role::Agent, tunnel::OPEN, Reason::Overloaded),
             (Role::Agent, EXAMINE, Reason::Denied),
             (Role::Agent, SITES, Reason::NoPath),
             (Role::Server, EXAMINE, Reason::NoPath),

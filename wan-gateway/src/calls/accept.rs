@@ -1,6 +1,6 @@
 //! Admits calls from other datacenters.
 
-pub(crate) mod driver;
+pub(crate) mod handler;
 
 use causeway_proto::meta::{FROM, HOPS, Meta};
 use causeway_proto::rejection::Reason;

@@ -4,7 +4,7 @@
 //! themselves, if they were known here before this gateway was upgraded. A datacenter that ever supported derived tokens does not, whatever
 //! it claims later: otherwise one could obtain secrets by pretending to be old.
 
-pub(crate) mod driver;
+pub(crate) mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,3 +1,600 @@
+#![allow(clippy::disallowed_methods, reason = "makes calls over links, under deadlines")]
 //! Forwards calls to other datacenters: one stream each, with an undecoded body.
+//!
+//! Forwards calls to other datacenters, and retries or hedges them over another link where that is safe.
 
-pub(crate) mod driver;
+use std::collections::VecDeque;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use causeway_proto::door::{Request, Response};
+use causeway_proto::meta::{CALL, IdempotencyKey, Meta};
+use causeway_proto::method::Kind;
+use causeway_proto::rejection::{self, Reason};
+use causeway_proto::trace;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http::HeaderMap;
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt, StreamBody};
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+use tracing::Instrument;
+
+use crate::calls::admission::Class;
+use crate::calls::frame::{FrameError, Item};
+use crate::calls::routes::Routes;
+use crate::calls::stream::{Incoming, Outgoing, StreamError};
+use crate::calls::{admission, frame};
+use crate::directory::NameStatus;
+use crate::link::connection::handle::Link;
+use crate::link::{ConnId, State};
+
+/// Request bodies up to this size, in bytes, are buffered until the response begins, so that the call can be retried.
+const MAX_BUFFERED: usize = 8 << 20;
+/// Timeout for opening a stream; with thousands of calls in flight the peer's limit may be reached.
+const OPEN: Duration = Duration::from_secs(1);
+/// Time in which the routing table is replaced after a link broke.
+const NEXT_TABLE: Duration = Duration::from_millis(50);
+/// Links tried for one call.
+const TRIES: usize = 4;
+/// Time beyond a round trip (but at least half of one) without an acknowledgement or response, after which a link is doubtful or a response
+/// late. A healthy link acknowledges within a round trip and some 25 ms.
+const HEDGE: Duration = Duration::from_millis(40);
+/// Largest request body that is hedged, in bytes.
+const MAX_HEDGED: usize = 16 << 10;
+/// If a call waited this long for a link, its refusal is delayed at random: by up to [`DELAY_PER_CALL`] for each call in flight to the datacenter,
+/// and [`MAX_DELAY`] at most.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+const DELAY_PER_CALL: Duration = Duration::from_millis(2);
+const MAX_DELAY: Duration = Duration::from_secs(1);
+/// Responses up to this size, in bytes, are read completely before they are returned.
+const MAX_READ_AHEAD: usize = 256 << 10;
+
+/// State of the link that carries a response, as an extension of it. Readers of long streams move to another link when this one drains.
+#[derive(Clone)]
+pub(crate) struct LinkState(pub(crate) watch::Receiver<State>);
+
+/// Result of a failed call over one link.
+enum Failure {
+    /// Nothing was sent: any call may be retried, with this rest of its body.
+    Unsent(ConnId, String, Option<Body>),
+    /// The link failed before the response: the call may have been executed.
+    Broken(ConnId, String),
+    /// Refused by this gateway.
+    Status(Status),
+}
+
+/// Forwards a call, and returns the response or an error. Never hangs: a datacenter without a link is refused at once, and one with silent
+/// links when they are given up.
+pub(crate) async fn call(
+    routes: &arc_swap::ArcSwap<Routes>,
+    own: &str,
+    request_limit: usize,
+    mut request: Request,
+) -> Response {
+    if !tracing::enabled!(tracing::Level::DEBUG) {
+        return attempt_all(routes, own, request_limit, request).await.unwrap_or_else(Status::into_http);
+    }
+    let start = Instant::now();
+    let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
+    let to = Meta::read(request.headers()).datacenter.unwrap_or_default();
+    let span = tracing::debug_span!(
+        "forward",
+        trace = %trace.id(),
+        span = %trace.span(),
+        method = request.uri().path(),
+        to
+    );
+    let result = attempt_all(routes, own, request_limit, request).instrument(span.clone()).await;
+    let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+    span.in_scope(|| match &result {
+        Ok(_) => tracing::debug!(ms, "forwarded call answered"),
+        Err(status) => tracing::debug!(ms, code = ?status.code(), why = status.message(), "cannot forward a call"),
+    });
+    result.unwrap_or_else(Status::into_http)
+}
+
+async fn attempt_all(
+    routes: &arc_swap::ArcSwap<Routes>,
+    own: &str,
+    request_limit: usize,
+    request: Request,
+) -> Result<Response, Status> {
+    let (parts, body) = request.into_parts();
+    let class = admission::class(parts.uri.path())?;
+    let meta = Meta::read(&parts.headers);
+    let target = meta.datacenter.as_deref().unwrap_or(own);
+    if target == own {
+        return Err(Reason::Invalid.status("this call is for the gateway's own datacenter: send it to a server"));
+    }
+    admission::hops(&meta)?;
+    let until = admission::time_limit(class.kind, &parts.headers).map(|limit| Instant::now() + limit);
+    let permit = {
+        let table = routes.load();
+        match table.known(target) {
+            NameStatus::No | NameStatus::Left => return Err(Reason::NoPath.status(rejection::NO_PATH)),
+            NameStatus::Yes => {}
+        }
+        table.permit(target).ok_or_else(|| {
+            // The label `why` has been in use since the first release.
+            let labels = [
+                ("datacenter", target.to_owned()),
+                ("limit", "calls_out".to_owned()),
+                ("why", "overloaded".to_owned()),
+            ];
+            metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
+            Reason::Overloaded.status(format!(
+                "{target} has reached the limit \"calls_out\" of this gateway: too many calls to {target} are in flight"
+            ))
+        })?
+    };
+    {
+        let table = routes.load();
+        let now = std::time::Instant::now();
+        if table.pick(target, &[]).is_none() && table.wait_for_link(now, target).is_none() {
+            return Err(table.unreachable(now, target));
+        }
+    }
+    // The servers recognise a retried write by this key.
+    let name = (class.kind == Kind::Write).then(|| meta.call.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
+    let keyed = name.map(|name| (name, Instant::now()));
+    frame::request_head(parts.uri.path(), &parts.headers)
+        .map_err(|error| Reason::TooLarge.status(error.to_string()))?;
+    let (kept, rest) = within(until, buffer_body(body)).await.ok_or_else(|| deadline_exceeded(target))??;
+    if kept.iter().map(Bytes::len).sum::<usize>() > request_limit {
+        return Err(
+            Reason::TooLarge.status(format!("the request is too large to forward: {request_limit} bytes are allowed"))
+        );
+    }
+    let waits = meta.min_index > 0;
+    let (sent, begun) = (AtomicUsize::new(0), Arc::default());
+    let call = OutboundCall { target, parts: &parts, keyed, sent, kept, request_limit, class, waits, begun };
+    let first = Box::pin(first_response(routes, &call, rest));
+    let begun = Instant::now();
+    let outcome = match within(until, first).await {
+        Some(outcome) => outcome,
+        None => Err(deadline_exceeded(target)),
+    };
+    if outcome.as_ref().is_err_and(|status| Reason::of(status) == Reason::Unreachable) && begun.elapsed() >= LONG_WAIT {
+        // All calls that waited for a link fail at once. Spread them, so that local calls are not delayed by hundreds of refusals.
+        let crowd = DELAY_PER_CALL * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
+        let pause = crowd.min(MAX_DELAY).mul_f64(rand::random_range(0.0..1.0));
+        let _ = within(until, tokio::time::sleep(pause)).await;
+    }
+    let mut answer = outcome.map_err(|status| call.or_uncertain(status))?;
+    answer.until = until;
+    answer.permit = Some(permit);
+    Ok(answer.into_response())
+}
+
+/// A call to be forwarded.
+struct OutboundCall<'a> {
+    target: &'a str,
+    parts: &'a http::request::Parts,
+    /// Idempotency key of a write, and when the write arrived.
+    keyed: Option<(IdempotencyKey, Instant)>,
+    /// Number of links on which a write was sent and not refused.
+    sent: AtomicUsize,
+    kept: Vec<Bytes>,
+    request_limit: usize,
+    class: Class,
+    /// Whether it is a blocking query, for which a late response is normal.
+    waits: bool,
+    /// Whether a response has begun.
+    begun: Arc<AtomicBool>,
+}
+
+impl OutboundCall<'_> {
+    /// For calls that may be hedged when late: whether the response has begun. Large requests are not sent twice.
+    fn late(&self) -> Option<Arc<AtomicBool>> {
+        let size: usize = self.kept.iter().map(Bytes::len).sum();
+        (!self.waits && size <= MAX_HEDGED).then(|| Arc::clone(&self.begun))
+    }
+}
+
+impl OutboundCall<'_> {
+    /// Encodes the head, with the current age of the idempotency key.
+    fn head(&self) -> Result<Bytes, FrameError> {
+        let Some((name, since)) = self.keyed else {
+            return frame::request_head(self.parts.uri.path(), &self.parts.headers);
+        };
+        let mut headers = self.parts.headers.clone();
+        headers.insert(CALL, name.aged(since.elapsed()).value());
+        frame::request_head(self.parts.uri.path(), &headers)
+    }
+
+    /// Turns an error into an uncertain outcome if the write was sent, and may have been executed.
+    fn or_uncertain(&self, status: Status) -> Status {
+        let silent = matches!(Reason::of(&status), Reason::Unreachable | Reason::Deadline);
+        if !silent || self.sent.load(Ordering::Relaxed) == 0 {
+            return status;
+        }
+        uncertain_outcome(&status)
+    }
+}
+
+/// Error for a write that may have been executed.
+fn uncertain_outcome(why: &Status) -> Status {
+    Reason::Doubtful.status(format!("{}; the write may or may not have happened", why.message()))
+}
+
+/// Returns the first response from any link. An idempotent call is hedged over another link as soon as its link falls silent. While all
+/// links are silent and none is known to be dead, it waits.
+async fn first_response(
+    routes: &arc_swap::ArcSwap<Routes>,
+    call: &OutboundCall<'_>,
+    mut rest: Option<Body>,
+) -> Result<ForwardedResponse, Status> {
+    let repeatable = (call.class.repeatable || call.keyed.is_some()) && rest.is_none();
+    let target = call.target;
+    let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
+    let mut attempts_in_flight = FuturesUnordered::new();
+    let (mut tried, mut attempts, mut is_table_new) = (Vec::new(), 0, false);
+    let mut doubts: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
+    loop {
+        if attempts_in_flight.is_empty() {
+            if attempts >= TRIES {
+                return Err(unreachable());
+            }
+            let table = routes.load_full();
+            let Some(link) = table.pick(target, &tried) else {
+                let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
+                    // A link that broke just now may still be in this table: the next one says whether to wait for another.
+                    let may_be_old = !tried.is_empty() && !is_table_new;
+                    if may_be_old && tokio::time::timeout(NEXT_TABLE, table.replaced()).await.is_ok() {
+                        is_table_new = true;
+                        continue;
+                    }
+                    return Err(unreachable());
+                };
+                table.request_link(target);
+                // If it times out, the next round finds no reason to wait.
+                let _ = tokio::time::timeout(wait, table.replaced()).await;
+                tried.clear();
+                continue;
+            };
+            tried.push(link.id);
+            attempts += 1;
+            doubts = Box::pin(should_hedge(Arc::clone(&link), call.waits, call.late()));
+            attempts_in_flight.push(attempt(link, call, rest.take()));
+        }
+        let failure = tokio::select! {
+            Some(result) = attempts_in_flight.next() => match result {
+                Ok(answer) => {
+                    let Some(refusal) = answer.refusal() else { return Ok(answer) };
+                    let before = call.sent.fetch_sub(usize::from(call.keyed.is_some()), Ordering::Relaxed);
+                    if !attempts_in_flight.is_empty() {
+                        // The same call is in flight on another link, and may succeed there.
+                        continue;
+                    }
+                    // The write was also sent on a link that broke, so its outcome is unknown.
+                    return if before > 1 { Err(uncertain_outcome(&refusal)) } else { Ok(answer) };
+                }
+                Err(failure) => failure,
+            },
+            () = &mut doubts, if repeatable && attempts < TRIES => {
+                let table = routes.load_full();
+                match table.pick(target, &tried) {
+                    Some(link) => {
+                        tracing::debug!(datacenter = target, link = link.id, "hedging a call on another link");
+                        metrics::counter!("causeway_gateway_calls_hedged_total", "datacenter" => target.to_owned())
+                            .increment(1);
+                        tried.push(link.id);
+                        attempts += 1;
+                        doubts = Box::pin(should_hedge(Arc::clone(&link), call.waits, call.late()));
+                        attempts_in_flight.push(attempt(link, call, None));
+                    }
+                    // Hedge later: when there is another link, or this one works again.
+                    None => {
+                        let last = tried.last().and_then(|id| table.link(target, *id));
+                        let (waits, late) = (call.waits, call.late());
+                        doubts = Box::pin(async move {
+                            table.replaced().await;
+                            // If the link is still silent, it may have been replaced, and nothing will suspect it any more. If it works
+                            // again, the request or response may have been lost, which QUIC notices late.
+                            if let Some(link) = last.filter(|link| !link.is_doubted()) {
+                                should_hedge(link, waits, late).await;
+                            }
+                        });
+                    }
+                }
+                continue;
+            }
+        };
+        let (link, why, again) = match failure {
+            Failure::Unsent(link, why, body) => {
+                rest = body;
+                (link, why, true)
+            }
+            Failure::Broken(link, why) => (link, why, repeatable),
+            Failure::Status(status) => return Err(status),
+        };
+        tracing::debug!(datacenter = target, link, again, why, "a link gave no answer to a call");
+        metrics::counter!("causeway_gateway_call_failures_total", "datacenter" => target.to_owned()).increment(1);
+        if !again {
+            return Err(unreachable());
+        }
+    }
+}
+
+/// Completes when the call should be hedged: the link may be broken, or the response is late (`late`) and there is credit. `waits`: only
+/// when the link is suspected.
+async fn should_hedge(link: Arc<Link>, waits: bool, late: Option<Arc<AtomicBool>>) {
+    let mut state = link.watch();
+    let suspected = at_least(&mut state, State::Suspected);
+    if waits {
+        return suspected.await;
+    }
+    let doubted = link.doubted.notified();
+    let before = link.conn.progress();
+    let silence = async {
+        let rtt = link.conn.rtt();
+        tokio::time::sleep((rtt * 3 / 2).max(rtt + HEDGE)).await;
+        if link.conn.progress() == before {
+            link.doubt(before);
+        } else if late.is_none_or(|begun| begun.load(Ordering::Relaxed)) || !link.take_hedge() {
+            // The link works. Either the other datacenter is slow, or the response was lost, which QUIC detects by timers only if nothing
+            // follows it.
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        () = suspected => {}
+        () = doubted => {}
+        () = silence => {}
+    }
+}
+
+fn deadline_exceeded(target: &str) -> Status {
+    Reason::Deadline.status(format!("no answer from {target} before the deadline"))
+}
+
+async fn within<T>(until: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+    match until {
+        Some(until) => tokio::time::timeout_at(until, future).await.ok(),
+        None => Some(future.await),
+    }
+}
+
+/// Buffers a request body up to [`MAX_BUFFERED`]; returns the rest of a longer one.
+async fn buffer_body(mut body: Body) -> Result<(Vec<Bytes>, Option<Body>), Status> {
+    let (mut kept, mut size) = (Vec::new(), 0);
+    while !body.is_end_stream() {
+        match body.frame().await {
+            None => break,
+            Some(Err(status)) => return Err(status),
+            Some(Ok(frame)) => {
+                if let Ok(data) = frame.into_data() {
+                    size += data.len();
+                    kept.push(data);
+                }
+            }
+        }
+        if size > MAX_BUFFERED {
+            return Ok((kept, Some(body)));
+        }
+    }
+    Ok((kept, None))
+}
+
+/// Sends the buffered part of a request, then the rest.
+async fn send(mut out: Outgoing, mut first: Vec<Bytes>, rest: Option<Body>, mut allowed: usize) {
+    if out.write(&mut first).await.is_err() {
+        return;
+    }
+    if let Some(mut body) = rest {
+        while let Some(frame) = body.frame().await {
+            let Ok(frame) = frame else { return };
+            let Ok(data) = frame.into_data() else { continue };
+            let Some(left) = allowed.checked_sub(data.len()) else { return };
+            allowed = left;
+            if out.write(&mut frame::data(data)).await.is_err() {
+                return;
+            }
+        }
+    }
+    out.finish();
+}
+
+async fn at_least(state: &mut watch::Receiver<State>, level: State) {
+    // An error means that the link is closed.
+    let _ = state.wait_for(|s| *s >= level).await;
+}
+
+async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -> Result<ForwardedResponse, Failure> {
+    let mut state = link.watch();
+    let opened = tokio::select! {
+        opened = tokio::time::timeout(OPEN, link.conn.open_bi()) => opened,
+        () = at_least(&mut state, State::Suspected) => {
+            return Err(Failure::Unsent(link.id, "link suspected".to_owned(), rest));
+        }
+    };
+    let (out, incoming) = match opened {
+        Err(_) => return Err(Failure::Unsent(link.id, "cannot open a stream".to_owned(), rest)),
+        Ok(Err(why)) => return Err(Failure::Unsent(link.id, why, rest)),
+        Ok(Ok((out, incoming))) => {
+            let traffic = &link.traffic;
+            (Outgoing::new(out, call.class.priority, Arc::clone(traffic)), Incoming::new(incoming, Arc::clone(traffic)))
+        }
+    };
+    let head = call.head().map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
+    call.sent.fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
+    let mut first = vec![head];
+    first.extend(call.kept.iter().flat_map(|piece| frame::data(piece.clone())));
+    let size: usize = call.kept.iter().map(Bytes::len).sum();
+    let sending = send(out, first, rest, call.request_limit.saturating_sub(size));
+    let id = link.id;
+    let mut answer = ForwardedResponse {
+        incoming,
+        sending: Some(Box::pin(sending)),
+        state,
+        until: None,
+        permit: None,
+        stage: Stage::Head,
+        head: None,
+        ready: VecDeque::new(),
+        _busy: InFlightCall::new(link),
+    };
+    let broken = |why| match why {
+        ResponseError::Link(why) => Failure::Broken(id, why),
+        ResponseError::Frame(why) => Failure::Status(Reason::Internal.status(why)),
+    };
+    let head = answer.next_item().await.map_err(broken)?;
+    call.begun.store(true, Ordering::Relaxed);
+    match head {
+        Some(Item::Head { status, headers, .. }) => {
+            let status = http::StatusCode::from_u16(status).map_err(|_| {
+                Failure::Status(Reason::Internal.status("the other gateway sent an impossible HTTP status"))
+            })?;
+            answer.stage = if headers.contains_key(Status::GRPC_STATUS) { Stage::Over } else { Stage::Body };
+            answer.head = Some((status, headers));
+        }
+        _ => return Err(Failure::Status(Reason::Internal.status("the other gateway sent no response headers"))),
+    }
+    // Short responses are read completely first, so that the call can still be retried without the caller noticing.
+    let mut size = 0;
+    while call.class.kind != Kind::Stream && answer.stage != Stage::Over && size < MAX_READ_AHEAD {
+        match answer.next_item().await.map_err(broken)? {
+            Some(Item::Data(data)) => {
+                size += data.len();
+                answer.ready.push_back(Item::Data(data));
+            }
+            Some(item) => {
+                answer.ready.push_back(item);
+                break;
+            }
+            None => return Err(Failure::Broken(id, "the response is incomplete".to_owned())),
+        }
+    }
+    Ok(answer)
+}
+
+/// Counts a call as in flight on its link until it is dropped.
+struct InFlightCall(Arc<Link>);
+
+impl InFlightCall {
+    fn new(link: Arc<Link>) -> Self {
+        link.busy.fetch_add(1, Ordering::Relaxed);
+        link.count_call();
+        Self(link)
+    }
+}
+
+impl Drop for InFlightCall {
+    fn drop(&mut self) {
+        self.0.busy.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+enum ResponseError {
+    Link(String),
+    Frame(String),
+}
+
+#[derive(PartialEq)]
+enum Stage {
+    Head,
+    Body,
+    /// The status was in the head or has been returned.
+    Over,
+}
+
+/// A response in progress. Dropping it early cancels the call at the other datacenter.
+struct ForwardedResponse {
+    incoming: Incoming,
+    sending: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    state: watch::Receiver<State>,
+    until: Option<Instant>,
+    permit: Option<OwnedSemaphorePermit>,
+    stage: Stage,
+    head: Option<(http::StatusCode, HeaderMap)>,
+    /// Items received in advance.
+    ready: VecDeque<Item>,
+    _busy: InFlightCall,
+}
+
+impl ForwardedResponse {
+    /// Error of the other datacenter if it did not execute the call: overloaded, or no server available.
+    fn refusal(&self) -> Option<Status> {
+        let (_, headers) = self.head.as_ref().filter(|_| self.stage == Stage::Over)?;
+        let away =
+            |status: &Status| matches!(Reason::of(status), Reason::Overloaded | Reason::Unreachable | Reason::Draining);
+        Status::from_header_map(headers).filter(away)
+    }
+
+    /// Reads the next item, while the request may still be being sent.
+    async fn next_item(&mut self) -> Result<Option<Item>, ResponseError> {
+        let Self { incoming, sending, state, .. } = self;
+        loop {
+            let sent = async {
+                match sending.as_mut() {
+                    Some(sending) => sending.await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                item = incoming.next() => return item.map_err(|cut| match cut {
+                    StreamError::Reset | StreamError::Link(_) => ResponseError::Link(cut.to_string()),
+                    StreamError::Frame(_) => ResponseError::Frame(cut.to_string()),
+                }),
+                () = sent => *sending = None,
+                () = at_least(state, State::Lost) => return Err(ResponseError::Link("link lost".to_owned())),
+            }
+        }
+    }
+
+    async fn next_frame(mut self) -> Option<(Result<Frame<Bytes>, Status>, Self)> {
+        let until = self.until;
+        let next = match self.ready.pop_front() {
+            Some(item) => Some(Ok(Some(item))),
+            None => within(until, self.next_item()).await,
+        };
+        let frame = match next {
+            None => error_trailers(&deadline_exceeded("the other datacenter")),
+            Some(Ok(Some(Item::Data(data)))) => return Some((Ok(Frame::data(data)), self)),
+            Some(Ok(Some(Item::Trailers(trailers)))) => Frame::trailers(trailers),
+            Some(Ok(None)) if self.stage == Stage::Over => return None,
+            Some(Ok(None)) => error_trailers(&Reason::Unreachable.status("the response is incomplete")),
+            Some(Ok(Some(Item::Head { .. }))) => error_trailers(&Reason::Internal.status("the response has two heads")),
+            Some(Err(ResponseError::Link(why))) => error_trailers(&Reason::Unreachable.status(why)),
+            Some(Err(ResponseError::Frame(why))) => error_trailers(&Reason::Internal.status(why)),
+        };
+        self.stage = Stage::Over;
+        Some((Ok(frame), self))
+    }
+
+    fn into_response(mut self) -> Response {
+        let (status, headers) = self.head.take().unwrap_or_default();
+        let over = self.stage == Stage::Over;
+        let link = LinkState(self.state.clone());
+        let stream = futures::stream::unfold(Some(self), |answer| async move {
+            let answer = answer?;
+            let (frame, answer) = Box::pin(answer.next_frame()).await?;
+            // Trailers are the last frame.
+            let more = answer.stage != Stage::Over;
+            Some((frame, more.then_some(answer)))
+        });
+        let body = if over { Body::empty() } else { Body::new(StreamBody::new(stream)) };
+        let mut response = http::Response::new(body);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
+        response.extensions_mut().insert(link);
+        response
+    }
+}
+
+/// Trailers with an error, for a response that has begun.
+fn error_trailers(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    // Fails only for a message that is not valid in a header; gRPC then reports a missing status, which is an error too.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
+}

@@ -7,13 +7,13 @@
 //! Loops are impossible: the request lists all datacenters passed, none of which may be the next hop, and [`MAX_PASSED`] limits their
 //! number.
 
-pub(crate) mod driver;
 pub mod explain;
 pub(crate) mod introductions;
 #[cfg(test)]
 mod middle_tests;
 pub(crate) mod outages;
 pub mod selection;
+pub(crate) mod streams;
 
 use bytes::Bytes;
 use causeway_proto::name;

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::calls::siblings::Sibling;
 use crate::directory::path::{DirectLink, Topology};
 use crate::directory::{NameStatus, path};
-use crate::link::driver::handle::{Link, LinkEvent};
+use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
 

@@ -4,7 +4,7 @@
 //! sibling's `gateway.lan_port` as a server does, so a sibling of an earlier release serves all but relayed links too. Each request is marked,
 //! and a marked request is never passed on again: outdated reports cannot cause a loop.
 
-pub(crate) mod driver;
+pub(crate) mod client;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

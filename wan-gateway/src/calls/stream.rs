@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::frame::{Decoder, FrameError, Item};
 use crate::transport::ReadError;
-use crate::transport::driver::{RecvHalf, SendHalf};
+use crate::transport::connection::{RecvHalf, SendHalf};
 use crate::transport::traffic::Traffic;
 
 /// Error while reading a call.

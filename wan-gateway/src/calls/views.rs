@@ -1,12 +1,12 @@
 //! Shares views of other datacenters: however many subscribers a remote topic has here, one stream crosses the WAN.
 //!
-//! [`driver`] follows the remote stream; [`topic`] keeps its last snapshot and the changes since; subscribers receive these from memory, at
+//! [`multiplexer`] follows the remote stream; [`topic`] keeps its last snapshot and the changes since; subscribers receive these from memory, at
 //! their own pace. Events are kept as bytes: [`wire`] reads only heartbeats, and where a snapshot begins and ends. A subscriber has a
 //! position instead of a queue, so a slow one costs nothing.
 
-pub(crate) mod driver;
 mod freshness;
 mod last_known;
+pub(crate) mod multiplexer;
 mod token;
 pub mod topic;
 pub mod wire;

@@ -1,6 +1,6 @@
 //! Connectivity checks: names, UDP, TCP, proxy, MTU, membership, certificate and clock, each with a result and advice. Changes nothing.
 
-pub(crate) mod driver;
+pub(crate) mod probes;
 pub(crate) mod wire;
 
 use std::collections::BTreeSet;
@@ -486,7 +486,7 @@ mod tests {
     use causeway_proto::federation::v1::{Gateway, GatewayRecord};
 
     use super::*;
-    use crate::transport::dial::is_private;
+    use crate::transport::happy_eyeballs::is_private;
 
     #[test]
     fn an_old_peer_and_an_address_of_our_own_are_told_from_a_firewall_and_a_stopped_gateway() {

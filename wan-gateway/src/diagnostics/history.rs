@@ -1,6 +1,6 @@
 //! History of the links to other datacenters, for operators. Read only: no decision depends on it.
 
-pub(crate) mod driver;
+pub(crate) mod recorder;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};

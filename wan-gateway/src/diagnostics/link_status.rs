@@ -1,6 +1,6 @@
 //! Status of links, and history of their transports, for operators. Read only: no decision depends on it.
 
-pub(crate) mod driver;
+pub(crate) mod collector;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Limits how often the summary of our catalog is gossiped.
 
-pub(crate) mod driver;
+pub(crate) mod follower;
 
 use std::time::{Duration, Instant};
 

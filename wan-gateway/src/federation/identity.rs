@@ -15,7 +15,7 @@
 //! If clocks are wrong, a valid proof may look expired or premature. Then the verifying gateway asks for a proof that contains its random
 //! number ([`Presence`]), which is fresh regardless of clocks.
 
-pub(crate) mod driver;
+pub(crate) mod persistence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -2,12 +2,12 @@
 //!
 //! The token ([`token`]) holds addresses, the authority's fingerprint, the datacenter's name and a one-time secret. The new datacenter
 //! generates its keys and has them signed by a gateway, over QUIC, TCP or an HTTP proxy, whichever answers first. It needs no certificate
-//! for that, since [`causeway_certs::link::join::JOIN_ALPN`] serves nothing else. Token records ([`token_record`]) are stored by the
+//! for that, since [`causeway_certs::tls_config::join::JOIN_ALPN`] serves nothing else. Token records ([`token_record`]) are stored by the
 //! servers of the issuing datacenter, so that any gateway there with the authority's key can redeem one. Neither a restart, a lost response
 //! nor simultaneous requests can admit two datacenters with one token. Expiry is checked by the issuing gateway's clock.
 
 mod attempt_limit;
-pub(crate) mod driver;
+pub(crate) mod service;
 #[cfg(test)]
 mod simulation;
 pub mod token;
@@ -16,7 +16,7 @@ mod wire;
 
 use std::time::Duration;
 
-pub use driver::redeem::{Keys, redeem, redeem_through};
+pub use service::redeem::{Keys, redeem, redeem_through};
 pub use token::{Purpose, Token};
 pub use wire::{Kind, Refusal};
 

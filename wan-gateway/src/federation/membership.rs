@@ -9,7 +9,7 @@
 //! releases ignore that time, but verify and forward the rest of the notice. Of two notices with the same version, the one with the later
 //! time counts, so that such copies replace nothing. If the removal was a mistake, an operator may restore the previous time ([`Bound`]).
 
-pub(crate) mod driver;
+pub(crate) mod persistence;
 
 use std::collections::{BTreeMap, BTreeSet};
 

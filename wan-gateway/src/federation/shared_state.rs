@@ -4,9 +4,9 @@
 //! Servers keep users away from these keys. Every server and gateway can change them, as could users of earlier releases, so join tokens
 //! and removals are sealed or signed with the authority's key.
 
-pub(crate) mod driver;
+pub(crate) mod store;
 
-pub use driver::SharedState;
+pub use store::SharedState;
 
 /// Prefix of the keys.
 pub const ROOT: &str = causeway_proto::name::FEDERATION_PREFIX;

@@ -228,7 +228,7 @@ impl RecordSigner {
 #[allow(clippy::disallowed_methods, reason = "makes certificates, and reads the clock")]
 mod tests {
     use causeway_certs::material::Material;
-    use causeway_certs::tls::issue_for_dev;
+    use causeway_certs::tls_command::issue_for_dev;
 
     use super::*;
 

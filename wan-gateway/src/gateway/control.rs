@@ -2,7 +2,7 @@
 //!
 //! Its pure parts are public for `tests/federation`, which simulates gateways together with everything else.
 
-pub(crate) mod driver;
+pub(crate) mod event_loop;
 pub mod gossip;
 pub(crate) mod log_limiter;
 pub mod peer_sync;

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io;
 
 use causeway_certs::issue_time::BeforeReadmission;
-use causeway_certs::link::join::UnexpectedIssuer;
+use causeway_certs::tls_config::join::UnexpectedIssuer;
 use causeway_certs::verify::InvalidTime;
 use quinn::ConnectionError;
 use rustls::{AlertDescription, CertificateError};

@@ -3,7 +3,7 @@
 //! File size, number of files and queued records are limited. Whole records beyond that are dropped; a connection never waits for its
 //! trace.
 
-pub(crate) mod driver;
+pub(crate) mod writer;
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
 //! The QUIC endpoint, connection settings, and addresses that several gateways share.
 
-pub(crate) mod driver;
+pub(crate) mod endpoint;
 pub(crate) mod lan;
 pub(crate) mod server_id;
 pub(crate) mod socket;

@@ -4,7 +4,7 @@
 //! accepting end on channel [`ACCEPTOR`]. HTTP/2 handles streams, their flow control and resets. A frame has a channel (1 byte), a length
 //! (3 bytes, big endian) and a payload.
 
-pub(crate) mod driver;
+pub(crate) mod connection;
 
 /// Channel of the HTTP/2 connection whose client dialled.
 pub(crate) const DIALLER: u8 = 0;

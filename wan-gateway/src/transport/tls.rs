@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use causeway_certs::authority::CurrentAuthority;
-use causeway_certs::link;
 use causeway_certs::material::Material;
+use causeway_certs::tls_config;
 use causeway_proto::peer::{Identity, Role};
 use rustls_pki_types::CertificateDer;
 
@@ -36,8 +36,8 @@ impl Tls {
 
     pub(crate) fn server(&self) -> Arc<rustls::ServerConfig> {
         match &self.authority {
-            Some(authority) => causeway_certs::link::join::wan_server(&self.material, authority),
-            None => link::wan_server(&self.material),
+            Some(authority) => causeway_certs::tls_config::join::wan_server(&self.material, authority),
+            None => tls_config::wan_server(&self.material),
         }
     }
 
@@ -50,7 +50,7 @@ impl Tls {
 
     /// Client configuration for a dial. `expect`: the datacenter that must answer, if known.
     pub(crate) fn client(&self, expect: Option<&str>) -> Arc<rustls::ClientConfig> {
-        link::wan_client(&self.material, expect)
+        tls_config::wan_client(&self.material, expect)
     }
 
     /// Server configuration for QUIC: links, connections for flows, and tunnels of our own datacenter.
@@ -73,7 +73,7 @@ impl Tls {
         let mut config = self.server().as_ref().clone();
         config.alpn_protocols = vec![TCP_ALPN.to_vec(), FLOWS_ALPN.to_vec()];
         if self.authority.is_some() {
-            config.alpn_protocols.push(causeway_certs::link::join::JOIN_ALPN.to_vec());
+            config.alpn_protocols.push(causeway_certs::tls_config::join::JOIN_ALPN.to_vec());
         }
         Arc::new(config)
     }
@@ -92,7 +92,7 @@ impl Tls {
 
     /// Server configuration for a relayed link.
     pub(crate) fn relay_server(&self) -> Arc<rustls::ServerConfig> {
-        let mut config = link::wan_server(&self.material).as_ref().clone();
+        let mut config = tls_config::wan_server(&self.material).as_ref().clone();
         config.alpn_protocols = vec![RELAY_ALPN.to_vec()];
         Arc::new(config)
     }
@@ -112,6 +112,6 @@ impl Tls {
 
     /// Identities in a peer's certificate.
     pub(crate) fn identities(&self, chain: &[CertificateDer<'_>]) -> Vec<Identity> {
-        link::peer_identities(chain, &self.domain)
+        tls_config::peer_identities(chain, &self.domain)
     }
 }

@@ -23,7 +23,7 @@ async fn both_ways(one: &Site, two: &Site) {
 
 /// Opens a flow to a datacenter, whose service sends back what it gets.
 async fn flow(from: &Site, to: &str) -> Result<(), String> {
-    let flow = from.door().call(request(causeway_proto::flow::OPEN, to, "select 1")).await.unwrap();
+    let flow = from.door().call(request(causeway_proto::tunnel::OPEN, to, "select 1")).await.unwrap();
     let refusal = format!("{:?}", flow.headers().get("grpc-message"));
     let answer = flow.into_body().collect().await.map_err(|broken| broken.to_string())?;
     if answer.to_bytes() == "select 1" { Ok(()) } else { Err(refusal) }

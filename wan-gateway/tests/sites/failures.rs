@@ -127,7 +127,7 @@ async fn who_does_not_belong_is_refused() {
 async fn nonsense_on_streams_does_no_harm() {
     let (federation, _wan, one, two) = one_link().await;
     // A gateway with a valid certificate that sends garbage.
-    let tls = causeway_certs::link::wan_client(&federation.material("dc1"), Some("dc2"));
+    let tls = causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2"));
     let client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let dial = async || endpoint.connect_with(client.clone(), two.addr(), "gateway.dc2.consul").unwrap().await.unwrap();
@@ -157,7 +157,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
     let (federation, one, two) = linked_pair().await;
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let client = |tls| quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
-    let good = client(causeway_certs::link::wan_client(&federation.material("dc1"), Some("dc2")));
+    let good = client(causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2")));
     let conn = endpoint.connect_with(good, two.addr(), "gateway.dc2.consul").unwrap().await.unwrap();
     let mut held = Vec::new();
     // QUIC's stream limit holds up the next stream.
@@ -179,7 +179,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
     }
     // The clients run on a thread of their own, so that their part of the handshakes does not delay the gateway.
     let stranger = Federation::new(&["dc1"]);
-    let bad = client(causeway_certs::link::wan_client(&stranger.material("dc1"), Some("dc2")));
+    let bad = client(causeway_certs::tls_config::wan_client(&stranger.material("dc1"), Some("dc2")));
     let to = two.addr();
     let storm = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -224,7 +224,7 @@ async fn handshakes_that_never_end_keep_no_other_address_out() {
         });
     }
     until("all places are taken", || opened.load(Ordering::SeqCst) >= 64).await;
-    let mut tls = causeway_certs::link::wan_client(&federation.material("dc1"), Some("dc2")).as_ref().clone();
+    let mut tls = causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2")).as_ref().clone();
     tls.alpn_protocols = vec![b"causeway-wan-tcp/1".to_vec()];
     let tls = tokio_rustls::TlsConnector::from(Arc::new(tls));
     let (mut done, mut refused) = (0, 0);

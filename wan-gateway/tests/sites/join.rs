@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use causeway_certs::authority::Authority;
-use causeway_certs::link::join::{client, pin};
-use causeway_certs::link::wan_client;
 use causeway_certs::material::{Files, Material};
+use causeway_certs::tls_config::join::{client, pin};
+use causeway_certs::tls_config::wan_client;
 use causeway_gateway::federation::join::{
     CreateError, JoinError, Keys, Purpose, Refusal, Secret, Token, redeem, redeem_through,
 };
@@ -319,7 +319,7 @@ async fn who_opens_tls_on_the_way_is_named_and_gets_no_secret() {
     let issuer = issuer(&federation).await;
     // The middlebox issues certificates for any name from its own authority and speaks any protocol.
     let other = Federation::new(&["a"]);
-    let mut config = causeway_certs::link::wan_server(&other.material("a")).as_ref().clone();
+    let mut config = causeway_certs::tls_config::wan_server(&other.material("a")).as_ref().clone();
     config.alpn_protocols.clear();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_certs::material::{Files, Material};
-use causeway_certs::tls::issue_for_dev;
+use causeway_certs::tls_command::issue_for_dev;
 use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
 use causeway_proto::catalog::SummaryReply;
 use causeway_proto::door::{Door, Request, Response};

@@ -67,13 +67,13 @@ impl Dialer {
 impl Peer {
     /// Connects to a gateway of the datacenter `to` and sends nothing yet.
     pub async fn dial(material: &Arc<Material>, datacenter: &str, to: &str, addr: SocketAddr) -> Self {
-        let tls = causeway_certs::link::wan_client(material, Some(to));
+        let tls = causeway_certs::tls_config::wan_client(material, Some(to));
         Self::dial_with(QuicClientConfig::try_from(tls).unwrap(), datacenter, to, addr).await
     }
 
     /// Connects for application flows.
     pub async fn dial_for_flows(material: &Arc<Material>, datacenter: &str, to: &str, addr: SocketAddr) -> Self {
-        let mut tls = causeway_certs::link::wan_client(material, Some(to)).as_ref().clone();
+        let mut tls = causeway_certs::tls_config::wan_client(material, Some(to)).as_ref().clone();
         tls.alpn_protocols = vec![b"causeway-flows/1".to_vec()];
         Self::dial_with(QuicClientConfig::try_from(Arc::new(tls)).unwrap(), datacenter, to, addr).await
     }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_certs::link::dns_server;
 use causeway_certs::material::{Files, Material};
+use causeway_certs::tls_config::dns_server;
 use futures::StreamExt;
 use hickory_net::h2::HttpsClientStream;
 use hickory_net::runtime::TokioRuntimeProvider;

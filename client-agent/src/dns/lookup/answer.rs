@@ -18,10 +18,10 @@ use super::question::{Zones, address_label};
 use super::recursor::{Connections, Dnssec};
 use crate::dns::config::Config;
 use crate::dns::message::reply::{Reply, Style, ede};
-use crate::reach::host::Kind;
-use crate::reach::{Addressing, Reach, UnknownTarget};
 use crate::service_ports;
 use crate::sync::VERSION_META;
+use crate::tunnel::host::Kind;
+use crate::tunnel::{Addressing, Reach, UnknownTarget};
 use crate::views::{NodeView, ServiceView, ViewError};
 use crate::wan_address::{node_address, service_address};
 

@@ -1,8 +1,8 @@
 //! Forwards queries for other zones to upstream resolvers, which are tried in order.
 
-mod driver;
+mod client;
 
-pub use driver::{Connections, ask};
+pub use client::{Connections, ask};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use rand::RngExt;
 use rand::seq::SliceRandom;

@@ -12,8 +12,8 @@ use super::question::{Question, parse};
 use super::recursor;
 use crate::dns::message::reply::{Reply, ede};
 use crate::failover::{Failover, FailoverQuery, Guard, Selection};
-use crate::reach::Reach;
-use crate::reach::host::{Host, Kind};
+use crate::tunnel::Reach;
+use crate::tunnel::host::{Host, Kind};
 use crate::views::{LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views};
 
 /// Maximum length of CNAME chains in this agent's zones (as in Consul).

@@ -4,7 +4,7 @@
 //! client address. At a limit, the connection that has been idle for the longest time is closed. A new connection is refused only if all
 //! others have queries in flight. UDP is not affected.
 
-pub(crate) mod driver;
+pub(crate) mod connections;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};

@@ -26,9 +26,9 @@ use crate::http::message::access::Access;
 use crate::http::message::params::Reads;
 use crate::http::web_ui::WebUi;
 use crate::metrics::Metrics;
-use crate::reach::Reach;
 use crate::registry::Local;
 use crate::registry::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
+use crate::tunnel::Reach;
 
 /// Failure of another part of the agent. The text is for the user, in Consul's words where Consul has them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -2,9 +2,9 @@
 //! ones, and at a client agent all of its own datacenter. Ten thousand clients that watch a service cost the servers as much as one.
 //!
 //! A response serves the clients that were waiting when it was requested. A later client may know a newer index, so the next request is
-//! made for it ([`driver`]).
+//! made for it ([`in_flight`]).
 
-pub(crate) mod driver;
+pub(crate) mod in_flight;
 
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::http::Context;
     use crate::http::testing::{Servers, context};
-    use crate::reach::{LocalPorts, Parts, Reach};
+    use crate::tunnel::{LocalPorts, Parts, Reach};
     use crate::views::{Limits, Views};
 
     /// Keys of a blocking read and of its stored response, for a client with this address.

@@ -15,10 +15,10 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 
 use super::coalesce::QueryKey;
-use super::coalesce::driver::{Coalescer, Next};
+use super::coalesce::in_flight::{Coalescer, Next};
 use super::endpoints::{BodyLimit, Endpoint, EndpointMatch, Right};
-use super::large_reads::driver::LargeReads;
-use super::last_answers::driver::LastAnswers;
+use super::large_reads::LargeReads;
+use super::last_answers::store::LastAnswers;
 use super::request_body::{self, RequestBody};
 use crate::acl::{AclError, Acls};
 use crate::http::call::backend::Context;

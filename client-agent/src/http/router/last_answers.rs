@@ -3,7 +3,7 @@
 //! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data but count errors, and some exit after a
 //! few. Reads that must be current are refused at once.
 
-pub(crate) mod driver;
+pub(crate) mod store;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

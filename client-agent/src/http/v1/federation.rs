@@ -254,7 +254,7 @@ pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let wanted = Some(call.rest.clone()).filter(|name| !name.is_empty());
-    let listed = call.ctx.reach.as_ref().map(crate::reach::Reach::list).unwrap_or_default();
+    let listed = call.ctx.reach.as_ref().map(crate::tunnel::Reach::list).unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let connections = connections::findings(own, &listed, wanted.as_deref());
     let look = async {

@@ -3,7 +3,7 @@
 //! Reads get the responses of a Consul without proxies, gateways and intentions. Requests that would change or need a mesh are refused by
 //! name.
 
-mod driver;
+mod root;
 
 use causeway_proto::access::Access;
 use causeway_proto::meta::AnswerMeta;
@@ -11,7 +11,7 @@ use http::Method;
 use serde::Serialize;
 use serde_json::json;
 
-use self::driver::root;
+use self::root::root;
 use crate::http::call::{Call, headed};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;

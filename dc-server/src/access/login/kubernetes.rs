@@ -1,5 +1,5 @@
 //! Auth methods of type `kubernetes`: the cluster's API names the service account of a token, and Consul's annotation may
-//! override its name. Pure; [`super::driver`] sends the requests.
+//! override its name. Pure; [`super::remote_keys`] sends the requests.
 
 use std::collections::BTreeMap;
 

@@ -19,10 +19,10 @@ use super::membership::{self, Gossip};
 use super::runtime::{self, Process, between};
 use super::steps::Recorder;
 use super::{FOUNDERS, SLOTS};
-use crate::consensus::driver::{Consensus, Leadership, Parts, Settings};
 use crate::consensus::log::Options;
 use crate::consensus::machine::Machine;
 use crate::consensus::network::{Addresses, Doors};
+use crate::consensus::node::{Consensus, Leadership, Parts, Settings};
 use crate::store::Store;
 
 /// A running server.

@@ -11,7 +11,7 @@ use super::runtime::between;
 use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
 use crate::feature;
-use crate::leader::peers::driver::{change, configuration};
+use crate::leader::peers::membership::{change, configuration};
 use crate::leader::peers::{Candidate, Rules, Tracker};
 
 /// Timeout for a change of the configuration.

@@ -17,7 +17,7 @@ use tonic::body::Body;
 
 use super::disk::Log;
 use crate::access::frame::message;
-use crate::consensus::driver::Consensus;
+use crate::consensus::node::Consensus;
 use crate::consensus::types::{LogId, log_id_out, vote_out};
 
 /// More than any Raft ID in a simulation.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use causeway_certs::material::Material;
-use causeway_certs::tls::issue_for_dev;
+use causeway_certs::tls_command::issue_for_dev;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};

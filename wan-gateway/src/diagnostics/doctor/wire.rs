@@ -1,7 +1,7 @@
 //! Encodes findings for another datacenter.
 
 use super::{CheckResult, Finding};
-use crate::link::driver::message::{Report, ReportedFinding};
+use crate::link::connection::message::{Report, ReportedFinding};
 
 /// Most findings in a report.
 const MAX: usize = 256;

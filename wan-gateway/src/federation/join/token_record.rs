@@ -98,7 +98,7 @@ pub(crate) fn is_for_gateway(secret: &[u8]) -> bool {
 
 /// Hash by which a secret is stored.
 pub fn hash(secret: &[u8]) -> [u8; 32] {
-    causeway_certs::link::join::pin(secret)
+    causeway_certs::tls_config::join::pin(secret)
 }
 
 /// Prefix of all entries.

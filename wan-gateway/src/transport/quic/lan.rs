@@ -6,7 +6,7 @@
 //!
 //! QUIC sees such a client under a virtual address ([`Via`]), which leads back into the tunnel.
 
-pub(crate) mod driver;
+pub(crate) mod forwarder;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};

@@ -4,7 +4,7 @@
 //! much as decrypting it. So during such a transfer the socket is read at intervals, as network cards moderate their interrupts. The peer
 //! gets one acknowledgement for each interval, and so wakes up as seldom.
 
-pub(crate) mod driver;
+pub(crate) mod io;
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
 //! `/v1/agent/host`: facts about the machine, for Consul's debugging tools.
 
-pub(super) mod driver;
+pub(super) mod collect;
 
 use serde::Serialize;
 
@@ -235,7 +235,7 @@ impl Machine {
 
 pub(crate) async fn show(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
-    let machine = driver::look().await;
+    let machine = collect::look().await;
     call.json(&machine.shown(&call.ctx.info.host_name))
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::http::call::backend::Finding;
-use crate::reach::ListenerStatus;
+use crate::tunnel::ListenerStatus;
 
 /// One finding for each datacenter that programs of this machine connect to, or only for the one in `wanted`.
 pub(super) fn findings(own: &str, listed: &[ListenerStatus], wanted: Option<&str>) -> Vec<Finding> {
@@ -37,8 +37,8 @@ pub(super) fn findings(own: &str, listed: &[ListenerStatus], wanted: Option<&str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reach::host::{Host, Kind};
-    use crate::reach::{Counts, address};
+    use crate::tunnel::host::{Host, Kind};
+    use crate::tunnel::{Counts, address};
 
     #[test]
     fn a_port_that_cannot_be_had_is_found() {

@@ -7,8 +7,8 @@ use serde::Serialize;
 use crate::http::call::Call;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use crate::reach::ListenerStatus;
-use crate::reach::host::{Host, Kind};
+use crate::tunnel::ListenerStatus;
+use crate::tunnel::host::{Host, Kind};
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -63,6 +63,6 @@ impl From<ListenerStatus> for HostJson {
 }
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
-    let listed = call.ctx.reach.as_ref().map(crate::reach::Reach::list).unwrap_or_default();
+    let listed = call.ctx.reach.as_ref().map(crate::tunnel::Reach::list).unwrap_or_default();
     call.json(&listed.into_iter().map(HostJson::from).collect::<Vec<_>>())
 }

@@ -1,0 +1,121 @@
+//! Services that another datacenter may connect to, from the `exports` that its servers report.
+
+use std::collections::BTreeSet;
+
+use causeway_proto::imports::names;
+use causeway_proto::network::{self, Network};
+use causeway_proto::status::{ExportRule, ExportsReply};
+use causeway_proto::tunnel::CONNECT;
+
+/// Default limit of connections from one datacenter to a service, at each node that accepts them.
+const DEFAULT_FLOWS: usize = 10_000;
+
+/// Limits on a datacenter's connections to a service, at each node that accepts them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Connections from all its nodes.
+    pub flows: usize,
+    /// Connections from one of its nodes.
+    pub flows_per_client: usize,
+    /// New connections per second.
+    pub rate: usize,
+}
+
+/// Rules for services that are exported with `connect`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Grants(Vec<ExportRule>);
+
+impl Grants {
+    /// Reads the response of `Status.Exports`, which contains only the rules for the calling datacenter. Releases without
+    /// `connect` grant nothing.
+    pub fn of(reply: &ExportsReply) -> Self {
+        let connects = |rule: &&ExportRule| rule.operations.iter().any(|operation| operation == CONNECT);
+        Self(reply.rules.iter().filter(connects).cloned().collect())
+    }
+
+    fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
+        self.0.iter().filter(move |rule| names(&rule.services, service))
+    }
+
+    /// Whether connections to the service are allowed.
+    pub fn allow(&self, service: &str) -> bool {
+        self.rules_for(service).next().is_some()
+    }
+
+    /// Ports that are exported in addition to the service's own.
+    pub fn ports(&self, service: &str) -> BTreeSet<u16> {
+        self.rules_for(service).flat_map(|rule| &rule.ports).filter_map(|port| u16::try_from(*port).ok()).collect()
+    }
+
+    /// UDP ports that are exported with the service.
+    pub fn udp_ports(&self, service: &str) -> BTreeSet<u16> {
+        self.rules_for(service).flat_map(|rule| &rule.udp_ports).filter_map(|port| u16::try_from(*port).ok()).collect()
+    }
+
+    /// Networks in which instances of the service may be, although no agent confirms their address.
+    pub fn networks(&self, service: &str) -> Vec<Network> {
+        self.rules_for(service).flat_map(|rule| &rule.networks).filter_map(|text| network::parse(text)).collect()
+    }
+
+    /// Limits for the service. If several rules apply, the highest values count.
+    pub fn limits(&self, service: &str) -> Limits {
+        let most = |figure: fn(&ExportRule) -> u32, unset: usize| {
+            let of =
+                |rule| Some(figure(rule)).filter(|n| *n > 0).map_or(unset, |n| usize::try_from(n).unwrap_or(unset));
+            self.rules_for(service).map(of).max().unwrap_or(unset)
+        };
+        Limits {
+            flows: most(|rule| rule.flows, DEFAULT_FLOWS),
+            flows_per_client: most(|rule| rule.flows_per_client, usize::MAX),
+            rate: most(|rule| rule.rate, usize::MAX),
+        }
+    }
+
+    /// Whether the service expects the caller's address in a PROXY protocol header.
+    pub fn proxy_protocol(&self, service: &str) -> bool {
+        self.rules_for(service).any(|rule| rule.proxy_protocol)
+    }
+
+    /// Whether no service is granted.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rule(operations: &[&str], services: &[&str]) -> ExportRule {
+        ExportRule {
+            operations: operations.iter().map(|o| (*o).to_owned()).collect(),
+            services: services.iter().map(|s| (*s).to_owned()).collect(),
+            ..ExportRule::default()
+        }
+    }
+
+    #[test]
+    fn connections_are_granted_by_name_only() {
+        let rules = vec![rule(&["read", "write"], &["*"]), rule(&["read", "connect"], &["DB", "api-*"])];
+        let grants = Grants::of(&ExportsReply { open: true, rules, ..ExportsReply::default() });
+        assert!(grants.allow("db") && grants.allow("api-1") && !grants.allow("web") && !grants.is_empty());
+        let open = ExportsReply { open: true, ..ExportsReply::default() };
+        assert!(Grants::of(&open).is_empty(), "what may be read may not be connected to");
+    }
+
+    #[test]
+    fn rules_for_a_service_add_up() {
+        let galera = ExportRule { ports: vec![4567, 4568], flows: 200, rate: 7, ..rule(&["connect"], &["db"]) };
+        let all =
+            ExportRule { ports: vec![4444, 70_000], flows: 50, flows_per_client: 5, ..rule(&["connect"], &["*"]) };
+        let reads = ExportRule { ports: vec![22], ..rule(&["read"], &["*"]) };
+        let grants = Grants::of(&ExportsReply { rules: vec![galera, all, reads], ..ExportsReply::default() });
+        assert_eq!(grants.ports("db"), BTreeSet::from([4444, 4567, 4568]));
+        assert_eq!(grants.ports("web"), BTreeSet::from([4444]));
+        assert_eq!(grants.limits("db"), Limits { flows: 200, flows_per_client: usize::MAX, rate: usize::MAX });
+        assert_eq!(grants.limits("web"), Limits { flows: 50, flows_per_client: 5, rate: usize::MAX });
+        let limited = ExportRule { rate: 50, ..rule(&["connect"], &["db"]) };
+        let grants = Grants::of(&ExportsReply { rules: vec![limited], ..ExportsReply::default() });
+        assert_eq!(grants.limits("db").rate, 50);
+    }
+}

@@ -1,0 +1,104 @@
+//! Accepts connections of programs at virtual addresses and carries them to the other datacenter.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use causeway_proto::door::Door;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
+
+use super::channel::Channel;
+use super::dial::{Dial, Path};
+use super::end::{End, reset, tune};
+use super::metrics::Metrics;
+use super::{Inner, MAX_FLOWS, MAX_FLOWS_EACH, PAUSE, WINDOW};
+use crate::tunnel::flow::Flow;
+use crate::tunnel::frame::{FlowId, Frame, Target};
+use crate::tunnel::host::{Host, Kind};
+
+/// Accepts the connections of one listener.
+pub(super) struct AcceptLoop {
+    pub(super) inner: Arc<Inner>,
+    pub(super) host: Arc<Host>,
+    pub(super) port: u16,
+    pub(super) path: Arc<Path>,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl AcceptLoop {
+    pub(super) async fn run(self, listener: TcpListener) {
+        let this = Arc::new(self);
+        loop {
+            match causeway_certs::serve::accept(&listener).await {
+                Ok((socket, _)) => this.clone().take(socket),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection to another datacenter");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Carries a connection unless the limits are reached.
+    pub(super) fn take(self: Arc<Self>, socket: TcpStream) {
+        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_EACH, MAX_FLOWS) else {
+            let text = format!("this agent carries {MAX_FLOWS_EACH} connections to it, or {MAX_FLOWS} in all");
+            self.metrics.refuse("limit", text);
+            return reset(socket);
+        };
+        let tasks = self.inner.tasks.clone();
+        tasks.spawn(async move {
+            self.carry(socket).await;
+            drop(place);
+        });
+    }
+
+    /// The target of a new flow, and the gateway for it. `None`: refused and counted.
+    pub(super) fn target(&self, program: Option<SocketAddr>, udp: bool) -> Option<(Door, Target)> {
+        let (parts, host) = (&self.inner.parts, &self.host);
+        let Some(service) = self.inner.service_at_port(host, self.port, udp) else {
+            self.metrics.refuse("not-exported", format!("port {} is not exported any more", self.port));
+            return None;
+        };
+        let Some(door) = (parts.gateways)().into_iter().next() else {
+            self.metrics.refuse("no-gateway", "this datacenter has no gateway that answers".to_owned());
+            return None;
+        };
+        let target = Target {
+            service: service.to_string(),
+            port: u32::from(self.port),
+            from_node: parts.node.clone(),
+            node: if host.kind == Kind::Node { host.name.clone() } else { String::new() },
+            from_port: program.map_or(0, |addr| u32::from(addr.port())),
+            udp,
+        };
+        Some((door, target))
+    }
+
+    async fn carry(&self, socket: TcpStream) {
+        let (parts, host, program) = (&self.inner.parts, &self.host, socket.peer_addr().ok());
+        let Some((door, target)) = self.target(program, false) else { return reset(socket) };
+        tune(&socket);
+        let (mut flow, id) = (Flow::new(WINDOW), FlowId(rand::random()));
+        let first = Frame::Open(id, target.clone(), flow.open());
+        let channel = Channel::open(&door, &host.datacenter, &target.service, &first);
+        let (datacenter, path) = (host.datacenter.as_str().into(), self.path.clone());
+        let gateways = parts.gateways.clone();
+        let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };
+        self.metrics.begin();
+        let program = program.map(|addr| addr.to_string()).unwrap_or_default();
+        tracing::debug!(%host, port = self.port, program, "flow started");
+        let withdrawn = self.inner.stop.child_token();
+        let end = End {
+            flow,
+            channels,
+            accepted: false,
+            withdrawn,
+            is_connected: Arc::default(),
+            budget: self.inner.budgets.of(&host.datacenter),
+        };
+        let ended = Box::pin(end.run(socket, channel, &self.metrics)).await;
+        tracing::debug!(%host, port = self.port, program, ?ended, "flow ended");
+        self.metrics.end(&ended);
+    }
+}

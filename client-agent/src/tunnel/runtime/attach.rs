@@ -1,0 +1,181 @@
+//! Flows end beside their services: agents register with the gateways of their datacenter, which forward the streams. So a
+//! gateway can restart without losing flows.
+//!
+//! An agent registers with each gateway ([`tunnel::ATTACH`]). For each flow to its node it receives a ticket, and fetches the
+//! stream with it ([`tunnel::TAKE`]). The agent always dials, so it needs no port of its own. This is the gateway's side,
+//! [`super::offer`] the agent's.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::{Request, Response};
+use causeway_proto::member::Member;
+use causeway_proto::peer::Peer;
+use causeway_proto::rejection::Reason;
+use causeway_proto::tunnel;
+use futures::future::join_all;
+use http::HeaderMap;
+use http_body_util::BodyExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_util::future::FutureExt;
+use tokio_util::sync::CancellationToken;
+
+use super::channel::{Channel, outgoing_of};
+use super::tickets::{self, Ticket, message, unhex};
+use crate::tunnel::frame::Frame;
+
+/// Maximum number of tickets that an agent has not read yet.
+const TICKETS: usize = 64;
+/// Timeout for an agent to fetch a stream.
+const FETCH: Duration = Duration::from_secs(2);
+
+/// A stream that an agent has to fetch.
+struct PendingStream {
+    channel: Channel,
+    first: Frame,
+    /// Dropped when it is fetched.
+    _waits: oneshot::Sender<()>,
+}
+
+/// At a gateway: the registered agents, by the name of their node.
+#[derive(Default)]
+pub(super) struct FlowAgents {
+    agents: Mutex<HashMap<String, mpsc::Sender<Bytes>>>,
+    waiting: Mutex<HashMap<Ticket, PendingStream>>,
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).and_then(|value| value.to_str().ok())
+}
+
+impl FlowAgents {
+    fn agents(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Bytes>>> {
+        self.agents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, HashMap<Ticket, PendingStream>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tells every agent to end the flows of a datacenter that have lost their channel.
+    pub(super) async fn end_lost(&self, from: &str) {
+        let agents: Vec<_> = self.agents().values().cloned().collect();
+        let told = join_all(agents.iter().map(|agent| agent.send(message(tickets::END, from))));
+        // Tickets wait for less time. An agent that takes longer does not respond, and will soon be disconnected.
+        let _ = timeout(FETCH * 2, told).await;
+    }
+
+    /// Whether an agent of this node is registered.
+    fn has(&self, node: &str) -> bool {
+        self.agents().get(&node.to_lowercase()).is_some_and(|agent| !agent.is_closed())
+    }
+
+    /// Whether an agent of this node was ever registered.
+    pub(super) fn had(&self, node: &str) -> bool {
+        self.agents().contains_key(&node.to_lowercase())
+    }
+
+    /// Registers an agent of this datacenter for flows. Its address must be the one that gossip has for its node.
+    pub(super) fn attach(&self, request: &Request, members: &[Member]) -> Response {
+        let node = text(request.headers(), tunnel::NODE).unwrap_or_default().to_lowercase();
+        let from = request.extensions().get::<Peer>().and_then(|peer| peer.addr).map(|addr| addr.ip().to_canonical());
+        let is_it = members.iter().any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
+        if !is_it {
+            let text = format!("{node:?} is no member of this datacenter with the address that asks");
+            return Reason::Denied.status(text).into_http();
+        }
+        let (tickets, body) = outgoing_of(TICKETS);
+        tracing::debug!(node, "an agent registered to accept flows");
+        self.agents().insert(node, tickets);
+        Response::new(body)
+    }
+
+    /// Lets the agent of a node fetch a stream. Returns the stream if there is no agent, or if it does not fetch it.
+    pub(super) async fn pass_on(
+        &self,
+        node: &str,
+        from: &str,
+        channel: Channel,
+        first: Frame,
+    ) -> Result<(), (Channel, Frame)> {
+        let Some(agent) = self.agents().get(&node.to_lowercase()).cloned() else {
+            return Err((channel, first));
+        };
+        let ticket: Ticket = rand::random();
+        let (_waits, fetched) = oneshot::channel();
+        self.waiting().insert(ticket, PendingStream { channel, first, _waits });
+        // After a link broke, more flows arrive at once than the queue holds.
+        let offered = async {
+            if agent.send(message(ticket, from)).await.is_ok() {
+                let _ = fetched.await;
+            }
+        };
+        // Either way, the table tells whether it was fetched.
+        let _ = timeout(FETCH, offered).await;
+        match self.waiting().remove(&ticket) {
+            Some(PendingStream { channel, first, .. }) => Err((channel, first)),
+            None => Ok(()),
+        }
+    }
+
+    /// Hands a stream to the agent that fetches it, and forwards its data.
+    pub(super) fn hand_out(&self, request: Request, tasks: &Tasks, stop: CancellationToken) -> Response {
+        let ticket = text(request.headers(), tunnel::TICKET).and_then(unhex);
+        let Some(PendingStream { channel, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
+        else {
+            return Reason::NotFound.status("unknown flow ticket").into_http();
+        };
+        let Channel { out, incoming } = channel;
+        let mut back = request.into_body();
+        let pass = async move {
+            while let Some(Ok(frame)) = back.frame().await {
+                if let Ok(data) = frame.into_data()
+                    && out.send(data).await.is_err()
+                {
+                    return;
+                }
+            }
+        };
+        tasks.spawn(pass.with_cancellation_token_owned(stop));
+        Response::new(incoming.into_body(&first))
+    }
+
+    /// A random registered agent among the nodes of healthy instances.
+    pub(super) fn beside(&self, nodes: Vec<String>) -> Option<String> {
+        use rand::seq::IndexedRandom;
+        let attached: Vec<String> = nodes.into_iter().filter(|node| self.has(node)).collect();
+        attached.choose(&mut rand::rng()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use tonic::body::Body;
+
+    use super::super::channel::{Incoming, outgoing};
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_gets_all_flows_of_a_burst() {
+        let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_of(TICKETS));
+        agents.agents().insert("db-1".to_owned(), queue);
+        let channel = || Channel { out: outgoing().0, incoming: Incoming::of_body(Body::empty()) };
+        let burst = join_all((0..4 * TICKETS).map(|_| agents.pass_on("db-1", "dc2", channel(), Frame::Fin)));
+        let fetches = async {
+            while let Some(Ok(frame)) = registration.frame().await {
+                let (ticket, _) = tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();
+                agents.waiting().remove(&ticket).unwrap();
+            }
+        };
+        tokio::select! {
+            biased;
+            passed = burst => assert_eq!(passed.iter().filter(|passed| passed.is_ok()).count(), 4 * TICKETS),
+            () = fetches => panic!("the registration ended"),
+        }
+    }
+}

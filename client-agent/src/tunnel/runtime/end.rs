@@ -1,0 +1,620 @@
+//! Runs one end of a flow: moves bytes between a program's TCP connection and the channel to the other end, which is replaced
+//! when it breaks.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::Shutdown;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::future::BoxFuture;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{Interest, Ready};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::super::flow::{Flow, Violation};
+use super::super::frame::{Frame, Position, Refusal};
+use super::channel::{Channel, ChannelError};
+use super::metrics::Metrics;
+use super::outcome::Outcome;
+use super::turns::LastUse;
+
+/// Maximum number of bytes moved at once.
+pub(super) const BATCH: usize = 64 << 10;
+/// Room for frames without data, in bytes.
+const SMALL: usize = 64;
+/// Maximum number of buffers per write to the program.
+const SLICES: usize = 16;
+/// Delay of an acknowledgement, so that it can travel with data.
+const ACK_DELAY: Duration = Duration::from_millis(40);
+/// How long a flow survives without a channel; about as long as TCP retransmits by default.
+const HOLD: Duration = Duration::from_secs(900);
+/// Timeout for a new flow to be accepted or refused.
+const OPEN: Duration = Duration::from_secs(10);
+/// Timeout for a gateway to explain why it stopped reading.
+const LAST_WORD: Duration = Duration::from_millis(500);
+/// Timeout for the last frames, and for reporting an abort to the other end.
+const LINGER: Duration = Duration::from_secs(5);
+/// Idle time after which keep-alive probes the program's connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
+
+/// Bytes that all flows of a process may buffer beyond their initial windows, and those with one datacenter.
+const AHEAD: u64 = 256 << 20;
+const AHEAD_EACH: u64 = AHEAD / 4;
+
+/// Memory budget for the flows with one datacenter, a part of the common budget.
+#[derive(Debug)]
+pub(super) struct Budget {
+    left: AtomicU64,
+    all: Arc<AtomicU64>,
+}
+
+fn take(left: &AtomicU64, bytes: u64) -> bool {
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+}
+
+impl Budget {
+    fn take(&self, bytes: u64) -> bool {
+        let taken = take(&self.left, bytes);
+        if taken && !take(&self.all, bytes) {
+            self.left.fetch_add(bytes, Ordering::Relaxed);
+            return false;
+        }
+        taken
+    }
+
+    fn give_back(&self, bytes: u64) {
+        self.left.fetch_add(bytes, Ordering::Relaxed);
+        self.all.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Budgets of all datacenters with flows.
+#[derive(Debug)]
+pub(super) struct Budgets {
+    all: Arc<AtomicU64>,
+    each: Mutex<HashMap<String, Weak<Budget>>>,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self { all: Arc::new(AtomicU64::new(AHEAD)), each: Mutex::default() }
+    }
+}
+
+impl Budgets {
+    pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
+        let mut each = self.each.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
+            return budget;
+        }
+        each.retain(|_, budget| budget.strong_count() > 0);
+        let budget = Arc::new(Budget { left: AtomicU64::new(AHEAD_EACH), all: self.all.clone() });
+        each.insert(datacenter.to_owned(), Arc::downgrade(&budget));
+        budget
+    }
+}
+
+/// A flow's share of the budget; released on drop.
+struct BudgetShare {
+    budget: Arc<Budget>,
+    taken: u64,
+}
+
+impl BudgetShare {
+    fn take(&mut self, bytes: u64) -> bool {
+        let taken = self.budget.take(bytes);
+        self.taken += if taken { bytes } else { 0 };
+        taken
+    }
+}
+
+impl Drop for BudgetShare {
+    fn drop(&mut self) {
+        self.budget.give_back(self.taken);
+    }
+}
+
+/// A replacement for a lost channel, with the position of the other end.
+pub(super) struct ReplacementChannel {
+    pub(super) channel: Channel,
+    pub(super) at: Position,
+    /// This node's name, if the other end waits for this end's position.
+    pub(super) greets: Option<String>,
+}
+
+/// A channel that is being opened or waited for.
+pub(super) type NextChannel = BoxFuture<'static, Result<ReplacementChannel, Outcome>>;
+
+/// Source of new channels.
+pub(super) trait Channels: Send {
+    /// The next channel for a flow at position `at`. `accepted`: whether the other end ever answered.
+    fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextChannel;
+    /// Whether the other end opens the channels, possibly while there is still one.
+    fn arrive(&self) -> bool;
+    /// Reports the node where the flow ends.
+    fn held_by(&mut self, _node: String) {}
+    /// Why the last attempt to open a channel failed, if that is known.
+    fn last_error(&self) -> Option<ChannelError> {
+        None
+    }
+}
+
+/// Sets the socket options of a program's connection.
+pub(super) fn tune(socket: &TcpStream) {
+    // Optional: a flow works without them.
+    let socket = SockRef::from(socket);
+    let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE));
+}
+
+/// Resets a program's connection, so that it notices the abort.
+pub(super) fn reset(socket: TcpStream) {
+    // If this fails, the program sees a regular end instead.
+    let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+    drop(socket);
+}
+
+/// A program's connection.
+struct Program {
+    socket: TcpStream,
+    /// Whether it closed its sending half.
+    finished: bool,
+    /// Whether its receiving half was closed.
+    told: bool,
+}
+
+impl Program {
+    /// Events to wait for; always includes errors.
+    fn interest(&self, flow: &Flow) -> Interest {
+        let mut interest = Interest::ERROR;
+        if !self.finished && flow.room() > 0 {
+            interest |= Interest::READABLE;
+        }
+        if flow.has_inbox() {
+            interest |= Interest::WRITABLE;
+        }
+        interest
+    }
+
+    /// Moves as much as possible without waiting.
+    fn transfer(&mut self, ready: Ready, flow: &mut Flow, metrics: &Metrics) -> io::Result<()> {
+        if ready.is_error()
+            && let Some(error) = self.socket.take_error()?
+        {
+            return Err(error);
+        }
+        if flow.has_inbox() && (ready.is_writable() || ready.is_write_closed()) {
+            let mut slices = [IoSlice::new(&[]); SLICES];
+            let mut filled = 0;
+            for (slice, bytes) in slices.iter_mut().zip(flow.inbox()) {
+                *slice = IoSlice::new(bytes);
+                filled += 1;
+            }
+            match self.socket.try_write_vectored(slices.get(..filled).unwrap_or_default()) {
+                Ok(taken) => {
+                    flow.consume(taken);
+                    metrics.received(taken);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let room = flow.room().min(BATCH);
+        if !self.finished && room > 0 && (ready.is_readable() || ready.is_read_closed()) {
+            let mut buffer = BytesMut::with_capacity(room);
+            match self.socket.try_read_buf(&mut (&mut buffer).limit(room)) {
+                Ok(0) => {
+                    self.finished = true;
+                    flow.finish();
+                }
+                Ok(taken) => {
+                    metrics.sent(taken);
+                    // Copies small reads, so that they do not hold a large buffer until they are acknowledged.
+                    let small = taken < buffer.capacity() / 2;
+                    flow.push(if small { Bytes::copy_from_slice(&buffer) } else { buffer.freeze() });
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the receiving half once the other program has finished.
+    fn close_half(&mut self, flow: &Flow) {
+        if !self.told && flow.is_received() {
+            self.told = true;
+            // Fails if the program has gone. Its socket error then ends the flow.
+            let _ = SockRef::from(&self.socket).shutdown(Shutdown::Write);
+        }
+    }
+}
+
+/// Waits for the program's socket; forever if there is none.
+async fn ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
+    match program {
+        Some(program) => program.socket.ready(program.interest(flow)).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The last error from a channel whose other side stopped reading.
+async fn last_word(channel: &mut Option<Channel>) -> ChannelError {
+    let word = async {
+        loop {
+            // Skipped frames are sent again on the next channel.
+            if let Err(why) = next(channel).await {
+                return why;
+            }
+        }
+    };
+    let silent = || ChannelError::Broken("the gateway stopped reading".to_owned());
+    tokio::time::timeout(LAST_WORD, word).await.unwrap_or_else(|_| silent())
+}
+
+async fn until(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn next(channel: &mut Option<Channel>) -> Result<Frame, ChannelError> {
+    match channel {
+        Some(channel) => channel.incoming.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// One end of a flow and its dependencies.
+pub(super) struct End<C> {
+    pub(super) flow: Flow,
+    pub(super) channels: C,
+    /// Whether the other end has answered.
+    pub(super) accepted: bool,
+    /// Cancelled when the flow is no longer allowed.
+    pub(super) withdrawn: CancellationToken,
+    /// Whether the flow has a channel.
+    pub(super) is_connected: Arc<AtomicBool>,
+    pub(super) budget: Arc<Budget>,
+}
+
+impl<C: Channels> End<C> {
+    /// Runs until both programs have finished, or the flow fails.
+    pub(super) async fn run(mut self, socket: TcpStream, channel: Channel, metrics: &Metrics) -> Outcome {
+        let mut program = Some(Program { socket, finished: false, told: false });
+        let mut channel = Some(channel);
+        let ended = self.carry(&mut program, &mut channel, metrics).await;
+        if let Some(Program { socket, .. }) = program {
+            match ended {
+                Outcome::Regular => drop(socket),
+                _ => reset(socket),
+            }
+        }
+        if let Some(Channel { out, mut incoming }) = channel {
+            // Keeps receiving until the other end closes as well, so that the last frames arrive.
+            drop(out);
+            let _ = tokio::time::timeout(LINGER, async move { while incoming.next().await.is_ok() {} }).await;
+        }
+        ended
+    }
+
+    async fn carry(
+        &mut self,
+        program: &mut Option<Program>,
+        channel: &mut Option<Channel>,
+        metrics: &Metrics,
+    ) -> Outcome {
+        let mut joining: Option<NextChannel> = None;
+        // The reason of an abort that the other end does not know yet.
+        let mut aborted: Option<Outcome> = None;
+        let (began, mut share) = (Instant::now(), BudgetShare { budget: self.budget.clone(), taken: 0 });
+        let mut used = LastUse::new(began);
+        let mut acknowledge_at: Option<Instant> = None;
+        let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN);
+        loop {
+            if let Some(program) = program {
+                program.close_half(&self.flow);
+            }
+            if self.flow.is_aborted_by_peer()
+                && let Some(Program { socket, .. }) = program.take()
+            {
+                reset(socket);
+                aborted.get_or_insert(Outcome::Reset);
+            }
+            if self.flow.is_over() {
+                return aborted.unwrap_or(Outcome::Regular);
+            }
+            if channel.is_none() && self.flow.is_aborted_by_peer() {
+                // A later attempt to resume the flow is told that it has ended.
+                return Outcome::Reset;
+            }
+            let now = Instant::now();
+            used.update(now, self.flow.carried());
+            if joining.is_none() && (channel.is_none() || self.channels.arrive()) {
+                // If the other end opens the channels, it is told the position on arrival.
+                let at = if self.channels.arrive() { Position::default() } else { self.flow.position() };
+                joining = Some(self.channels.next(at, self.accepted, &mut used));
+            }
+            self.flow.widen(now - began, |bytes| share.take(bytes));
+            if !self.flow.owes_acknowledgement() {
+                acknowledge_at = None;
+            } else if acknowledge_at.is_none() {
+                acknowledge_at = Some(now + ACK_DELAY);
+            }
+            let out = channel.as_ref().filter(|_| self.flow.has_frames()).map(|channel| channel.out.clone());
+            let mut lost = None;
+            // All frames that have arrived go to the program in one write, and one piece carries all that follows from them. The windows
+            // limit what can precede a later branch.
+            tokio::select! {
+                biased;
+                () = self.withdrawn.cancelled(), if aborted.is_none() => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
+                }
+                () = until(give_up_at) => {
+                    let last = match channel {
+                        None => self.channels.last_error(),
+                        Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN.as_secs()))),
+                    };
+                    return aborted.unwrap_or_else(|| Outcome::unconnected(last));
+                }
+                joined = async { match &mut joining { Some(joining) => joining.await, None => std::future::pending().await } } => {
+                    joining = None;
+                    match joined {
+                        Ok(joined) => {
+                            if let Err(error) = self.join(joined, channel) {
+                                return Outcome::Lost(error.to_string());
+                            }
+                            self.accepted = true;
+                            if aborted.is_none() {
+                                give_up_at = None;
+                            }
+                        }
+                        Err(Outcome::Refused(Refusal::Unknown, _)) if self.flow.forgotten() => {
+                            // Only the program's remaining data is left to deliver.
+                            if self.flow.is_over() {
+                                return aborted.unwrap_or(Outcome::Regular);
+                            }
+                            return self.deliver(program, metrics).await;
+                        }
+                        Err(ended) => return aborted.unwrap_or(ended),
+                    }
+                }
+                frame = next(channel) => match frame {
+                    Ok(Frame::Accept(at)) if !self.accepted => {
+                        (self.accepted, give_up_at) = (true, None);
+                        if let Err(error) = self.flow.receive(Frame::Ack(at)) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Holder(node)) => self.channels.held_by(node),
+                    Ok(Frame::Reset) => {
+                        // What preceded the reset may say why. An error changes nothing: the connection is reset next.
+                        let _ = program.as_mut().map(|program| program.transfer(Ready::WRITABLE, &mut self.flow, metrics));
+                        if let Err(error) = self.flow.receive(Frame::Reset) {
+                            return Outcome::Lost(error.to_string());
+                        }
+                    }
+                    Ok(Frame::Refuse(refusal, text)) => return aborted.unwrap_or(Outcome::Refused(refusal, text)),
+                    Ok(frame) => if let Err(error) = self.flow.receive(frame) {
+                        return Outcome::Lost(error.to_string());
+                    },
+                    Err(why) => lost = Some(why),
+                },
+                ready = ready(program.as_ref(), &self.flow) => {
+                    let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
+                    let moved = program.as_mut().map_or(Ok(()), transfer);
+                    if let Err(error) = moved {
+                        tracing::trace!(%error, "a local program reset its connection");
+                        self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                    }
+                }
+                permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
+                    match permit {
+                        Ok(permit) => permit.send(self.frames(false)),
+                        Err(_) => lost = Some(last_word(channel).await),
+                    }
+                }
+                () = until(acknowledge_at) => {
+                    acknowledge_at = None;
+                    if let Some(channel) = channel {
+                        // If the queue is full, the acknowledgement follows with the queued data.
+                        if let Ok(permit) = channel.out.try_reserve() {
+                            permit.send(self.frames(true));
+                        }
+                    }
+                }
+            }
+            match lost {
+                Some(ChannelError::Refused(text)) => return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text)),
+                Some(ChannelError::NoGateway(why) | ChannelError::Broken(why)) => {
+                    tracing::debug!(why, "flow resumed on another connection");
+                    *channel = None;
+                    self.is_connected.store(false, Ordering::Relaxed);
+                    self.flow.disconnected();
+                    give_up_at.get_or_insert(Instant::now() + HOLD);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Aborts the flow here, and reports that to the other end for a limited time.
+    fn abort(
+        &mut self,
+        program: &mut Option<Program>,
+        aborted: &mut Option<Outcome>,
+        give_up_at: &mut Option<Instant>,
+        why: Outcome,
+    ) {
+        if let Some(Program { socket, .. }) = program.take() {
+            reset(socket);
+        }
+        self.flow.abort();
+        aborted.get_or_insert(why);
+        *give_up_at = Some(Instant::now() + LINGER);
+    }
+
+    fn join(&mut self, joined: ReplacementChannel, channel: &mut Option<Channel>) -> Result<(), Violation> {
+        self.flow.disconnected();
+        self.flow.connected(joined.at)?;
+        if let Some(node) = joined.greets {
+            joined.channel.accept(node, self.flow.position());
+        }
+        *channel = Some(joined.channel);
+        self.is_connected.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn frames(&mut self, all: bool) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(self.flow.sendable().min(BATCH) + SMALL);
+        self.flow.fill(&mut bytes, BATCH, all);
+        bytes.freeze()
+    }
+
+    /// Delivers the remaining data to the program without the other end.
+    async fn deliver(&mut self, program: &mut Option<Program>, metrics: &Metrics) -> Outcome {
+        while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
+            let ready = open.socket.ready(open.interest(&self.flow)).await;
+            if ready.and_then(|ready| open.transfer(ready, &mut self.flow, metrics)).is_err() {
+                return Outcome::Reset;
+            }
+            open.close_half(&self.flow);
+        }
+        Outcome::Regular
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::door::{Door, TransportError};
+    use causeway_proto::rejection::Reason;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::super::channel::{Incoming, outgoing};
+    use super::super::dial::Dial;
+    use super::super::metrics::Side;
+    use super::*;
+    use crate::tunnel::frame::{FlowId, Target};
+    use crate::tunnel::host::{Host, Kind};
+
+    /// Has only the first channel.
+    struct SingleChannel;
+
+    impl Channels for SingleChannel {
+        fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextChannel {
+            Box::pin(std::future::pending())
+        }
+
+        fn arrive(&self) -> bool {
+            false
+        }
+    }
+
+    /// Runs an end, and returns its program's connection.
+    async fn start(flow: Flow, channel: Channel) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        let end = End {
+            flow,
+            channels: SingleChannel,
+            accepted: true,
+            withdrawn: CancellationToken::new(),
+            is_connected: Arc::default(),
+            budget: Budgets::default().of("dc2"),
+        };
+        let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
+        (program, tokio::spawn(async move { end.run(socket, channel, &metrics).await }))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_be_idle_for_a_month() {
+        let ((near_out, near_body), (far_out, far_body)) = (outgoing(), outgoing());
+        let (mut near, mut far) = (Flow::new(0), Flow::new(0));
+        far.connected(near.open()).unwrap();
+        near.receive(Frame::Ack(far.position())).unwrap();
+        let channel = |out, body| Channel { out, incoming: Incoming::of_body(body) };
+        let (mut program, near) = start(near, channel(near_out, far_body)).await;
+        let (mut service, far) = start(far, channel(far_out, near_body)).await;
+        for _ in 0..3 {
+            program.write_all(b"select 1").await.unwrap();
+            service.read_exact(&mut [0; 8]).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(30 * 86_400)).await;
+            service.write_all(b"1").await.unwrap();
+            program.read_exact(&mut [0]).await.unwrap();
+        }
+        drop((program, service));
+        assert_eq!((near.await.unwrap(), far.await.unwrap()), (Outcome::Regular, Outcome::Regular));
+    }
+
+    #[tokio::test]
+    async fn data_that_arrives_with_a_reset_reaches_the_program() {
+        let ((out, _sent), (far, body)) = (outgoing(), outgoing());
+        let mut flow = Flow::new(0);
+        flow.open();
+        let (mut program, end) = start(flow, Channel { out, incoming: Incoming::of_body(body) }).await;
+        for (text, resets) in [("hello", false), ("too many clients", true)] {
+            let mut frames = BytesMut::new();
+            Frame::Data(text.into()).encode(&mut frames);
+            if resets {
+                Frame::Reset.encode(&mut frames);
+            }
+            far.send(frames.freeze()).await.unwrap();
+            let mut read = vec![0; text.len()];
+            program.read_exact(&mut read).await.unwrap();
+            assert_eq!(read, text.as_bytes());
+        }
+        drop(far);
+        assert_eq!(end.await.unwrap(), Outcome::Reset);
+    }
+
+    /// How a flow ends whose gateways are these.
+    async fn end_through(gateways: Vec<Door>) -> Outcome {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
+        let channel = Channel::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
+        let (gateways, path) = (Arc::new(move || gateways.clone()), Arc::default());
+        let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
+        let (withdrawn, is_connected) = (CancellationToken::new(), Arc::default());
+        let budget = Budgets::default().of("dc2");
+        let end = End { flow, channels, accepted: false, withdrawn, is_connected, budget };
+        end.run(socket, channel, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flow_without_a_connection_says_whose_fault_it_is() {
+        let rejecting =
+            || Door::from_fn(|_| async { Err(TransportError::unsent("the peer may reject our certificate")) });
+        let unlinked = || Door::closed(Reason::Unreachable.status("dc2 is not linked"));
+        let Outcome::NoGateway(text) = end_through(vec![rejecting(), rejecting()]).await else { panic!("not told") };
+        assert!(text.contains("may reject our certificate") && text.contains("auto_encrypt.tls"), "{text}");
+        // The gateway that does answer knows more than the one that does not.
+        let Outcome::Lost(text) = end_through(vec![unlinked(), rejecting()]).await else { panic!("not told") };
+        assert!(text.contains("dc2 is not linked") && text.contains("federation doctor"), "{text}");
+    }
+
+    #[test]
+    fn flows_with_one_datacenter_have_their_part_of_the_memory() {
+        let budgets = Budgets::default();
+        let (greedy, other) = (budgets.of("dc2"), budgets.of("dc3"));
+        assert!(greedy.take(AHEAD_EACH) && !greedy.take(1) && !budgets.of("dc2").take(1));
+        assert!(other.take(AHEAD_EACH));
+        greedy.give_back(AHEAD_EACH);
+        assert!(budgets.of("dc2").take(AHEAD_EACH));
+        // The sum is limited as well.
+        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.of(name)).collect();
+        assert_eq!(more.iter().map(|budget| budget.take(AHEAD_EACH)).collect::<Vec<_>>(), [true, true, false]);
+        assert!(!more[2].take(1), "what could not be had is not counted either");
+        greedy.give_back(AHEAD_EACH);
+        assert!(more[2].take(AHEAD_EACH));
+    }
+}

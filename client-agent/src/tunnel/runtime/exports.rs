@@ -1,0 +1,72 @@
+//! Exports of this datacenter by importing datacenter, read from the servers and cached briefly.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use causeway_proto::door::Door;
+use causeway_proto::meta::Meta;
+use causeway_proto::status::ExportsRequest;
+use causeway_proto::status::status_client::StatusClient;
+use tokio::time::{Instant, timeout};
+
+use crate::tunnel::grants::Grants;
+
+/// Maximum age of cached exports for a new flow, and the interval of checks of running flows.
+pub(super) const FRESH: Duration = Duration::from_secs(2);
+/// Time after which unused entries are evicted.
+const KEPT: Duration = Duration::from_secs(60);
+/// Timeout of a request to the servers.
+const ASK: Duration = Duration::from_secs(2);
+
+/// Rights of a datacenter as reported by the servers.
+struct CachedGrants {
+    at: Instant,
+    grants: Arc<Grants>,
+}
+
+/// The exports of this datacenter, by importing datacenter.
+pub(super) struct Exports {
+    servers: Door,
+    cached: Mutex<BTreeMap<String, CachedGrants>>,
+}
+
+impl Exports {
+    /// `servers`: where to read the exports.
+    pub(super) fn new(servers: Door) -> Self {
+        Self { servers, cached: Mutex::default() }
+    }
+
+    fn cached(&self) -> MutexGuard<'_, BTreeMap<String, CachedGrants>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The services that another datacenter may connect to. `age`: maximum age of a cached entry.
+    pub(super) async fn grants(&self, from: &str, age: Duration) -> Result<Arc<Grants>, String> {
+        if let Some(cached) = self.cached().get(from).filter(|cached| cached.at.elapsed() < age) {
+            return Ok(cached.grants.clone());
+        }
+        let at = Instant::now();
+        let meta = Meta { from: Some(from.to_owned()).filter(|from| !from.is_empty()), ..Meta::default() };
+        let mut client = StatusClient::new(self.servers.clone());
+        let asked = timeout(ASK, client.exports(meta.request(ExportsRequest::default()))).await;
+        let reply = asked.map_err(|_| "cannot read the exports from the servers".to_owned())?;
+        let reply =
+            reply.map_err(|status| format!("cannot read the exports from the servers: {}", status.message()))?;
+        let grants = Arc::new(Grants::of(reply.get_ref()));
+        self.cached().insert(from.to_owned(), CachedGrants { at, grants: grants.clone() });
+        Ok(grants)
+    }
+
+    /// Whether a datacenter may connect to anything. Without an answer from the servers this is assumed, so that allowed flows
+    /// continue.
+    pub(super) async fn may_connect(&self, from: &str) -> bool {
+        let known = self.cached().get(from).is_some_and(|cached| !cached.grants.is_empty());
+        known || !self.grants(from, FRESH).await.is_ok_and(|grants| grants.is_empty())
+    }
+
+    /// Evicts entries that were not used lately, except for these datacenters.
+    pub(super) fn evict(&self, used: &[String]) {
+        self.cached().retain(|from, cached| used.contains(from) || cached.at.elapsed() < KEPT);
+    }
+}

@@ -1,0 +1,141 @@
+//! The agent's side of flows that end beside their services: registers with the gateways of its datacenter and fetches the
+//! streams for its node. See [`super::attach`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use causeway_proto::door::{Door, Request};
+use causeway_proto::tunnel;
+use http_body_util::BodyExt;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::future::FutureExt;
+use tonic::body::Body;
+
+use super::channel::{Channel, Incoming, outgoing, refusal};
+use super::serve::{FlowServer, Services};
+use super::tickets::{self, Ticket, hex};
+use super::{GatewaysByName, LocalServices};
+
+/// Interval at which the agent looks for gateways to register with.
+const LOOK: Duration = Duration::from_secs(1);
+/// Pause between attempts after a gateway disconnected, and for how long. Flows wait for the registration once it has restarted.
+const PAUSE: Duration = Duration::from_millis(100);
+const RESTART: Duration = Duration::from_secs(3);
+/// Maximum age of the exports for this decision.
+const EXPORTS: Duration = Duration::from_secs(15);
+/// Timeout for registering with a gateway.
+const OFFER: Duration = Duration::from_secs(3);
+/// Timeout for fetching a stream.
+const FETCH: Duration = Duration::from_secs(2);
+
+impl Services {
+    /// Registers this node for flows with the gateways of this datacenter.
+    pub fn offer_flows(&self, local: LocalServices, gateways: GatewaysByName) {
+        let server = self.server();
+        server.tasks.spawn(server.clone().offer_flows(local, gateways));
+    }
+}
+
+impl FlowServer {
+    /// Registers with every gateway while a local service is exported with `connect`. Gateways register with each other as well,
+    /// for the flows that end at them.
+    async fn offer_flows(self: Arc<Self>, local: LocalServices, gateways: GatewaysByName) {
+        let mut held: HashMap<String, tokio::task::JoinHandle<()>> = HashMap::new();
+        while self.stop.run_until_cancelled(sleep(LOOK)).await.is_some() {
+            held.retain(|_, task| !task.is_finished());
+            let names = local();
+            if !self.exports_any(names.as_deref()).await {
+                held.drain().for_each(|(_, task)| task.abort());
+                continue;
+            }
+            for (name, door) in gateways() {
+                let server = self.clone();
+                held.entry(name).or_insert_with(|| {
+                    self.tasks.spawn(async move {
+                        let stop = server.stop.clone();
+                        let _ = stop.run_until_cancelled(server.keep_offering(&door)).await;
+                    })
+                });
+            }
+        }
+    }
+
+    /// Registers with a gateway, and again as soon as it has restarted.
+    async fn keep_offering(self: &Arc<Self>, door: &Door) {
+        let mut until = Instant::now();
+        loop {
+            if let Some(incoming) = self.register(door).await {
+                self.offer(door, incoming).await;
+                until = Instant::now() + RESTART;
+            }
+            if Instant::now() >= until {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns the stream of tickets, if the gateway accepts this node.
+    async fn register(&self, door: &Door) -> Option<Body> {
+        let mut request = post(tunnel::ATTACH, Body::empty());
+        request.headers_mut().insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
+        let response = timeout(OFFER, door.call(request)).await.ok()?.ok()?;
+        if let Some(status) = refusal(response.headers()) {
+            tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
+            return None;
+        }
+        Some(response.into_body())
+    }
+
+    /// Serves the flows that a gateway has for this node, until the gateway disconnects.
+    async fn offer(self: &Arc<Self>, door: &Door, mut incoming: Body) {
+        let mut buffer = BytesMut::new();
+        while let Some(Ok(frame)) = incoming.frame().await {
+            let Ok(data) = frame.into_data() else { continue };
+            buffer.extend_from_slice(&data);
+            while let Some((ticket, from)) = tickets::read(&mut buffer) {
+                let (server, door, stop) = (self.clone(), door.clone(), self.stop.clone());
+                let fetch = async move {
+                    match ticket {
+                        tickets::END => server.end_lost(&from).await,
+                        ticket => server.fetch(&door, ticket, from).await,
+                    }
+                };
+                self.tasks.spawn(fetch.with_cancellation_token_owned(stop));
+            }
+        }
+    }
+
+    async fn fetch(self: Arc<Self>, door: &Door, ticket: Ticket, from: String) {
+        let (out, body) = outgoing();
+        let mut request = post(tunnel::TAKE, body);
+        let Ok(value) = http::HeaderValue::try_from(hex(&ticket)) else { return };
+        request.headers_mut().insert(tunnel::TICKET, value);
+        let Ok(Ok(response)) = timeout(FETCH, door.call(request)).await else { return };
+        if refusal(response.headers()).is_none() {
+            self.serve(from, Channel { out, incoming: Incoming::of_body(response.into_body()) }).await;
+        }
+    }
+
+    /// Whether another datacenter may connect to one of these services; `None`: to any service.
+    async fn exports_any(&self, services: Option<&[String]>) -> bool {
+        if services.is_some_and(<[String]>::is_empty) {
+            return false;
+        }
+        // A request without a foreign datacenter returns the exports to all others.
+        let grants = self.exports.grants("", EXPORTS).await;
+        grants.is_ok_and(|grants| match services {
+            Some(services) => services.iter().any(|service| grants.allow(service)),
+            None => !grants.is_empty(),
+        })
+    }
+}
+
+fn post(path: &'static str, body: Body) -> Request {
+    let mut request = Request::new(body);
+    *request.method_mut() = http::Method::POST;
+    *request.uri_mut() = http::Uri::from_static(path);
+    request
+}

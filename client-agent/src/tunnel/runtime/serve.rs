@@ -1,0 +1,437 @@
+//! The service's end of a flow: accepts flows from other datacenters, as far as `exports` allow it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::member::Members;
+use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::rejection::Reason;
+use causeway_proto::tunnel;
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, interval, sleep, timeout};
+use tokio_util::future::FutureExt;
+use tokio_util::sync::CancellationToken;
+
+use super::super::destination::{Basis, in_networks};
+use super::super::flow::Flow;
+use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
+use super::super::host::{Host, Kind};
+use super::super::instances::healthy;
+use super::WINDOW;
+use super::attach::FlowAgents;
+use super::channel::{Channel, Incoming, outgoing};
+use super::connect::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
+use super::datagrams::{self, Local};
+use super::end::{Budgets, Channels, End, NextChannel, ReplacementChannel, tune};
+use super::exports::{Exports, FRESH};
+use super::metrics::{Metrics, Side};
+use super::outcome::Outcome;
+use super::turns::LastUse;
+use crate::views::Views;
+
+/// Timeout for the first frame of a channel.
+const FIRST: Duration = Duration::from_secs(5);
+/// Timeout for the view from which the agent for a flow is chosen.
+const VIEW: Duration = Duration::from_millis(500);
+/// Time for flows to find another channel after their gateway's certificate was revoked.
+const GRACE: Duration = Duration::from_secs(2);
+/// Time after a start in which agents may register.
+const SETTLE: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent flows from one datacenter, to all services together.
+const MAX_FLOWS: usize = 20_000;
+
+/// A flow from another datacenter that ends here.
+struct ServedFlow {
+    service: String,
+    /// The rule that allows its port.
+    port: PortRule,
+    /// Why its address is allowed; `None`: it is not connected yet.
+    basis: Option<Basis>,
+    /// Boxed, since a queue allocates room for 32 items at once.
+    arrivals: mpsc::Sender<Box<ReplacementChannel>>,
+    withdrawn: CancellationToken,
+    is_connected: Arc<AtomicBool>,
+}
+
+/// Dependencies of [`Services`].
+#[derive(Clone)]
+pub struct ServicesParts {
+    /// Name of this node.
+    pub node: String,
+    /// Views of the services in this datacenter.
+    pub views: Views,
+    /// Door to the servers, which report the exports.
+    pub servers: Door,
+    /// Members of this datacenter.
+    pub members: watch::Receiver<Members>,
+    /// Services in this agent's registry.
+    pub registered: RegisteredService,
+}
+
+/// Accepts flows from other datacenters for services of this one.
+pub(super) struct FlowServer {
+    pub(super) node: String,
+    views: Views,
+    members: watch::Receiver<Members>,
+    pub(super) exports: Arc<Exports>,
+    connector: Connector,
+    /// At a gateway: the registered agents.
+    agents: FlowAgents,
+    /// By calling datacenter, so that no other one can resume them.
+    flows: Mutex<BTreeMap<String, HashMap<FlowId, ServedFlow>>>,
+    metrics: Mutex<BTreeMap<(String, String), Arc<Metrics>>>,
+    budgets: Budgets,
+    started: Instant,
+    pub(super) tasks: Tasks,
+    pub(super) stop: CancellationToken,
+}
+
+/// Accepts flows from other datacenters. Cheap to clone.
+#[derive(Clone)]
+pub struct Services(Arc<FlowServer>);
+
+impl std::fmt::Debug for Services {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Services")
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Services {
+    /// Starts without flows.
+    pub fn start(parts: ServicesParts, stop: CancellationToken) -> Self {
+        let ServicesParts { node, views, servers, members, registered } = parts;
+        let exports = Arc::new(Exports::new(servers));
+        let services = Self(Arc::new(FlowServer {
+            connector: Connector::new(node.clone(), views.clone(), exports.clone(), members.clone(), registered),
+            node,
+            views,
+            members,
+            exports,
+            agents: FlowAgents::default(),
+            flows: Mutex::default(),
+            metrics: Mutex::default(),
+            budgets: Budgets::default(),
+            started: Instant::now(),
+            tasks: Tasks::new(),
+            stop,
+        }));
+        services.0.tasks.spawn(services.0.clone().review());
+        services.0.tasks.close();
+        services
+    }
+
+    /// The implementation.
+    pub(super) fn server(&self) -> &Arc<FlowServer> {
+        &self.0
+    }
+
+    /// Datacenters and services with metrics.
+    #[cfg(test)]
+    pub(super) fn counted(&self) -> Vec<(String, String)> {
+        lock(&self.0.metrics).keys().cloned().collect()
+    }
+
+    /// Door for the streams that a gateway in this process accepted: see [`tunnel`].
+    pub fn door(&self) -> Door {
+        let inner = self.0.clone();
+        Door::from_fn(move |request| {
+            let inner = inner.clone();
+            async move { Ok(inner.take(request)) }
+        })
+    }
+}
+
+impl FlowServer {
+    fn take(self: &Arc<Self>, request: Request) -> Response {
+        match request.uri().path() {
+            tunnel::ATTACH => return self.agents.attach(&request, &self.members.borrow().clone()),
+            tunnel::TAKE => return self.agents.hand_out(request, &self.tasks, self.stop.clone()),
+            _ => {}
+        }
+        let Some(from) = Meta::read(request.headers()).from.map(|from| neighbour(&from).to_lowercase()) else {
+            return Reason::Invalid.status("flows come from other datacenters").into_http();
+        };
+        if request.uri().path() == tunnel::END {
+            let inner = self.clone();
+            let ended = async move { tokio::join!(inner.agents.end_lost(&from), inner.end_lost(&from)) };
+            self.tasks.spawn(ended.with_cancellation_token_owned(self.stop.clone()));
+            return Response::default();
+        }
+        let (out, body) = outgoing();
+        let channel = Channel { out, incoming: Incoming::of_body(request.into_body()) };
+        let (inner, stop) = (self.clone(), self.stop.clone());
+        self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(inner.serve(from, channel))).await });
+        Response::new(body)
+    }
+
+    /// Ends those flows of a datacenter that still have no channel after a grace period. A new channel needs a gateway with a
+    /// valid certificate.
+    pub(super) async fn end_lost(&self, from: &str) {
+        sleep(GRACE).await;
+        for held in lock(&self.flows).get(from).into_iter().flat_map(HashMap::values) {
+            if !held.is_connected.load(Ordering::Relaxed) {
+                held.withdrawn.cancel();
+            }
+        }
+    }
+
+    /// Serves a stream that another datacenter opened.
+    pub(super) async fn serve(self: Arc<Self>, from: String, mut channel: Channel) {
+        let Ok(Ok(first)) = timeout(FIRST, channel.incoming.next()).await else {
+            return tracing::debug!(from, "closed a stream that carries no flow");
+        };
+        let (Frame::Open(id, _, at) | Frame::Resume(id, at, _)) = &first else { return };
+        let greets = Some(self.node.clone());
+        let Some(ReplacementChannel { channel, at, greets }) =
+            self.hand_over(&from, *id, ReplacementChannel { channel, at: *at, greets })
+        else {
+            return;
+        };
+        // A datacenter without any rights learns nothing about services.
+        if !self.exports.may_connect(&from).await {
+            let text = format!(
+                "{} exports nothing to {from} with the operation {:?}",
+                self.views.datacenter(),
+                tunnel::CONNECT
+            );
+            self.metrics_of_refused(&from, "").refuse(Refusal::NotExported.as_str(), text.clone());
+            return refuse(channel, Refusal::NotExported, text).await;
+        }
+        let node = match &first {
+            Frame::Open(_, target, _) => self.agents.beside(Box::pin(self.nodes_of(&from, target)).await),
+            Frame::Resume(_, _, holder) => Some(holder.clone()),
+            _ => None,
+        };
+        let (channel, first) = match node.filter(|node| !node.eq_ignore_ascii_case(&self.node)) {
+            None => (channel, first),
+            Some(node) => match self.agents.pass_on(&node, &from, channel, first).await {
+                Ok(()) => return,
+                Err(back) => back,
+            },
+        };
+        match first {
+            Frame::Open(id, target, _) => {
+                self.begin(from, id, target, ReplacementChannel { channel, at, greets }).await
+            }
+            // The agent has not registered with this gateway yet. The caller retries.
+            Frame::Resume(_, _, holder) if !holder.eq_ignore_ascii_case(&self.node) && self.is_expected(&holder) => {}
+            _ => {
+                let text = "the flow has ended, or its process was restarted";
+                refuse(channel, Refusal::Unknown, text.to_owned()).await;
+            }
+        }
+    }
+
+    /// Whether the agent of this node may register soon. For a node that never did, the answer must not reveal whether it exists.
+    fn is_expected(&self, node: &str) -> bool {
+        self.is_alive(node) && (self.agents.had(node) || self.started.elapsed() < SETTLE)
+    }
+
+    /// Whether gossip lists a live node of this name.
+    fn is_alive(&self, node: &str) -> bool {
+        self.members.borrow().iter().any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(node))
+    }
+
+    /// Nodes where the flow may end. The first flow to a service waits for its view, since some addresses are only allowed for the agent
+    /// beside the instance.
+    async fn nodes_of(&self, from: &str, target: &Target) -> Vec<String> {
+        if !target.node.is_empty() {
+            return vec![target.node.clone()];
+        }
+        let (here, name) = (self.views.datacenter(), target.service.to_lowercase());
+        let is_cold = self.views.peek_service(here, &name).is_none();
+        if is_cold && self.exports.grants(from, FRESH).await.is_ok_and(|grants| grants.allow(&name)) {
+            // If this fails, the attempt to connect reports why.
+            let _ = self.views.live_service(here, &name, (Instant::now() + VIEW).into_std()).await;
+        }
+
+        let view = self.views.peek_service(here, &name);
+        let view = view.as_deref().into_iter();
+        view.flat_map(healthy).filter_map(|i| i.node.as_ref()).map(|node| node.name.clone()).collect()
+    }
+
+    /// Passes a channel to its flow. Returns the channel if there is no such flow.
+    fn hand_over(&self, from: &str, id: FlowId, joined: ReplacementChannel) -> Option<ReplacementChannel> {
+        let flows = lock(&self.flows);
+        let Some(held) = flows.get(from).and_then(|flows| flows.get(&id)) else { return Some(joined) };
+        // If two are waiting already, this one is dropped, and the caller retries.
+        let _ = held.arrivals.try_send(Box::new(joined));
+        None
+    }
+
+    async fn begin(self: Arc<Self>, from: String, id: FlowId, target: Target, joined: ReplacementChannel) {
+        let (arrivals, arriving) = mpsc::channel(2);
+        let (withdrawn, is_connected) = (self.stop.child_token(), Arc::new(AtomicBool::new(true)));
+        // Registered before anything is awaited, so that a retry finds the flow.
+        let enough = {
+            let mut flows = lock(&self.flows);
+            let flows = flows.entry(from.clone()).or_default();
+            if let Some(held) = flows.get(&id) {
+                // A retry of the caller, which came while the exports were read for the first attempt.
+                let _ = held.arrivals.try_send(Box::new(joined));
+                return;
+            }
+            let enough = flows.len() >= MAX_FLOWS;
+            if !enough {
+                let (service, withdrawn) = (target.service.clone(), withdrawn.clone());
+                let is_connected = is_connected.clone();
+                let held =
+                    ServedFlow { service, port: PortRule::Registered, basis: None, arrivals, withdrawn, is_connected };
+                flows.insert(id, held);
+            }
+            enough
+        };
+        let opened = match enough {
+            true => Err((Refusal::Limit, format!("{from} has reached its limit of {MAX_FLOWS} connections"))),
+            false => Box::pin(self.connector.connect(&from, &target)).await,
+        };
+        match opened {
+            Ok(InstanceConnection { socket, port, basis, _quotas }) => {
+                let address = |found: std::io::Result<SocketAddr>| found.map(|a| a.to_string()).unwrap_or_default();
+                let (instance, seen_as) = match &socket {
+                    Instance::Tcp(socket) => (address(socket.peer_addr()), address(socket.local_addr())),
+                    Instance::Udp(socket) => (address(socket.peer_addr()), address(socket.local_addr())),
+                };
+                let (node, service) = (&target.from_node, &target.service);
+                tracing::debug!(from, node, service, instance, seen_as, "flow started");
+                let metrics = self.metrics_of(&from, service);
+                if let Some(held) = lock(&self.flows).get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
+                    (held.port, held.basis) = (port, Some(basis));
+                }
+                metrics.begin();
+                let ended = match socket {
+                    Instance::Tcp(socket) => {
+                        let channels = Arrivals::new(arriving);
+                        self.run(&from, socket, joined, channels, (withdrawn, is_connected), &metrics).await
+                    }
+                    Instance::Udp(socket) => {
+                        joined.channel.accept(self.node.clone(), Position::default());
+                        let exchange = datagrams::exchange(joined.channel, Local::Service(socket), &metrics);
+                        withdrawn.run_until_cancelled(exchange).await.unwrap_or(Outcome::Withdrawn)
+                    }
+                };
+                tracing::debug!(from, node, service, instance, seen_as, ?ended, "flow ended");
+                metrics.end(&ended);
+                self.forget(&from, id);
+            }
+            Err((refusal, text)) => {
+                tracing::debug!(from, node = target.from_node, service = target.service, text, "refused a flow");
+                if !enough {
+                    self.forget(&from, id);
+                }
+                self.metrics_of_refused(&from, &target.service).refuse(refusal.as_str(), text.clone());
+                refuse(joined.channel, refusal, text).await;
+            }
+        }
+    }
+
+    async fn run(
+        &self,
+        from: &str,
+        socket: TcpStream,
+        joined: ReplacementChannel,
+        channels: Arrivals,
+        (withdrawn, is_connected): (CancellationToken, Arc<AtomicBool>),
+        metrics: &Metrics,
+    ) -> Outcome {
+        tune(&socket);
+        let mut flow = Flow::new(WINDOW);
+        if let Err(error) = flow.connected(joined.at) {
+            return Outcome::Lost(error.to_string());
+        }
+        joined.channel.accept(self.node.clone(), flow.position());
+        let budget = self.budgets.of(from);
+        End { flow, channels, accepted: true, withdrawn, is_connected, budget }
+            .run(socket, joined.channel, metrics)
+            .await
+    }
+
+    fn forget(&self, from: &str, id: FlowId) {
+        let mut flows = lock(&self.flows);
+        if let Some(of) = flows.get_mut(from) {
+            of.remove(&id);
+            if of.is_empty() {
+                flows.remove(from);
+            }
+        }
+    }
+
+    fn metrics_of(&self, from: &str, service: &str) -> Arc<Metrics> {
+        let mut metrics = lock(&self.metrics);
+        if metrics.len() >= MAX_FLOWS {
+            metrics.retain(|_, of| Arc::strong_count(of) > 1);
+        }
+        let service = service.to_lowercase();
+        let new = || Arc::new(Metrics::new(Side::Service, &Host::new(from, Kind::Service, &service)));
+        metrics.entry((from.to_owned(), service.clone())).or_insert_with(new).clone()
+    }
+
+    /// Metrics for a refused flow. Its service is named only if there were flows to it before: callers can make up names, which
+    /// must not create metrics.
+    fn metrics_of_refused(&self, from: &str, service: &str) -> Arc<Metrics> {
+        let known = lock(&self.metrics).get(&(from.to_owned(), service.to_lowercase())).cloned();
+        known.unwrap_or_else(|| self.metrics_of(from, ""))
+    }
+
+    /// Ends flows to services that are no longer exported.
+    async fn review(self: Arc<Self>) {
+        let mut tick = interval(FRESH);
+        while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
+            let sites: Vec<String> = lock(&self.flows).keys().cloned().collect();
+            self.exports.evict(&sites);
+            for from in sites {
+                // Without an answer from the servers, allowed flows continue.
+                let Ok(grants) = self.exports.grants(&from, FRESH / 2).await else { continue };
+                for held in lock(&self.flows).get(&from).into_iter().flat_map(HashMap::values) {
+                    let has_lost_network = matches!(held.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&held.service), ip));
+                    if has_lost_network || !held.port.holds(&grants, &held.service) {
+                        held.withdrawn.cancel();
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Sends the reason of a refusal, and waits briefly until the other end has closed.
+async fn refuse(mut channel: Channel, refusal: Refusal, text: String) {
+    channel.say(&Frame::Refuse(refusal, text));
+    drop(channel.out);
+    let _ = timeout(FIRST, async move { while channel.incoming.next().await.is_ok() {} }).await;
+}
+
+/// Channels opened by the other end.
+struct Arrivals(Arc<tokio::sync::Mutex<mpsc::Receiver<Box<ReplacementChannel>>>>);
+
+impl Arrivals {
+    fn new(arriving: mpsc::Receiver<Box<ReplacementChannel>>) -> Self {
+        Self(Arc::new(tokio::sync::Mutex::new(arriving)))
+    }
+}
+
+impl Channels for Arrivals {
+    fn next(&mut self, _at: Position, _accepted: bool, _used: &mut LastUse) -> NextChannel {
+        let arriving = self.0.clone();
+        Box::pin(async move {
+            match arriving.lock().await.recv().await {
+                Some(joined) => Ok(*joined),
+                // The flow was withdrawn, which its token reports.
+                None => std::future::pending().await,
+            }
+        })
+    }
+
+    fn arrive(&self) -> bool {
+        true
+    }
+}

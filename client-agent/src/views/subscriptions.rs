@@ -1,0 +1,630 @@
+//! Opens the streams that keep views current, and answers lookups from their table.
+#![allow(clippy::disallowed_methods, reason = "reads the clock, draws chances and owns the stream tasks")]
+
+mod follow;
+pub(super) mod outage;
+mod token;
+mod written;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use causeway_certs::clock;
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::Door;
+use causeway_proto::jobs;
+use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::trace::Trace;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use self::follow::{Subject, keep};
+use self::outage::Outages;
+use super::expiring_cache::ExpiringCache;
+use super::reverse::{Catalog, Owners, Reverse};
+use super::saved::file::{SAVE_EVERY, SavedFile};
+use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
+use super::view::{Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView};
+use super::{ViewError, ViewValue};
+use crate::acl::TokenState;
+
+/// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one to three days.
+const STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
+/// Interval of the metrics on the age of views.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How long the first lookup of a name waits for the servers while the list of names is stale.
+const DOUBT: Duration = Duration::from_secs(1);
+
+/// Limits on the memory of views.
+#[derive(Debug, Clone)]
+pub struct Limits {
+    /// Maximum number of views of each kind. The least recently used one is evicted.
+    pub views: usize,
+    /// Idle time after which a view is dropped.
+    pub idle: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { views: 4096, idle: Duration::from_secs(600) }
+    }
+}
+
+/// Result of a lookup in memory.
+#[derive(Debug)]
+pub enum Lookup<T> {
+    /// The value.
+    Warm(LiveValue<T>),
+    /// A recent attempt failed, and the failure is still cached.
+    Failed(ViewError),
+    /// Unknown: the caller has to wait for the servers.
+    Cold,
+}
+
+struct Inner {
+    door: Door,
+    datacenter: String,
+    limits: Limits,
+    /// Indexes of this agent's own writes, by the key of their service.
+    written: Mutex<ExpiringCache<u64>>,
+    token: ArcSwapOption<String>,
+    /// Notified when the token is replaced by another one.
+    token_replaced: Notify,
+    token_state: watch::Sender<TokenState>,
+    services: Table<ServiceView>,
+    nodes: Table<NodeView>,
+    names: Table<NamesView>,
+    failures: Mutex<ExpiringCache<ViewError>>,
+    absences: Mutex<ExpiringCache<u64>>,
+    outages: Outages,
+    reverse: Reverse,
+    /// Copies of views of other datacenters.
+    saved: SavedFile,
+    absent_version: Arc<ViewVersion>,
+    /// Milliseconds; see [`Views::set_stale_limit`].
+    stale_limit: AtomicU64,
+    started: Instant,
+    stop: CancellationToken,
+    tasks: Tasks,
+    /// Runtime of the streams, whichever runtime a lookup comes from.
+    home: Handle,
+}
+
+trait Topic: Content {
+    fn table(inner: &Inner) -> &Table<Self::Seen>;
+}
+impl Topic for ServiceContent {
+    fn table(inner: &Inner) -> &Table<ServiceView> {
+        &inner.services
+    }
+}
+impl Topic for NodeContent {
+    fn table(inner: &Inner) -> &Table<NodeView> {
+        &inner.nodes
+    }
+}
+impl Topic for NamesContent {
+    fn table(inner: &Inner) -> &Table<NamesView> {
+        &inner.names
+    }
+}
+
+/// All views of this agent. Cheap to clone.
+#[derive(Clone)]
+pub struct Views(Arc<Inner>, Option<Trace>);
+
+impl std::fmt::Debug for Views {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Views")
+            .field("services", &self.0.services.len())
+            .field("nodes", &self.0.nodes.len())
+            .field("names", &self.0.names.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Views {
+    /// Starts with no view. `datacenter` is the agent's own; `door` leads to its servers. All streams end with `stop`.
+    pub fn start(door: Door, datacenter: String, limits: Limits, stop: CancellationToken) -> Self {
+        let views = Self::new(door, datacenter, limits, stop, Handle::current());
+        views.0.tasks.spawn(report_metrics(views.0.clone()));
+        views
+    }
+
+    fn new(door: Door, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
+        let most = limits.views;
+        let started = Instant::now();
+        let inner = Arc::new(Inner {
+            door,
+            datacenter: datacenter.to_lowercase(),
+            written: Mutex::new(ExpiringCache::new(4096)),
+            token: ArcSwapOption::empty(),
+            token_replaced: Notify::new(),
+            token_state: watch::Sender::new(TokenState::Unchecked),
+            services: Table::new(most),
+            nodes: Table::new(most),
+            names: Table::new(most.min(1024)),
+            failures: Mutex::new(ExpiringCache::new(4096)),
+            absences: Mutex::new(ExpiringCache::new(4096)),
+            outages: Outages::default(),
+            reverse: Reverse::default(),
+            saved: SavedFile::default(),
+            absent_version: Arc::new(ViewVersion::new(started)),
+            stale_limit: AtomicU64::new(millis(STALE_LIMIT)),
+            started,
+            tasks: Tasks::new(),
+            limits,
+            stop,
+            home,
+        });
+        inner.tasks.spawn_on(sweep(inner.clone()), &inner.home);
+        inner.tasks.close();
+        Self(inner, None)
+    }
+
+    /// The same views for a request with this trace. Streams opened for it belong to the trace.
+    #[must_use]
+    pub fn under(&self, trace: Trace) -> Self {
+        Self(self.0.clone(), Some(trace))
+    }
+
+    /// Reads with this ACL token from now on. Drops every view, since another token may have other rights.
+    pub fn set_token(&self, token: Option<String>) {
+        let token = token.map(Arc::new);
+        // Before its version changes, so that views with the new version are read with the new token.
+        if self.0.token.swap(token.clone()) != token {
+            self.0.token_replaced.notify_one();
+        }
+        self.0.saved.set_token(token.as_deref().map(String::as_str));
+        self.0.services.drop_where(|_| true);
+        self.0.nodes.drop_where(|_| true);
+        self.0.names.drop_where(|_| true);
+    }
+
+    /// Saves views of other datacenters in this file, and serves its content while those are unreachable. Call it once, after
+    /// [`Views::set_token`].
+    pub async fn save_in(&self, path: PathBuf) {
+        let inner = self.0.clone();
+        let open = move || inner.saved.open(path, inner.token.load().as_deref().map(String::as_str));
+        // Fails only when the runtime shuts down.
+        let _ = tokio::task::spawn_blocking(open).await;
+        self.0.tasks.spawn(save(self.0.clone()));
+    }
+
+    /// Sets how stale answers of an unreachable datacenter may be (`federation.stale_if_unreachable`).
+    pub fn set_stale_limit(&self, limit: Duration) {
+        self.0.stale_limit.store(millis(limit), Ordering::Relaxed);
+    }
+
+    /// See [`Views::set_stale_limit`].
+    pub fn stale_limit(&self) -> Duration {
+        self.0.stale_limit()
+    }
+
+    /// The agent's own datacenter.
+    pub fn datacenter(&self) -> &str {
+        &self.0.datacenter
+    }
+
+    /// Number of open views.
+    pub fn len(&self) -> usize {
+        self.0.services.len() + self.0.nodes.len() + self.0.names.len()
+    }
+
+    /// Whether no view is open.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Resolves when the stop token is cancelled and every task has ended.
+    pub async fn stopped(&self) {
+        self.0.stop.cancelled().await;
+        self.0.tasks.wait().await;
+    }
+
+    /// A service from memory, if its view is open.
+    pub fn peek_service(&self, dc: &str, name: &str) -> Option<Arc<ServiceView>> {
+        match self.look_service(dc, name) {
+            Lookup::Warm(live) => Some(live.value),
+            Lookup::Failed(_) | Lookup::Cold => None,
+        }
+    }
+
+    /// Looks a service up in memory. A service that does not exist has no instances. `dc` and `name` are in lower case.
+    pub fn look_service(&self, dc: &str, name: &str) -> Lookup<ServiceView> {
+        let inner = &*self.0;
+        let key = key(dc, name);
+        let now = Instant::now();
+        if let Some(live) = inner.services.get(&key).and_then(|s| s.live()) {
+            live.view_version.touch(now);
+            return inner.check_age(now, dc, live);
+        }
+        let names = inner.names.get(&self::key(dc, "")).and_then(|s| s.live());
+        if let Some(names) = names.filter(|n| n.up) {
+            names.view_version.touch(now);
+            // A list older than this agent's last write to the service cannot prove that it does not exist.
+            if names.value.find(name).is_none() && names.index >= inner.written(&key) {
+                return Lookup::Warm(absent_service(&names));
+            }
+        } else if let Some(index) = lock(&inner.absences).get(now, &key)
+            && index >= inner.written(&key)
+        {
+            return Lookup::Warm(inner.absent(index));
+        }
+        inner.failure(now, dc, &key).map_or(Lookup::Cold, Lookup::Failed)
+    }
+
+    /// Looks a node up in memory. `dc` and `name` are in lower case.
+    pub fn look_node(&self, dc: &str, name: &str) -> Lookup<NodeView> {
+        let inner = &*self.0;
+        let key = key(dc, name);
+        let now = Instant::now();
+        if let Some(live) = inner.nodes.get(&key).and_then(|s| s.live()) {
+            live.view_version.touch(now);
+            return inner.check_age(now, dc, live);
+        }
+        if let Some(index) = lock(&inner.absences).get(now, &format!("node {key}")) {
+            return Lookup::Warm(inner.absent(index));
+        }
+        inner.failure(now, dc, &format!("node {key}")).map_or(Lookup::Cold, Lookup::Failed)
+    }
+
+    /// A service from its view; waits for the first snapshot. `dc`: `None` for the agent's own. No instances: the service does
+    /// not exist, or lost its last one.
+    pub async fn service(
+        &self,
+        dc: Option<&str>,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<ViewValue<ServiceView>, ViewError> {
+        let live = self.live_service(&self.dc(dc), name, deadline).await?;
+        Ok(live.fresh(Instant::now()))
+    }
+
+    /// Waits until the open view of a service meets the condition. Returns early if there is no view, or its stream is down or silent.
+    /// `dc` and `name` are in lower case.
+    pub async fn wait_for_service(&self, dc: &str, name: &str, shows: impl Fn(&LiveValue<ServiceView>) -> bool) {
+        if let Some(slot) = self.0.services.get(&key(dc, name)) {
+            slot.reached(shows).await;
+        }
+    }
+
+    /// A node, from its view; waits for the first snapshot.
+    pub async fn node(
+        &self,
+        dc: Option<&str>,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<ViewValue<NodeView>, ViewError> {
+        let live = self.live_node(&self.dc(dc), name, deadline).await?;
+        Ok(live.fresh(Instant::now()))
+    }
+
+    /// The names of all services of a datacenter; waits for the first snapshot.
+    pub async fn service_names(&self, dc: Option<&str>, deadline: Instant) -> Result<ViewValue<NamesView>, ViewError> {
+        let dc = self.dc(dc);
+        let now = Instant::now();
+        let slot_key = key(&dc, "");
+        let live = match self.0.names.get(&slot_key).and_then(|s| s.live()) {
+            Some(live) => live,
+            None => {
+                if let Some(error) = self.0.failure(now, &dc, &format!("names {slot_key}")) {
+                    return Err(error);
+                }
+                let slot = self.open::<NamesContent>(&dc, "", "").ok_or(ViewError::Stopped)?;
+                wait(deadline, slot.ready()).await?
+            }
+        };
+        live.view_version.touch(now);
+        match self.0.check_age(now, &dc, live) {
+            Lookup::Failed(error) => Err(error),
+            Lookup::Warm(live) => Ok(live.fresh(now)),
+            Lookup::Cold => Err(ViewError::Stopped),
+        }
+    }
+
+    /// [`Views::service`], with the version of the view.
+    pub async fn live_service(
+        &self,
+        dc: &str,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<LiveValue<ServiceView>, ViewError> {
+        let name = name.to_lowercase();
+        match self.look_service(dc, &name) {
+            Lookup::Warm(live) => return Ok(live),
+            Lookup::Failed(error) => return Err(error),
+            Lookup::Cold => {}
+        }
+        wait(deadline, self.first_service(dc, &name)).await
+    }
+
+    /// The first lookup of a name opens its view and the list of all names at the same time.
+    async fn first_service(&self, dc: &str, name: &str) -> Result<LiveValue<ServiceView>, ViewError> {
+        let names = self.open::<NamesContent>(dc, "", "").ok_or(ViewError::Stopped)?;
+        let spelled = names.live().and_then(|n| n.value.find(name).cloned());
+        let asked_as = spelled.as_deref().unwrap_or(name);
+        let service = self.open::<ServiceContent>(dc, name, asked_as).ok_or(ViewError::Stopped)?;
+        let known = tokio::select! {
+            // The names first: once they are known, a concurrent lookup may already have closed the service's stream.
+            biased;
+            names = names.ready() => match names {
+                // The list may be older than this agent's last write. The service's own stream is not.
+                Ok(names) if names.value.find(name).is_none() && self.0.written(&key(dc, name)) > names.index => {
+                    return service.ready().await;
+                }
+                Ok(names) => names,
+                Err(_) => return service.ready().await,
+            },
+            service = service.ready() => match service {
+                Ok(live) if !live.value.instances.is_empty() || spelled.is_some() => return Ok(live),
+                Ok(live) => {
+                    // No service in this spelling. The list of names knows whether there is another one.
+                    match names.ready().await {
+                        Ok(names) if names.value.find(name).is_some_and(|n| **n != *asked_as) => names,
+                        _ => return Ok(live),
+                    }
+                }
+                // A concurrent lookup may have received the names in between, and closed the stream because of them.
+                Err(error) => match names.live() {
+                    Some(names) => names,
+                    None => return Err(error),
+                },
+            },
+        };
+        match known.value.find(name) {
+            None => {
+                let slot_key = key(dc, name);
+                // A stale list cannot prove that the name does not exist: it may be new, so ask the servers.
+                if known.age(Instant::now()).is_some() {
+                    return match timeout(DOUBT, service.ready()).await {
+                        Ok(Ok(live)) => Ok(live),
+                        Ok(Err(_)) | Err(_) => Ok(absent_service(&known)),
+                    };
+                }
+                if service.live().is_none() {
+                    self.0.services.remove(&slot_key, &service);
+                    service.fail(ViewError::Deadline);
+                    service.cancel.cancel();
+                }
+                Ok(absent_service(&known))
+            }
+            Some(spelling) if **spelling != *asked_as => {
+                self.0.services.remove(&key(dc, name), &service);
+                service.cancel.cancel();
+                let service = self.open::<ServiceContent>(dc, name, spelling).ok_or(ViewError::Stopped)?;
+                service.ready().await
+            }
+            Some(_) => service.ready().await,
+        }
+    }
+
+    /// [`Views::node`], with the version of the view.
+    pub async fn live_node(&self, dc: &str, name: &str, deadline: Instant) -> Result<LiveValue<NodeView>, ViewError> {
+        let lower = name.to_lowercase();
+        match self.look_node(dc, &lower) {
+            Lookup::Warm(live) => return Ok(live),
+            Lookup::Failed(error) => return Err(error),
+            Lookup::Cold => {}
+        }
+        let slot = self.open::<NodeContent>(dc, &lower, name).ok_or(ViewError::Stopped)?;
+        wait(deadline, slot.ready()).await
+    }
+
+    /// Nodes or services with this address in the agent's own datacenter. The catalog is read for it and cached for a few
+    /// seconds.
+    pub async fn reverse_lookup(&self, ip: IpAddr, deadline: Instant) -> Result<Owners, ViewError> {
+        let (door, meta) = self.local();
+        let catalog = Catalog { door, meta, datacenter: self.datacenter() };
+        wait(deadline, self.0.reverse.reverse_lookup(ip, &catalog, self.service_names(None, deadline))).await
+    }
+
+    /// Door and metadata for calls to the agent's own datacenter.
+    pub(super) fn local(&self) -> (Door, Meta) {
+        let token = self.0.token.load().as_deref().cloned();
+        (self.0.door.clone(), Meta { token, consistency: Consistency::Stale, trace: self.1, ..Meta::default() })
+    }
+
+    fn dc(&self, dc: Option<&str>) -> String {
+        dc.map_or_else(|| self.0.datacenter.clone(), str::to_lowercase)
+    }
+
+    fn open<C: Topic>(&self, dc: &str, name: &str, spelled: &str) -> Option<Arc<Slot<C::Seen>>> {
+        let inner = &self.0;
+        if inner.stop.is_cancelled() {
+            return None;
+        }
+        let now = Instant::now();
+        let key = key(dc, name);
+        let suspended = || clock::now().saturating_duration_since(Instant::now());
+        let new = || Slot::new(inner.started, suspended, inner.stop.child_token(), inner.saved.token_version());
+        let (slot, new) = C::table(inner).get_or_new(&key, new)?;
+        slot.view_version.touch(now);
+        if new {
+            let subject = Subject { dc: dc.to_owned(), key, spelled: spelled.to_owned() };
+            inner.tasks.spawn_on(keep::<C>(inner.clone(), subject, slot.clone(), self.1), &inner.home);
+        }
+        Some(slot)
+    }
+}
+
+impl Inner {
+    /// Turns content beyond the staleness limit into a failure.
+    fn check_age<T>(&self, now: Instant, dc: &str, live: LiveValue<T>) -> Lookup<T> {
+        match live.age(now) {
+            Some(age) if dc != self.datacenter && age > self.stale_limit() => {
+                Lookup::Failed(ViewError::TooOld { dc: dc.to_owned(), age })
+            }
+            _ => Lookup::Warm(live),
+        }
+    }
+
+    fn stale_limit(&self) -> Duration {
+        Duration::from_millis(self.stale_limit.load(Ordering::Relaxed))
+    }
+
+    fn failure(&self, now: Instant, dc: &str, key: &str) -> Option<ViewError> {
+        let failures = lock(&self.failures);
+        failures.get(now, dc).or_else(|| failures.get(now, key))
+    }
+
+    fn absent<T: Default>(&self, index: u64) -> LiveValue<T> {
+        LiveValue {
+            value: Arc::new(T::default()),
+            index,
+            up: true,
+            behind: false,
+            heard: None,
+            down: None,
+            view_version: self.absent_version.clone(),
+            version: u64::MAX,
+        }
+    }
+}
+
+fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
+    LiveValue {
+        value: Arc::new(ServiceView::default()),
+        index: names.index,
+        up: names.up,
+        behind: names.behind,
+        heard: names.heard,
+        down: names.down,
+        view_version: names.view_version.clone(),
+        version: names.version,
+    }
+}
+
+fn key(dc: &str, name: &str) -> String {
+    let mut key = String::with_capacity(dc.len() + 1 + name.len());
+    key.push_str(dc);
+    key.push('/');
+    key.push_str(name);
+    key
+}
+
+/// Key in the caches of failures and absences, which all kinds of topic share.
+fn fact_key<C: Content>(key: &str) -> String {
+    use causeway_proto::view::TopicKind;
+    match C::KIND {
+        TopicKind::Node => format!("node {key}"),
+        TopicKind::ServiceNames => format!("names {key}"),
+        TopicKind::ServiceHealth | TopicKind::Unspecified => key.to_owned(),
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn wait<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {
+    timeout_at(deadline.into(), work).await.unwrap_or(Err(ViewError::Deadline))
+}
+
+/// Drops idle views.
+async fn sweep(inner: Arc<Inner>) {
+    let every = (inner.limits.idle / 4).clamp(Duration::from_millis(50), Duration::from_secs(30));
+    loop {
+        tokio::select! {
+            () = inner.stop.cancelled() => return,
+            () = sleep(every) => {}
+        }
+        let second = inner.started.elapsed().as_secs();
+        let idle = inner.limits.idle.as_secs();
+        let unused = |touched: u32| u64::from(touched) + idle < second;
+        // Views of unreachable datacenters cannot be fetched again, so they stay for as long as they may be served, idle or not.
+        let (now, limit) = (Instant::now(), inner.stale_limit());
+        inner
+            .services
+            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
+        inner.nodes.drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
+        inner.names.drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
+    }
+}
+
+fn cut_off<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
+    slot.live().and_then(|live| live.age(now)).is_some_and(|age| age <= limit)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Saves the views of other datacenters periodically, when the permissions of the token change, and once more at shutdown.
+async fn save(inner: Arc<Inner>) {
+    let mut token_state = inner.token_state.subscribe();
+    loop {
+        let goes_on = inner.stop.run_until_cancelled(timeout(SAVE_EVERY, token_state.changed())).await.is_some();
+        let token = token_state.borrow_and_update().clone();
+        let inner = inner.clone();
+        let write = move || {
+            copy_all::<ServiceContent>(&inner);
+            copy_all::<NodeContent>(&inner);
+            copy_all::<NamesContent>(&inner);
+            inner.saved.discard_unreadable(&token);
+            inner.saved.write(Instant::now(), !goes_on);
+        };
+        let _ = tokio::task::spawn_blocking(write).await;
+        if !goes_on {
+            return;
+        }
+    }
+}
+
+fn copy_all<C: Topic>(inner: &Inner) {
+    let mut all = Vec::new();
+    C::table(inner).each(|key, slot| {
+        let reader = slot.reader();
+        all.extend(slot.live().map(|live| (key.to_owned(), live, reader)));
+    });
+    for (key, live, reader) in all {
+        copy::<C>(inner, &key, &live, reader);
+    }
+}
+
+/// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
+fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Seen>, reader: Reader) {
+    if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
+        let age = live.age(Instant::now()).unwrap_or_default();
+        inner.saved.learn(C::KIND, key, live.index, age, C::whole(&live.value), reader);
+    }
+}
+
+/// Reports the number of views and the age of the oldest one, for each datacenter.
+async fn report_metrics(inner: Arc<Inner>) {
+    let job = jobs::job("views", "keeps live copies of services; queue: how many there are", inner.limits.views as u64);
+    let _turn = job.begin();
+    let mut shown: BTreeMap<String, (u32, Duration)> = BTreeMap::new();
+    while inner.stop.run_until_cancelled(sleep(LOOK_EVERY)).await.is_some() {
+        let now = Instant::now();
+        shown.values_mut().for_each(|seen| *seen = (0, Duration::ZERO));
+        count(&inner.services, now, &mut shown);
+        count(&inner.nodes, now, &mut shown);
+        count(&inner.names, now, &mut shown);
+        for (dc, (views, oldest)) in &shown {
+            metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
+            metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone()).set(oldest.as_secs_f64());
+        }
+        job.queued(shown.values().map(|seen| u64::from(seen.0)).sum());
+        job.ran(now);
+    }
+}
+
+/// Counts only views with content, so that made-up datacenters get no metrics.
+fn count<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
+    table.each(|key, slot| {
+        let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else { return };
+        let age = live.age(now).unwrap_or_default();
+        match into.get_mut(dc) {
+            Some((views, oldest)) => (*views, *oldest) = (*views + 1, age.max(*oldest)),
+            None => _ = into.insert(dc.to_owned(), (1, age)),
+        }
+    });
+}

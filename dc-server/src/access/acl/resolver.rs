@@ -1,0 +1,539 @@
+//! Resolves and caches tokens, and forwards changes of access control to the primary datacenter.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock, and follows the streams of answers")]
+
+pub(crate) mod filter;
+mod replication;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use causeway_proto::access::{ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset};
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::{
+    Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest, MoveReply,
+    MoveRequest, OwnRequest, PrimaryRecord, ReplicationReply, ReplicationRequest, ResolveRequest, SetRequest, Token,
+};
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::clock::Clock;
+use super::{Credential, DownPolicy, Identity, Settings, find, identify, identify_remote, primary};
+use crate::access::login::remote_keys::Keys;
+use crate::gateways::Gateways;
+use crate::gateways::client::client;
+use crate::store::{State, Store, Topic};
+
+/// Upper bound on the cached identities, for each cache.
+const MAX_IDENTITIES: usize = 4096;
+/// How long a token unknown to the primary is cached.
+const UNKNOWN: Duration = Duration::from_secs(1);
+/// Timeout for a lookup at the primary.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for a write that is forwarded to the primary.
+const FORWARDED: Duration = Duration::from_secs(9);
+/// How long a command waits for another datacenter to become the primary; it succeeds without that, too.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the leader creates missing items and deletes expired ones.
+const KEEP_EVERY: Duration = Duration::from_millis(500);
+/// Concurrent lookups at the primary.
+const MAX_LOOKUPS: usize = 64;
+/// Upper bound on the datacenters for which derived keys are cached: those without copies of tokens.
+const MAX_DATACENTERS: usize = 16;
+
+/// The clock of this process.
+static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
+
+/// Unix time in nanoseconds; never decreases.
+pub(crate) fn now_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let (wall, now) = (u64::try_from(since.as_nanos()).unwrap_or(u64::MAX), Instant::now());
+    lock(&CLOCK).get_or_insert_with(|| Clock::new(wall, now)).tell(wall, now)
+}
+
+/// Unix time in milliseconds.
+pub(crate) fn now_ms() -> u64 {
+    now_ns() / 1_000_000
+}
+
+/// Reads the index that permits another bootstrap; 0: none.
+pub(crate) async fn read_reset_index(file: Option<&Path>) -> u64 {
+    let Some(file) = file else { return 0 };
+    let text = tokio::fs::read_to_string(file).await.unwrap_or_default();
+    text.trim().parse().unwrap_or(0)
+}
+
+/// Deletes that file after its use.
+pub(crate) async fn delete_reset_file(file: Option<&Path>) {
+    if let Some(file) = file
+        && let Err(error) = tokio::fs::remove_file(file).await
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, file = %file.display(), "cannot delete the bootstrap reset file; it has no effect any more");
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The primary's answer about a token.
+struct PrimaryAnswer {
+    /// `None`: the token does not exist.
+    who: Option<Arc<Identity>>,
+    at: Instant,
+    /// Index of our own tables at that time. A copy of this token may have come or gone since.
+    index: u64,
+}
+
+struct Inner {
+    settings: Settings,
+    datacenter: String,
+    /// The configured primary datacenter; `None`: this one.
+    configured: Option<String>,
+    store: Arc<Store>,
+    gateways: Gateways,
+    /// Identities by accessor ID, with the table index from which they were computed.
+    own: RwLock<HashMap<String, (u64, Arc<Identity>)>>,
+    /// The primary's answers by derived key.
+    told: Mutex<HashMap<DerivedToken, PrimaryAnswer>>,
+    /// Keys derived for other datacenters, by datacenter.
+    derived: Mutex<HashMap<String, Accessors>>,
+    /// Keys derived for the failover of copied prepared queries, by datacenter.
+    lent: Mutex<HashMap<String, Accessors>>,
+    questions: Semaphore,
+    copied: Mutex<ReplicationStatus>,
+    /// Cached keys of auth methods.
+    keys: Keys,
+}
+
+/// Table index, and accessor IDs by the keys derived at that index.
+type Accessors = (u64, HashMap<DerivedToken, String>);
+
+/// State of the replication from the primary, on the leader.
+#[derive(Debug, Clone, Default)]
+struct ReplicationStatus {
+    index: u64,
+    equal: Option<Instant>,
+    success_ms: u64,
+    error_ms: u64,
+    error: String,
+    /// Whether the primary refused our token.
+    refused: bool,
+}
+
+/// Access control of a server; clones share its caches.
+#[derive(Clone)]
+pub struct Acls(Arc<Inner>);
+
+impl std::fmt::Debug for Acls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Acls").field("primary", &self.primary()).finish_non_exhaustive()
+    }
+}
+
+fn not_found() -> Status {
+    Reason::Denied.status(NOT_FOUND)
+}
+
+impl Acls {
+    /// `configured`: the primary datacenter in the configuration, if that is another one.
+    pub fn new(
+        settings: Settings,
+        datacenter: String,
+        configured: Option<String>,
+        store: Arc<Store>,
+        gateways: Gateways,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            keys: Keys::new(settings.proxy.clone()),
+            settings,
+            datacenter,
+            configured,
+            store,
+            gateways,
+            own: RwLock::default(),
+            told: Mutex::default(),
+            derived: Mutex::default(),
+            lent: Mutex::default(),
+            questions: Semaphore::new(MAX_LOOKUPS),
+            copied: Mutex::default(),
+        }))
+    }
+
+    /// Cached keys of auth methods.
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.0.keys
+    }
+
+    /// Its settings.
+    pub fn settings(&self) -> &Settings {
+        &self.0.settings
+    }
+
+    /// The primary datacenter, if that is another one.
+    pub fn primary(&self) -> Option<String> {
+        self.primary_of(&self.0.store.state())
+    }
+
+    /// Whether a datacenter is the primary, by its record or by our configuration. Replication of config entries follows the latter.
+    pub(crate) fn is_primary(&self, datacenter: &str) -> bool {
+        self.0.configured.as_deref() == Some(datacenter) || self.primary().as_deref() == Some(datacenter)
+    }
+
+    /// Whether a secret belongs to a token that is valid only in this datacenter.
+    pub(super) fn is_local(&self, secret: &str) -> bool {
+        self.0.store.state().acl_by_secret(secret).is_some_and(|token| token.local)
+    }
+
+    /// The primary datacenter according to this state, if that is another one.
+    pub(crate) fn primary_of(&self, state: &State) -> Option<String> {
+        let inner = &*self.0;
+        primary::primary(state.acl_primary().map(AsRef::as_ref), inner.configured.as_deref(), &inner.datacenter)
+    }
+
+    /// Prepares a change for the log. Refuses changes to global items unless this datacenter is still the primary.
+    pub(crate) fn with_term(&self, change: Change) -> Result<Change, Status> {
+        let state = self.0.store.state();
+        if !change.copied
+            && change.seat.is_none()
+            && let Some(primary) = self.primary_of(&state)
+            && state.acl_is_for_all(&change)
+        {
+            return Err(Reason::Refused.status(format!("{primary} is the primary datacenter now; retry")));
+        }
+        Ok(Change { term: term(&state), ..change })
+    }
+
+    /// Asks another datacenter about its replication and its primary, which needs no token.
+    pub(crate) async fn replication_of(&self, datacenter: &str, meta: &Meta) -> Result<ReplicationReply, Status> {
+        let meta = Meta { datacenter: Some(datacenter.to_owned()), hops: meta.hops + 1, ..Meta::default() };
+        let gateways = self.client_gateways();
+        gateways
+            .call(&meta, PATIENCE, ReplicationRequest {}, client!(AclClient::replication))
+            .await
+            .map(tonic::Response::into_inner)
+    }
+
+    /// Forwards a move of the primary to the current one.
+    pub(crate) async fn forward_move(&self, meta: &Meta, request: MoveRequest) -> Result<MoveReply, Status> {
+        let gateways = self.client_gateways();
+        gateways.call(meta, FORWARDED, request, client!(AclClient::move_primary)).await.map(tonic::Response::into_inner)
+    }
+
+    /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but it still may.
+    pub(crate) async fn wait_for_takeover(&self, seat: &PrimaryRecord, meta: &Meta) -> bool {
+        let taken = async {
+            loop {
+                if let Ok(says) = self.replication_of(&seat.datacenter, meta).await
+                    && says.term >= seat.term
+                {
+                    return;
+                }
+                tokio::time::sleep(KEEP_EVERY / 2).await;
+            }
+        };
+        tokio::time::timeout(TAKEOVER_TIMEOUT, taken).await.is_ok()
+    }
+
+    /// The identity of a token in this server's store; `None`: unknown or expired.
+    pub fn local_identity(&self, shown: Credential<'_>) -> Option<Arc<Identity>> {
+        let state = self.0.store.state();
+        self.identity(&state, find(&state, shown, now_ms())?)
+    }
+
+    fn identity(&self, state: &State, token: &Token) -> Option<Arc<Identity>> {
+        let inner = &*self.0;
+        let index = state.acl_index(Kind::Unspecified);
+        let kept = inner.own.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, who)) = kept.get(&token.accessor_id)
+            && *at == index
+        {
+            return Some(who.clone());
+        }
+        drop(kept);
+        let who = identify(state, token, &inner.datacenter, inner.settings.default)
+            .inspect_err(|error| tracing::error!(accessor = token.accessor_id, %error, "cannot parse the rules of a token; refusing the token"))
+            .ok()?;
+        let who = Arc::new(who);
+        let mut kept = inner.own.write().unwrap_or_else(PoisonError::into_inner);
+        if kept.len() >= MAX_IDENTITIES {
+            kept.clear();
+        }
+        kept.insert(token.accessor_id.clone(), (index, who.clone()));
+        Some(who)
+    }
+
+    /// Whether a secret belongs to a token that is valid here. `true` also if that cannot be found out now.
+    pub(super) async fn may_be_valid(&self, secret: &str) -> bool {
+        let began = Instant::now();
+        match self.resolve(Credential::Secret(secret)).await {
+            Err(status) if Reason::of(&status) == Reason::Denied => {}
+            _ => return true,
+        }
+        let key = DerivedToken::new(secret, &self.0.datacenter);
+        let is_unknown = |told: &PrimaryAnswer| told.who.is_none() && told.at + UNKNOWN > began;
+        self.primary().is_some() && !lock(&self.0.told).get(&key).is_some_and(is_unknown)
+    }
+
+    /// Resolves a credential. An unknown token is refused, whatever the reason that it cannot be resolved.
+    pub async fn resolve(&self, shown: Credential<'_>) -> Result<Arc<Identity>, Status> {
+        if let Some(who) = self.local_identity(shown) {
+            return Ok(who);
+        }
+        // It exists, but has expired.
+        if shown.find(&self.0.store.state()).is_some() {
+            return Err(not_found());
+        }
+        let derived = match shown {
+            Credential::Anonymous => return Ok(self.anonymous()),
+            Credential::Secret(secret) => DerivedToken::new(secret, &self.0.datacenter),
+            Credential::Derived(derived) => derived,
+        };
+        match self.primary() {
+            Some(primary) => self.ask(&primary, shown, derived).await,
+            None if self.awaits_first_token() => {
+                let _ = tokio::time::timeout(PATIENCE, self.first_token()).await;
+                self.local_identity(shown).ok_or_else(|| self.unknown_token())
+            }
+            None => Err(self.unknown_token()),
+        }
+    }
+
+    /// Whether the leader is about to create the first token, which the configuration sets, and others with it. It creates them together
+    /// with the built-in policies: if those exist without the token, the leader's configuration does not set it.
+    fn awaits_first_token(&self) -> bool {
+        let state = self.0.store.state();
+        let has_begun = state.acl_bootstrap() != 0 || state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some();
+        !has_begun && self.0.settings.initial_management.get().is_some()
+    }
+
+    /// Waits until the leader has created that token.
+    async fn first_token(&self) {
+        loop {
+            let mut changes = self.0.store.watch(&[Topic::Acls]);
+            if !self.awaits_first_token() {
+                return;
+            }
+            changes.changed().await;
+        }
+    }
+
+    /// The refusal of a token that this primary does not know. Before the bootstrap, it says so, unless the leader does that itself.
+    pub(crate) fn unknown_token(&self) -> Status {
+        if self.awaits_first_token() {
+            let text = "the leader has not created the token acl.tokens.initial_management yet; retry";
+            return Reason::NoLeader.status(text);
+        }
+        if self.0.store.state().acl_bootstrap() == 0 { acl_not_bootstrapped() } else { not_found() }
+    }
+
+    /// Resolves a key that another datacenter derived from a secret, since it has no copy of the token.
+    pub(crate) fn derived_for(&self, datacenter: &str, derived: &DerivedToken) -> Option<Arc<Identity>> {
+        self.find_derived(&self.0.derived, datacenter, derived, |token| {
+            let secret = Some(token.secret_id.as_str()).filter(|secret| !secret.is_empty())?;
+            Some(DerivedToken::new(secret, datacenter))
+        })
+    }
+
+    /// Resolves the key that the datacenter `to` presents when it executes its copy of a prepared query here.
+    pub(crate) fn lent(&self, to: &str, shown: &DerivedToken) -> Option<Arc<Identity>> {
+        let own = &self.0.datacenter;
+        self.find_derived(&self.0.lent, to, shown, |token| {
+            let derived = match token.secret_id.as_str() {
+                "" => DerivedToken::from_bytes(&token.derived)?,
+                secret => DerivedToken::new(secret, own),
+            };
+            // The gateway there derives a key from it again, as from any token.
+            Some(DerivedToken::new(&derived.lent(to).text(), own))
+        })
+    }
+
+    /// Finds the global token for which `derive` returns this key. `all`: cache of the derived keys, by datacenter.
+    fn find_derived(
+        &self,
+        all: &Mutex<HashMap<String, Accessors>>,
+        datacenter: &str,
+        shown: &DerivedToken,
+        derive: impl Fn(&Token) -> Option<DerivedToken>,
+    ) -> Option<Arc<Identity>> {
+        let state = self.0.store.state();
+        let index = state.acl_index(Kind::Token);
+        let accessor = {
+            let mut all = lock(all);
+            if all.get(datacenter).is_none_or(|(of, _)| *of != index) {
+                if all.len() >= MAX_DATACENTERS {
+                    all.clear();
+                }
+                let tokens = state.acl_tokens().filter(|token| !token.local);
+                let found = tokens.filter_map(|token| Some((derive(token)?, token.accessor_id.clone())));
+                all.insert(datacenter.to_owned(), (index, found.collect()));
+            }
+            all.get(datacenter)?.1.get(shown)?.clone()
+        };
+        let token = state.acl_token(&accessor)?;
+        self.identity(&state, token).filter(|who| !is_expired(who))
+    }
+
+    /// The identity of anonymous callers if there is no anonymous token yet.
+    fn anonymous(&self) -> Arc<Identity> {
+        let authorizer = Arc::new(Authorizer::new(&Ruleset::default(), self.0.settings.default).of_token(ANONYMOUS));
+        Arc::new(Identity { accessor: ANONYMOUS.to_owned(), local: false, expires_ms: 0, authorizer, told: None })
+    }
+
+    /// Resolves a token at the primary, or from its cached answer.
+    async fn ask(&self, primary: &str, shown: Credential<'_>, key: DerivedToken) -> Result<Arc<Identity>, Status> {
+        let inner = &*self.0;
+        let (index, copies) = {
+            let state = inner.store.state();
+            // Only the primary creates this policy, so its presence shows that the tables are copied.
+            (state.acl_index(Kind::Unspecified), state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some())
+        };
+        let mut before = None;
+        if let Some(told) = lock(&inner.told).get(&key) {
+            let holds = if told.who.is_some() { inner.settings.ttl } else { UNKNOWN };
+            let same = told.index == index;
+            if told.at.elapsed() < holds && (same || told.who.is_none()) {
+                return told.who.clone().filter(|who| !is_expired(who)).ok_or_else(not_found);
+            }
+            // The token's copy has come and gone since: it was deleted, so the cached identity must not be used.
+            before = told.who.clone().filter(|_| same || !copies);
+        }
+        let Ok(_one) = inner.questions.try_acquire() else {
+            return self.without_primary(
+                before,
+                &Reason::Overloaded.status("too many token lookups in the primary datacenter"),
+            );
+        };
+        let (token, request) = match shown {
+            Credential::Secret(secret) => (secret.to_owned(), ResolveRequest::default()),
+            // An older release looks up the call's token, and will not find this one.
+            _ => (key.text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
+        };
+        let meta = Meta { datacenter: Some(primary.to_owned()), token: Some(token), hops: 1, ..Meta::default() };
+        let gateways = &inner.gateways;
+        match gateways.call(&meta, PATIENCE, request, client!(AclClient::resolve)).await {
+            Ok(reply) => {
+                let reply = reply.into_inner();
+                let who = identify_remote(reply.clone(), now_ms(), &inner.datacenter, inner.settings.default);
+                let who = who.ok().filter(|_| reply.enabled).map(Arc::new);
+                self.cache(key, index, who.clone());
+                who.ok_or_else(not_found)
+            }
+            Err(status) if Reason::of(&status) == Reason::Denied => {
+                self.cache(key, index, None);
+                Err(not_found())
+            }
+            Err(status) => self.without_primary(before, &status),
+        }
+    }
+
+    /// The result while the primary is unreachable: only cached identities may continue.
+    fn without_primary(&self, before: Option<Arc<Identity>>, why: &Status) -> Result<Arc<Identity>, Status> {
+        let known = before.filter(|who| !is_expired(who) && self.0.settings.down == DownPolicy::Extend);
+        tracing::debug!(
+            error = why.message(),
+            known = known.is_some(),
+            "cannot look up a token in the primary datacenter"
+        );
+        known.ok_or_else(not_found)
+    }
+
+    fn cache(&self, key: DerivedToken, index: u64, who: Option<Arc<Identity>>) {
+        let mut told = lock(&self.0.told);
+        if told.len() >= MAX_IDENTITIES {
+            told.retain(|_, told| told.who.is_some());
+        }
+        if told.len() >= MAX_IDENTITIES && !told.contains_key(&key) {
+            // Unknown tokens never evict known ones.
+            if who.is_none() {
+                return;
+            }
+            let oldest = told.iter().min_by_key(|(_, told)| told.at).map(|(key, _)| *key);
+            oldest.and_then(|key| told.remove(&key));
+        }
+        told.insert(key, PrimaryAnswer { who, at: Instant::now(), index });
+    }
+
+    /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
+    fn client_gateways(&self) -> Gateways {
+        let acls = self.clone();
+        self.0.gateways.with(move |door| acls.for_clients(door))
+    }
+
+    /// Forwards a write to the primary.
+    pub(crate) async fn forward_set(&self, meta: &Meta, request: SetRequest) -> Result<ItemReply, Status> {
+        let gateways = self.client_gateways();
+        gateways.call(meta, FORWARDED, request, client!(AclClient::set)).await.map(tonic::Response::into_inner)
+    }
+
+    /// Forwards a deletion to the primary.
+    pub(crate) async fn forward_delete(&self, meta: &Meta, request: DeleteRequest) -> Result<DeleteReply, Status> {
+        let gateways = self.client_gateways();
+        gateways.call(meta, FORWARDED, request, client!(AclClient::delete)).await.map(tonic::Response::into_inner)
+    }
+
+    /// Forwards a logout to the primary.
+    pub(crate) async fn forward_logout(&self, meta: &Meta, request: LogoutRequest) -> Result<LogoutReply, Status> {
+        let gateways = self.client_gateways();
+        gateways.call(meta, FORWARDED, request, client!(AclClient::logout)).await.map(tonic::Response::into_inner)
+    }
+
+    /// Asks the primary for the secret of a token that was copied without it; `None`: unavailable.
+    pub(crate) async fn secret_of(&self, meta: &Meta, accessor: &str) -> Option<String> {
+        let meta = Meta {
+            datacenter: Some(self.primary()?),
+            token: meta.token.clone(),
+            hops: meta.hops + 1,
+            ..Meta::default()
+        };
+        let request = GetRequest { kind: Kind::Token.into(), id: accessor.to_owned(), name: String::new() };
+        let gateways = self.client_gateways();
+        let reply = gateways.call(&meta, PATIENCE, request, client!(AclClient::get)).await.ok()?.into_inner();
+        match reply.item?.item? {
+            Of::Token(token) => Some(token.secret_id),
+            _ => None,
+        }
+    }
+
+    /// Asks the primary for the call's own token.
+    pub(crate) async fn forward_own(&self, meta: &Meta) -> Result<ItemReply, Status> {
+        let gateways = &self.0.gateways;
+        gateways.call(meta, FORWARDED, OwnRequest {}, client!(AclClient::own)).await.map(tonic::Response::into_inner)
+    }
+
+    /// Completes when a token's identity or rights have changed.
+    pub async fn until_changed(&self, shown: Credential<'_>, was: &Arc<Identity>) {
+        loop {
+            let mut changes = self.0.store.watch(&[Topic::Acls]);
+            match self.resolve(shown).await {
+                Ok(now) if Arc::ptr_eq(&now, was) || now.is(was) => {}
+                _ => return,
+            }
+            let mut wait = Duration::from_secs(3600);
+            if was.expires_ms > 0 {
+                wait = wait.min(Duration::from_millis(was.expires_ms.saturating_sub(now_ms()) + 1));
+            }
+            if self.local_identity(shown).is_none() {
+                wait = wait.min(self.0.settings.ttl.max(UNKNOWN));
+            }
+            let _ = tokio::time::timeout(wait, changes.changed()).await;
+        }
+    }
+}
+
+/// Term of the primary, which each move increments.
+fn term(state: &State) -> u64 {
+    state.acl_primary().map_or(0, |seat| seat.term)
+}
+
+fn is_expired(who: &Identity) -> bool {
+    who.expires_ms != 0 && who.expires_ms <= now_ms()
+}
+
+#[cfg(test)]
+mod tests;

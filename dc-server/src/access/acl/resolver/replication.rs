@@ -1,0 +1,398 @@
+//! Replicates tokens, policies and roles from the primary datacenter, and deletes expired tokens.
+
+use std::time::{Duration, Instant};
+
+use causeway_proto::access::{ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID};
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::item::Item as Of;
+use causeway_proto::acl::{Bootstrap, Change, Item, Kind, ListRequest, PrimaryRecord, ReplicationReply};
+use causeway_proto::command::{Command, command};
+use causeway_proto::jobs::Job;
+use causeway_proto::member::{know_level, take_derived};
+use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::rejection::Reason;
+use causeway_proto::uuid::random as uuid_v4;
+use tonic::Status;
+
+use super::super::copies::{TokenCopy, are_as_before, changes};
+use super::super::copy_plan::CopyPlan;
+use super::super::primary::{self, PrimaryStep};
+use super::super::write;
+use super::{Acls, KEEP_EVERY, ReplicationStatus, lock, now_ms, now_ns, term};
+use crate::feature;
+use crate::gateways::client::client;
+use crate::gateways::{Gateways, query_pause};
+use crate::store::Topic;
+
+/// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
+const HELD: Duration = Duration::from_secs(2);
+/// Additional time for the response to such a query.
+const GRACE: Duration = Duration::from_secs(5);
+/// Longest pause between retries.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// Items in one log entry.
+const BATCH: usize = 256;
+/// Number of refused single writes after which a round ends.
+const MAX_REFUSALS: usize = 16;
+
+/// Result of comparing the replica with the primary.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Comparison {
+    /// The primary's index.
+    pub(super) index: u64,
+    /// What the replica omits, and what an operator can do about it; empty: nothing.
+    pub(super) lacks: String,
+    inputs: ComparisonInputs,
+}
+
+/// Everything else on which a comparison depends. If it is unchanged, the primary need not send its items again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct ComparisonInputs {
+    /// Index of our own tables.
+    own: u64,
+    /// Our feature level, and whether all servers support the one from which nothing is omitted.
+    level: u32,
+    upgraded: bool,
+    /// Whether tokens were requested with derived keys instead of secrets.
+    derived: bool,
+}
+
+impl Acls {
+    /// State of the replication from the primary, as the leader knows it.
+    pub(crate) fn replication(&self) -> ReplicationReply {
+        let state = self.0.store.state();
+        let (of, own) = (self.primary_of(&state), &self.0.datacenter);
+        let standing = ReplicationReply {
+            primary: of.clone().unwrap_or_else(|| own.clone()),
+            term: term(&state),
+            ..ReplicationReply::default()
+        };
+        let Some(primary) = of else { return standing };
+        let copied = lock(&self.0.copied).clone();
+        let lag = copied.equal.map_or(Duration::ZERO, |at| at.elapsed());
+        ReplicationReply {
+            enabled: true,
+            running: copied.equal.is_some(),
+            source: primary,
+            index: copied.index,
+            role_index: copied.index,
+            token_index: copied.index,
+            success_ms: copied.success_ms,
+            error_ms: copied.error_ms,
+            error: copied.error,
+            refused: copied.refused,
+            lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
+            with_secrets: are_as_before(&state),
+            ..standing
+        }
+    }
+
+    /// Replicates from the primary until dropped. `propose` writes a command to the log and returns once it is applied or has
+    /// failed. `job` gets the result of each attempt.
+    pub(crate) async fn copy<F: Future<Output = ()>>(
+        &self,
+        gateways: &Gateways,
+        job: &Job,
+        propose: impl Fn(Command) -> F,
+    ) {
+        let inner = &*self.0;
+        *lock(&inner.copied) = ReplicationStatus::default();
+        let (mut last, mut failures) = (Comparison::default(), 0_u32);
+        let mut followed = None;
+        loop {
+            let mut changes = inner.store.watch(&[Topic::Acls]);
+            let primary = self.primary();
+            if followed != primary {
+                *lock(&inner.copied) = ReplicationStatus::default();
+                (last, failures) = (Comparison::default(), 0);
+                followed.clone_from(&primary);
+            }
+            // Until another datacenter becomes the primary.
+            let Some(primary) = &primary else {
+                changes.changed().await;
+                continue;
+            };
+            let mut pause = Duration::ZERO;
+            let (error, refused) = match self.copy_once(primary, gateways, &last, &propose).await {
+                Ok(comparison) => {
+                    pause = query_pause(last.index, comparison.index);
+                    (last, failures) = (comparison, 0);
+                    (last.lacks.clone(), false)
+                }
+                Err(status) => {
+                    (last, failures) = (Comparison::default(), failures.saturating_add(1));
+                    (status.message().to_owned(), Reason::of(&status) == Reason::Denied)
+                }
+            };
+            match error.as_str() {
+                "" => job.ran(Instant::now()),
+                why => job.failed(Instant::now(), why),
+            }
+            {
+                let mut copied = lock(&inner.copied);
+                if error.is_empty() {
+                    (copied.index, copied.equal, copied.success_ms) = (last.index, Some(Instant::now()), now_ms());
+                } else {
+                    if copied.error != error {
+                        tracing::warn!(primary, error, "cannot replicate tokens, policies and roles");
+                    }
+                    copied.error_ms = now_ms();
+                }
+                (copied.error, copied.refused) = (error, refused);
+            }
+            let lag = lock(&inner.copied).equal.map(|at| at.elapsed());
+            if let Some(lag) = lag {
+                metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
+            }
+            if failures > 0 {
+                pause = causeway_proto::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Waits until the primary has changed since the last comparison, and applies the differences.
+    pub(super) async fn copy_once<F: Future<Output = ()>>(
+        &self,
+        primary: &str,
+        gateways: &Gateways,
+        last: &Comparison,
+        propose: &impl Fn(Command) -> F,
+    ) -> Result<Comparison, Status> {
+        let meta = Meta {
+            datacenter: Some(primary.to_owned()),
+            min_index: last.index,
+            wait: Some(HELD),
+            hops: 1,
+            ..Meta::default()
+        };
+        // Servers of the previous release find tokens only by their secrets.
+        let may_derive = take_derived(&self.0.gateways.members.borrow());
+        let ask = |derived| {
+            let unless_same = self.inputs(derived) == last.inputs;
+            let asked = ListRequest { copies: true, derived, unless_same, ..ListRequest::default() };
+            gateways.call(&meta, HELD + GRACE, asked, client!(AclClient::list))
+        };
+        let mut derived = may_derive && !are_as_before(&self.0.store.state());
+        let mut reply = ask(derived).await;
+        let without_secrets = match &reply {
+            Ok(reply) => reply.get_ref().redacted,
+            Err(status) => Reason::of(status) == Reason::Denied,
+        };
+        if may_derive && !derived && without_secrets {
+            derived = true;
+            reply = ask(derived).await;
+        }
+        let reply = reply?;
+        let at = AnswerMeta::of(&reply).index;
+        let mut reply = reply.into_inner();
+        // While servers are being upgraded, the copies omit what earlier releases do not know, and so until an operator rules out
+        // a downgrade; the use of such features elsewhere must not do that. Once the log may contain them, all servers know them:
+        // a server of an earlier release that appears later cannot join, and no longer affects the copies.
+        let (may_go_back, seat) = {
+            let state = self.0.store.state();
+            (!derived && are_as_before(&state), state.acl_primary().cloned())
+        };
+        let mut inputs = self.inputs(derived);
+        let mut lacking = 0;
+        if inputs.level < feature::TEMPLATED && (!inputs.upgraded || may_go_back) {
+            lacking = reply.items.iter().filter(|item| feature::grants_more(item)).count();
+            reply.items.iter_mut().for_each(feature::as_first);
+        }
+        let own = &self.0.datacenter;
+        let heard = primary::next_step(own, seat.as_deref(), reply.seat.as_ref());
+        match &heard {
+            PrimaryStep::Copy | PrimaryStep::Take(_) => {}
+            PrimaryStep::NotYet => {
+                let text = format!("{primary} is to be the primary datacenter, and has not taken over yet");
+                return Err(Reason::Draining.status(text));
+            }
+            PrimaryStep::Follow(seat) => {
+                tracing::info!(primary = seat.datacenter, term = seat.term, "another datacenter became the primary");
+                self.record_primary(seat, false, propose).await?;
+                return Ok(Comparison::default());
+            }
+        }
+        if reply.same {
+            return match &heard {
+                // The new primary needs the complete items, with secrets.
+                PrimaryStep::Take(_) => Ok(Comparison::default()),
+                _ => Ok(Comparison { index: at, ..last.clone() }),
+            };
+        }
+        if reply.redacted {
+            let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \"write\" in the primary datacenter";
+            return Err(Reason::Denied.status(text));
+        }
+        let keep = if derived && heard == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
+        let plan = || {
+            let state = self.0.store.state();
+            let ours: Vec<Item> = state.acl_items().filter(is_copied).collect();
+            let (delete, set) = changes(primary, keep, &ours, &reply.items);
+            (state.acl_index(Kind::Unspecified), CopyPlan::new(&state, delete, set))
+        };
+        let term = seat.as_ref().map_or(0, |seat| seat.term);
+        let (own_index, left) = self.write_copies(primary, term, plan, propose).await;
+        inputs.own = own_index;
+        if !left.is_empty() {
+            return Err(Reason::Internal.status(format!(
+                "the servers of {own} did not write {}; the leader's log has the reason, and it tries again",
+                left.describe_writes()
+            )));
+        }
+        if let Some(tokens) = left.describe_conflicts() {
+            let lacks = format!(
+                "everything is replicated except tokens whose accessor ID or secret a local token of {own} has: {tokens}; delete one token of each pair"
+            );
+            return Ok(Comparison { index: at, lacks, inputs });
+        }
+        // Reported as an error, so that this datacenter cannot become the primary: the omitted parts would be lost everywhere.
+        if lacking > 0 {
+            let then = match inputs.upgraded {
+                true => format!(
+                    "when no server of {own} has to go back to an earlier release, run `causeway operator feature-level -raise`"
+                ),
+                false => format!("upgrade all servers of {own}"),
+            };
+            let lacks = format!(
+                "{lacking} tokens and roles are copied without names and templated policies, which earlier releases do not know: {then}"
+            );
+            return Ok(Comparison { index: at, lacks, inputs });
+        }
+        if let PrimaryStep::Take(seat) = &heard {
+            self.record_primary(seat, true, propose).await?;
+            tracing::info!(before = primary, term = seat.term, "this datacenter became the primary");
+        }
+        Ok(Comparison { index: at, lacks: String::new(), inputs })
+    }
+
+    /// Writes the differences to the log. `plan` computes them from the current state, and also returns the index of its tables. Returns
+    /// its result after the last write.
+    async fn write_copies<F: Future<Output = ()>>(
+        &self,
+        primary: &str,
+        term: u64,
+        plan: impl Fn() -> (u64, CopyPlan),
+        propose: &impl Fn(Command) -> F,
+    ) -> (u64, CopyPlan) {
+        let write = |change: Change| {
+            propose(Command { call: None, command: Some(command::Command::Acl(Change { term, ..change })) })
+        };
+        let table_index = || self.0.store.state().acl_index(Kind::Unspecified);
+
+        let (index, wanted) = plan();
+        if wanted.is_empty() {
+            return (index, wanted);
+        }
+        for change in wanted.batches(BATCH) {
+            write(change).await;
+        }
+
+        // A batch is refused as a whole, also if only one of its items is at fault.
+        let (mut index, mut left) = plan();
+        if !left.is_empty() {
+            let mut refusals = 0;
+            for change in left.single_writes() {
+                let before = table_index();
+                write(change).await;
+                refusals += usize::from(table_index() == before);
+                if refusals == MAX_REFUSALS {
+                    break;
+                }
+            }
+            (index, left) = plan();
+        }
+
+        let count = wanted.len().saturating_sub(left.len());
+        if count > 0 {
+            tracing::info!(primary, count, "replicated tokens, policies and roles");
+        }
+        (index, left)
+    }
+
+    /// The current dependencies of a comparison.
+    fn inputs(&self, derived: bool) -> ComparisonInputs {
+        let state = self.0.store.state();
+        let upgraded = know_level(&self.0.gateways.members.borrow(), feature::TEMPLATED);
+        ComparisonInputs { own: state.acl_index(Kind::Unspecified), level: state.feature_level(), upgraded, derived }
+    }
+
+    /// Records the new primary in the log. `taken`: it is this datacenter.
+    async fn record_primary<F: Future<Output = ()>>(
+        &self,
+        seat: &PrimaryRecord,
+        taken: bool,
+        propose: &impl Fn(Command) -> F,
+    ) -> Result<(), Status> {
+        let change = Change { seat: Some(seat.clone()), taken, ..Change::default() };
+        propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+        let written = term(&self.0.store.state()) >= seat.term;
+        written.then_some(()).ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
+    }
+
+    /// Logs which configured tokens are missing. They are not created again, since they may have been deleted on purpose.
+    fn log_missing_tokens(&self) {
+        let state = self.0.store.state();
+        if state.acl_bootstrap() == 0 || self.primary_of(&state).is_some() {
+            return;
+        }
+        let missing = |token: &&super::super::InitialToken| state.acl_by_secret(&token.secret.0).is_none();
+        for token in self.0.settings.initial_tokens.iter().filter(missing) {
+            tracing::info!(
+                name = token.name,
+                "a token of acl.initial_tokens does not exist; they are created at bootstrap only: use `causeway acl token create`"
+            );
+        }
+    }
+
+    /// Creates missing built-in items if this is the primary, and deletes expired tokens.
+    pub(crate) async fn keep<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
+        let inner = &*self.0;
+        self.log_missing_tokens();
+        loop {
+            let state = inner.store.state();
+            let mut change = Change { delete: state.acl_expired(now_ms()), term: term(&state), ..Change::default() };
+            let primary = self.primary_of(&state);
+            if primary.is_none() {
+                if state.acl_policy(GLOBAL_MANAGEMENT_ID).is_none() {
+                    change.set.push(write::global_management());
+                }
+                // A policy with that name may have been created by a user.
+                if state.acl(Kind::Policy, "", write::GLOBAL_READ_ONLY).0.is_none() {
+                    change.set.push(write::global_read_only());
+                }
+                if state.acl_by_secret(ANONYMOUS_SECRET).is_none() {
+                    change.set.push(write::anonymous(now_ns()));
+                }
+                if let Some(secret) = inner.settings.initial_management.get()
+                    && state.acl_by_secret(&secret.0).is_none()
+                {
+                    let accessor = uuid_v4(rand::random());
+                    change.set.push(write::management(
+                        accessor,
+                        secret.0.clone(),
+                        "Initial Management Token",
+                        now_ns(),
+                    ));
+                    // Prevents another bootstrap.
+                    change.bootstrap = (state.acl_bootstrap() == 0).then(Bootstrap::default);
+                    if change.bootstrap.is_some() {
+                        let id = || uuid_v4(rand::random());
+                        let tokens = inner.settings.initial_tokens.iter();
+                        change.set.extend(tokens.flat_map(|token| write::initial(token, id(), id(), now_ns())));
+                    }
+                }
+            }
+            drop(state);
+            if !(change.delete.is_empty() && change.set.is_empty()) {
+                propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+            }
+            tokio::time::sleep(KEEP_EVERY).await;
+        }
+    }
+}
+
+/// Whether the primary's items of this kind apply everywhere. Auth methods and binding rules belong to their own datacenter.
+fn is_copied(item: &Item) -> bool {
+    matches!(&item.item, Some(Of::Token(_) | Of::Policy(_) | Of::Role(_)))
+}

@@ -1,0 +1,130 @@
+//! Resolves the tokens of other datacenters' calls at the primary datacenter, and caches the results.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_proto::access::{DefaultPolicy, DerivedToken, NOT_FOUND};
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
+use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::rejection::Reason;
+use tonic::Status;
+
+use super::Settings;
+use crate::access::acl::resolver::now_ms;
+use crate::access::acl::{Credential, DownPolicy, Identity, identify_remote};
+
+/// The time for which a result is used without asking again, which is the delay of a revocation.
+pub(super) const TTL: Duration = Duration::from_secs(2);
+/// The timeout of a lookup, which may take three requests.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of cached results.
+const MAX_CACHED: usize = 4096;
+
+/// The identity of a token; `None`: ACLs are disabled.
+pub(super) type Caller = Option<Arc<Identity>>;
+
+/// Results with the time of their lookup, by the datacenter that was asked first and the token (`None`: anonymous).
+type Cache = HashMap<(String, Option<DerivedToken>), (Instant, Caller)>;
+
+pub(super) struct Tokens {
+    settings: Settings,
+    cache: Mutex<Cache>,
+}
+
+impl Tokens {
+    pub(super) fn new(settings: Settings) -> Self {
+        Self { settings, cache: Mutex::default() }
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resolves the token of a call from another datacenter. While the primary is unreachable, only known tokens may continue.
+    pub(super) async fn resolve(&self, call: &Meta) -> Result<Caller, Status> {
+        let token = match Credential::of(call) {
+            Credential::Anonymous => None,
+            Credential::Secret(secret) => Some(DerivedToken::new(secret, &self.settings.datacenter)),
+            Credential::Derived(derived) => Some(derived),
+        };
+        let caller = || neighbour(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
+        let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
+
+        let is_valid =
+            |caller: &Caller| caller.as_ref().is_none_or(|who| who.expires_ms == 0 || who.expires_ms > now_ms());
+        let cached = self.cache().get(&key).cloned().filter(|(_, caller)| is_valid(caller));
+        if let Some((at, caller)) = &cached
+            && at.elapsed() < TTL
+        {
+            return Ok(caller.clone());
+        }
+
+        let found = tokio::time::timeout(TIMEOUT, self.look_up(&key.0, token)).await;
+        match found.unwrap_or_else(|_| Err(Reason::Deadline.status("the lookup timed out"))) {
+            Ok(caller) => {
+                let mut cache = self.cache();
+                if cache.len() >= MAX_CACHED
+                    && let Some(oldest) = cache.iter().min_by_key(|(_, (at, _))| *at).map(|(key, _)| key.clone())
+                {
+                    cache.remove(&oldest);
+                }
+                cache.insert(key, (Instant::now(), caller.clone()));
+                Ok(caller)
+            }
+            Err(status) if Reason::of(&status) == Reason::Denied => {
+                self.cache().remove(&key);
+                Err(Reason::Denied.status(NOT_FOUND))
+            }
+            Err(status) => match cached.filter(|_| self.settings.down == DownPolicy::Extend) {
+                Some((_, caller)) => {
+                    // Not every call waits for the timeout.
+                    self.cache().entry(key).and_modify(|(at, _)| *at = Instant::now());
+                    Ok(caller)
+                }
+                None => Err(Reason::Unreachable.status(format!(
+                    "the gateway of {}, which runs Consul, cannot look up the token in {}: {}; check its primary_datacenter and its link",
+                    self.settings.datacenter,
+                    key.0,
+                    status.message()
+                ))),
+            },
+        }
+    }
+
+    /// Asks a datacenter, and then the primary that it names, since a secondary lacks the secrets from which keys are derived.
+    async fn look_up(&self, first: &str, token: Option<DerivedToken>) -> Result<Caller, Status> {
+        let reply = match self.ask(first, token).await {
+            Err(unknown) if Reason::of(&unknown) == Reason::Denied => {
+                let mut client = AclClient::new(self.settings.gateway.clone());
+                let primary = client.replication(to(first).request(ReplicationRequest {})).await?.into_inner().primary;
+                if primary.is_empty() || primary == first {
+                    return Err(unknown);
+                }
+                self.ask(&primary, token).await?
+            }
+            reply => reply?,
+        };
+        if !reply.enabled {
+            return Ok(None);
+        }
+
+        let default = if reply.default_allow { DefaultPolicy::Allow } else { DefaultPolicy::Deny };
+        let who = identify_remote(reply, now_ms(), &self.settings.datacenter, default);
+        who.map(|who| Some(Arc::new(who))).map_err(|error| Reason::Denied.status(error.to_string()))
+    }
+
+    async fn ask(&self, datacenter: &str, token: Option<DerivedToken>) -> Result<ResolveReply, Status> {
+        // Release 0.1.0 ignores `derived`. It then fails to find the call's token, instead of answering for the anonymous one.
+        let meta = Meta { token: token.map(|token| token.text()), ..to(datacenter) };
+        let derived = token.map(|token| token.as_bytes().to_vec()).unwrap_or_default();
+        let request = ResolveRequest { derived, ..ResolveRequest::default() };
+        Ok(AclClient::new(self.settings.gateway.clone()).resolve(meta.request(request)).await?.into_inner())
+    }
+}
+
+fn to(datacenter: &str) -> Meta {
+    Meta { datacenter: Some(datacenter.to_owned()), hops: 1, ..Meta::default() }
+}

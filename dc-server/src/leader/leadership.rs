@@ -1,0 +1,588 @@
+//! Performs the leader's duties. Runs on every server, and acts only on the leader.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock for the leader's timers")]
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_proto::command::{Command, Outcome, ReapTombstones, command};
+use causeway_proto::config::Entry;
+use causeway_proto::member::{MemberStatus, Members};
+use causeway_proto::operator::{Autopilot, SetAutopilotRequest};
+use causeway_proto::rejection::Reason;
+use causeway_proto::session::DestroyRequest;
+use causeway_proto::status::RaftConfigurationRequest;
+use causeway_proto::status::status_client::StatusClient;
+use futures::StreamExt;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::autopilot::monitor::Pilot;
+use super::coordinates::PendingCoordinates;
+use super::duties::Duties;
+use super::expiry::{Expiry, Renewal};
+use super::peers::membership::configuration;
+use super::peers::{self, Bootstrap, Candidate, Probe, Rules, Tracker};
+use super::reconcile::{self, CatalogNode, SERF_HEALTH};
+use crate::access::acl::Acls;
+use crate::access::signing;
+use crate::consensus::network::Addresses;
+use crate::consensus::node::{NO_QUORUM, leadership};
+use crate::consensus::types::Peer;
+use crate::consensus::{Consensus, Leadership};
+use crate::feature;
+use crate::gateways::Gateways;
+use crate::replicate::config;
+use crate::replicate::keys::Replicator;
+use crate::store::{Event, State, Store};
+
+/// Interval of complete comparisons, in case an event was missed.
+const FULL_PASS: Duration = Duration::from_secs(60);
+/// Delay in which changes of members are gathered.
+const GATHER: Duration = Duration::from_millis(50);
+/// Writes in flight at a time.
+const WRITES: usize = 64;
+/// Timeout for the leader's own writes, including the time in which they are refused for lack of a lease. The next pass retries them.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How long tombstones are kept, so that watchers of a prefix see the deletion (Consul's `TombstoneTTL`).
+const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
+/// Resolution of that time (Consul's `TombstoneTTLGranularity`).
+const TOMBSTONE_STEP: Duration = Duration::from_secs(30);
+
+/// Timers of sessions and lock delays, shared with the state machine and the services.
+#[derive(Debug, Default)]
+pub struct Timers {
+    expiry: Mutex<Expiry>,
+    changed: Notify,
+}
+
+impl Timers {
+    /// Applies the events of committed commands.
+    pub fn note(&self, events: Vec<Event>) {
+        let now = Instant::now();
+        let mut expiry = self.lock();
+        for event in events {
+            expiry.note(now, event);
+        }
+        metrics::gauge!("consul_session_ttl_active").set(expiry.timed());
+        drop(expiry);
+        self.changed.notify_one();
+    }
+
+    /// Whether the key has a lock delay, and cannot be locked yet.
+    pub fn is_delayed(&self, key: &str) -> bool {
+        self.lock().is_delayed(Instant::now(), key)
+    }
+
+    /// Renews a session's TTL.
+    pub fn renew(&self, id: &str) -> Renewal {
+        self.lock().renew(Instant::now(), id)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Expiry> {
+        self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The leader's duties, and what they need.
+pub struct Leader {
+    /// Raft of this server.
+    pub consensus: Arc<Consensus>,
+    /// This server's store.
+    pub store: Arc<Store>,
+    /// Timers of sessions and locks.
+    pub timers: Arc<Timers>,
+    /// LAN members.
+    pub members: watch::Receiver<Members>,
+    /// Current addresses of the servers, updated by this task.
+    pub addresses: Addresses,
+    /// Own datacenter.
+    pub datacenter: String,
+    /// This server.
+    pub own: Peer,
+    /// Replicates keys from other datacenters.
+    pub replicator: Replicator,
+    /// Whether to bootstrap a cluster with this server alone.
+    pub bootstrap: bool,
+    /// Number of servers with which to bootstrap a cluster; 0: never.
+    pub expect: usize,
+    /// Gateways to other datacenters.
+    pub gateways: Gateways,
+    /// Replica of the primary datacenter's config entries; `None`: this datacenter has its own.
+    pub copy: Option<Arc<config::replicator::ConfigReplica>>,
+    /// Datacenter whose prepared queries are replicated; `None`: this datacenter has its own.
+    pub queries: Option<String>,
+    /// Config entries from the configuration files.
+    pub config_entries: Vec<Entry>,
+    /// The servers' health.
+    pub pilot: Arc<Pilot>,
+    /// Autopilot configuration to write if there is none yet.
+    pub autopilot: Autopilot,
+    /// Coordinates received from agents.
+    pub(crate) coordinates: Arc<PendingCoordinates>,
+    /// Interval at which coordinates are written.
+    pub coordinate_period: Duration,
+    /// Access control; `None`: it is off.
+    pub acls: Option<Acls>,
+    /// Whether agents get certificates, which needs an authority.
+    pub signs: bool,
+    /// Status of each duty, for operators.
+    pub duties: Duties,
+}
+
+impl Leader {
+    /// Runs until stopped.
+    pub async fn run(self, stop: CancellationToken) {
+        let elections = async {
+            self.consensus.settle().await;
+            self.consensus.extend_election_timeout().await;
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            _ = futures::future::join4(elections, self.follow_addresses(), self.begin(), self.lead_when_elected()) => {}
+        }
+        self.timers.lock().follow();
+    }
+
+    fn servers(&self) -> Vec<Candidate> {
+        peers::servers(&self.members.borrow(), &self.datacenter)
+    }
+
+    async fn follow_addresses(&self) {
+        let mut members = self.members.clone();
+        loop {
+            let servers = peers::servers(&members.borrow_and_update(), &self.datacenter);
+            let levels = servers.iter().map(|server| (server.id, server.feature_level)).collect();
+            self.consensus.levels().store(Arc::new(levels));
+            let found: HashMap<_, _> = servers
+                .into_iter()
+                .filter(|s| s.status == MemberStatus::Alive)
+                .filter_map(|s| Some((s.id, s.peer.address.parse().ok()?)))
+                .collect();
+            self.addresses.store(Arc::new(found));
+            if members.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Bootstraps a cluster, if that is this server's task.
+    async fn begin(&self) {
+        let mut members = self.members.clone();
+        let mut outdated = false;
+        while !self.consensus.is_initialized().await {
+            members.mark_unchanged();
+            let begin = if self.bootstrap {
+                Bootstrap::Begin(BTreeMap::from([(self.consensus.id(), self.own.clone())]))
+            } else {
+                let servers = self.servers();
+                let probes = self.probe(&servers).await;
+                let newer =
+                    probes.values().find_map(|probe| if let Probe::Newer(level) = probe { Some(*level) } else { None });
+                if let Some(level) = newer.filter(|_| !std::mem::replace(&mut outdated, true)) {
+                    tracing::error!(
+                        level,
+                        knows = feature::KNOWN,
+                        "this server is too old to join: the datacenter runs a later release; upgrade it"
+                    );
+                }
+                peers::bootstrap(self.consensus.id(), self.expect, &servers, &probes)
+            };
+            if let Bootstrap::Begin(voters) = begin {
+                let names: Vec<_> = voters.values().map(|p| p.node.as_str()).collect();
+                tracing::info!(servers = ?names, "bootstrapping the cluster");
+                match self.consensus.initialize(voters).await {
+                    Ok(()) => return,
+                    Err(error) => tracing::warn!(error, "cannot bootstrap the cluster; retrying"),
+                }
+            }
+            let _ = timeout(Duration::from_secs(1), members.changed()).await;
+            tokio::time::sleep(GATHER).await;
+        }
+    }
+
+    /// Asks the other servers whether they belong to a cluster. A server whose Raft ID differs from the one in gossip has lost
+    /// its data and was restarted; its answer does not count until gossip has the new ID.
+    async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
+        let asked =
+            servers.iter().filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive).map(|s| async {
+                let door = self.consensus.network().door_at(s.peer.address.parse().ok()?);
+                let mut client = StatusClient::new(door);
+                let reply = timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
+                    .await
+                    .ok()?
+                    .ok()?
+                    .into_inner();
+                let known = reply.own_id == 0 || reply.own_id == s.id;
+                let probe = match reply.feature_level {
+                    level if level > feature::KNOWN => Probe::Newer(level),
+                    _ if reply.servers.is_empty() => Probe::Fresh,
+                    _ => Probe::Initialised,
+                };
+                known.then_some((s.id, probe))
+            });
+        futures::future::join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Performs the duties whenever this server leads.
+    async fn lead_when_elected(&self) {
+        let mut changes = self.consensus.leadership_changes();
+        let own = self.consensus.id();
+        loop {
+            let now = leadership(&changes.borrow_watched(), own);
+            let Leadership::Here(term) = now else {
+                if changes.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+            tracing::info!(term, "gained leadership");
+            let mut watching = changes.clone();
+            let deposed = async {
+                while leadership(&watching.borrow_watched(), own) == Leadership::Here(term) {
+                    watching.changed().await.ok()?;
+                }
+                tracing::info!(term, "lost leadership");
+                Some(())
+            };
+            // After a fatal error, Raft's last report still names this server as the leader.
+            let has_raft_stopped = tokio::select! {
+                () = self.lead() => false,
+                deposed = deposed => deposed.is_none(),
+            };
+            self.timers.lock().follow();
+            if has_raft_stopped {
+                return;
+            }
+        }
+    }
+
+    async fn lead(&self) {
+        // Decide nothing from a store that lacks the previous leader's last writes.
+        while self.consensus.make_current(true).await.is_err() {
+            tokio::time::sleep(GATHER).await;
+        }
+        {
+            // Sessions created meanwhile send their event after they are in the store, so each gets its timer either here or there.
+            let mut expiry = self.timers.lock();
+            let sessions = self.store.state().sessions(None).0;
+            expiry.lead(Instant::now(), sessions.iter().map(|s| (s.id.clone(), s.ttl_ms)));
+        }
+        let d = &self.duties;
+        let own = futures::future::join5(
+            d.members.during(self.follow_members()),
+            d.servers.during(self.follow_servers()),
+            d.sessions.during(self.expire()),
+            d.tombstones.during(self.reap()),
+            d.configs.during(self.keep_configs()),
+        );
+        let health = self.pilot.watch(|| self.autopilot());
+        let kept = futures::future::join4(
+            self.keep_autopilot(),
+            self.keep_authority(),
+            d.coordinates.during(self.write_coordinates()),
+            d.acls.during(self.keep_acls()),
+        );
+        let queries = d.queries.during(self.keep_queries());
+        let all = futures::future::join5(
+            own,
+            d.keys.during(self.replicator.run(&d.keys, |command| self.write(command))),
+            queries,
+            kept,
+            health,
+        );
+        Box::pin(all).await;
+    }
+
+    async fn propose(&self, command: Command) {
+        self.propose_until_leased(&command).await;
+    }
+
+    async fn write(&self, command: Command) -> Result<Outcome, Status> {
+        self.consensus.propose(&command).await
+    }
+
+    /// Proposes a command, and retries while Raft refuses it for lack of a lease: a leader that was briefly unreachable still
+    /// leads, so no other server writes this. `false`: no lease or no response within [`PATIENCE`].
+    async fn propose_until_leased(&self, command: &Command) -> bool {
+        let held = async {
+            loop {
+                match self.consensus.propose(command).await {
+                    Err(status) if Reason::of(&status) == Reason::NoLeader => tokio::time::sleep(GATHER).await,
+                    outcome => break outcome,
+                }
+            }
+        };
+        let (error, taken) = match timeout(PATIENCE, held).await {
+            Ok(Ok(outcome)) if outcome.error.is_empty() => return true,
+            Ok(Ok(outcome)) => (outcome.error, true),
+            Ok(Err(status)) => (status.message().to_owned(), true),
+            Err(_) => ("it took too long".to_owned(), false),
+        };
+        tracing::warn!(error, "a leader task failed to write; retrying in the next round");
+        taken
+    }
+
+    /// Reconciles the catalog with gossip.
+    async fn follow_members(&self) {
+        let mut members = self.members.clone();
+        let mut passes = 0_u32;
+        let mut full = tokio::time::interval(FULL_PASS);
+        let mut before: Members = Members::default();
+        loop {
+            tokio::select! {
+                _ = full.tick() => passes = passes.saturating_add(1),
+                changed = members.changed() => if changed.is_err() { return },
+            }
+            tokio::time::sleep(GATHER).await;
+            let list = members.borrow_and_update().clone();
+            let state = self.store.state();
+            let own = &self.own.node;
+            let commands =
+                list.iter().map(|m| reconcile::member(m, &list, catalog_node(&state, &m.name).as_ref(), own));
+            let mut commands: Vec<_> = commands.filter(|commands| !commands.is_empty()).collect();
+            // Members that gossip has just dropped were pruned, or have been gone for longer than the reconnect timeout. If it
+            // dropped all others at once, this server itself was cut off.
+            if list.len() > 1 || before.len() == 2 {
+                let there: HashSet<&str> = list.iter().map(|m| m.name.as_str()).collect();
+                let gone = before.iter().filter(|m| !there.contains(m.name.as_str()));
+                let gone: Vec<_> = gone.filter_map(|m| catalog_node(&state, &m.name)).collect();
+                commands.extend(reconcile::vanished(&list, &gone, own).into_iter().map(|command| vec![command]));
+            }
+            // A server that has just started may not know all members yet, so others are not removed before the second full pass;
+            // nor while gossip lacks any voter, which Raft still reaches by address.
+            let servers: HashSet<u64> = self.servers().iter().map(|server| server.id).collect();
+            if passes > 1 && configuration(&self.consensus).voters.iter().all(|id| servers.contains(id)) {
+                let nodes = state.nodes(&Default::default()).0;
+                let all: Vec<_> = nodes.iter().filter_map(|n| catalog_node(&state, &n.name)).collect();
+                commands.extend(reconcile::vanished(&list, &all, own).into_iter().map(|command| vec![command]));
+            }
+            drop(state);
+            // The commands for one member are written in order.
+            let writes = futures::stream::iter(commands).map(|commands| async move {
+                let mut all = true;
+                for command in &commands {
+                    all &= self.propose_until_leased(command).await;
+                }
+                all
+            });
+            let all = writes.buffer_unordered(WRITES).fold(true, |all, taken| async move { all && taken }).await;
+            if all {
+                before = list;
+                self.duties.members.ran(Instant::now());
+            } else {
+                // Retry at once: [`PATIENCE`] has already passed.
+                members.mark_changed();
+                self.duties.members.failed(Instant::now(), "the catalog did not take all writes in time");
+            }
+        }
+    }
+
+    /// Adapts the Raft configuration to the live servers.
+    async fn follow_servers(&self) {
+        let mut members = self.members.clone();
+        let mut tracker = Tracker::default();
+        let mut kept_out = BTreeSet::new();
+        loop {
+            let level = self.consensus.feature_level();
+            for server in self.servers().into_iter().filter(|server| server.feature_level < level) {
+                if kept_out.insert(server.id) {
+                    tracing::error!(
+                        server = server.peer.node,
+                        knows = server.feature_level,
+                        level,
+                        "refused a server: it is too old for the log of this datacenter; upgrade it"
+                    );
+                }
+            }
+            while let Some(change) = tracker.next(
+                Instant::now(),
+                self.consensus.id(),
+                &self.servers(),
+                &configuration(&self.consensus),
+                &self.rules(),
+            ) {
+                tracing::info!(?change, "changing the Raft configuration");
+                let changed = timeout(PATIENCE, peers::membership::change(&self.consensus, change)).await;
+                match changed.unwrap_or_else(|_| Err(NO_QUORUM.to_owned())) {
+                    Ok(()) => self.duties.servers.ran(Instant::now()),
+                    Err(error) => {
+                        self.duties.servers.failed(Instant::now(), &error);
+                        tracing::warn!(error, "cannot change the Raft configuration; retrying");
+                        break;
+                    }
+                }
+            }
+            let _ = timeout(Duration::from_secs(1), members.changed()).await;
+            tokio::time::sleep(GATHER).await;
+        }
+    }
+
+    /// The current autopilot configuration.
+    fn autopilot(&self) -> Autopilot {
+        self.store.state().autopilot().map_or_else(|| self.autopilot.clone(), |config| Autopilot::clone(config))
+    }
+
+    fn rules(&self) -> Rules {
+        let config = self.autopilot();
+        let (stable, held_out) = self.pilot.eligibility(&config);
+        Rules {
+            cleanup: config.cleanup_dead_servers,
+            min_quorum: usize::try_from(config.min_quorum).unwrap_or(usize::MAX),
+            max_trailing: config.max_trailing_logs,
+            stable,
+            held_out,
+            feature_level: self.consensus.feature_level(),
+        }
+    }
+
+    /// Writes this leader's autopilot configuration if there is none: at the first start, or after the restore of a state without one.
+    async fn keep_autopilot(&self) {
+        loop {
+            if self.store.state().autopilot().is_none() {
+                let request = SetAutopilotRequest { config: Some(self.autopilot.clone()), cas_index: Some(0) };
+                self.propose(Command { call: None, command: Some(command::Command::Autopilot(request)) }).await;
+            }
+            tokio::time::sleep(FULL_PASS).await;
+        }
+    }
+
+    /// Creates the authority that signs the agents' certificates, and replaces it in time.
+    async fn keep_authority(&self) {
+        if !self.signs {
+            return;
+        }
+        loop {
+            match signing::signer::due(&self.store.state()) {
+                Ok(Some(set)) => {
+                    tracing::info!("creating the CA for agent certificates");
+                    self.propose(Command { call: None, command: Some(command::Command::Authority(set)) }).await;
+                }
+                Ok(None) => {}
+                Err(error) => tracing::error!(%error, "cannot use the CA for agent certificates"),
+            }
+            tokio::time::sleep(FULL_PASS).await;
+        }
+    }
+
+    /// Writes the coordinates received since the last round. Without any, there is still a round each minute, which shows operators
+    /// that this duty goes on.
+    async fn write_coordinates(&self) {
+        self.coordinates.clear();
+        loop {
+            tokio::time::sleep(self.coordinate_period).await;
+            let _ = timeout(Duration::from_secs(60), self.coordinates.arrived()).await;
+            let (batches, dropped) = self.coordinates.take();
+            if dropped > 0 {
+                tracing::warn!(
+                    dropped,
+                    "dropped network coordinates beyond the limit of a round; agents send them again"
+                );
+            }
+            for batch in batches {
+                self.propose(Command { call: None, command: Some(command::Command::Coordinates(batch)) }).await;
+            }
+            self.duties.coordinates.ran(Instant::now());
+        }
+    }
+
+    /// Destroys expired sessions.
+    async fn expire(&self) {
+        loop {
+            let next = self.timers.lock().next_wakeup();
+            let pause = next.map_or(Duration::from_secs(60), |at| at.saturating_duration_since(Instant::now()));
+            let _ = timeout(pause, self.timers.changed.notified()).await;
+            let (due, timed) = {
+                let mut timers = self.timers.lock();
+                (timers.due(Instant::now(), WRITES), timers.timed())
+            };
+            self.duties.sessions.queued(timed as u64);
+            futures::stream::iter(due)
+                .for_each_concurrent(WRITES, |id| {
+                    tracing::info!(session = id, "session expired");
+                    self.propose(Command {
+                        call: None,
+                        command: Some(command::Command::SessionDestroy(DestroyRequest { id })),
+                    })
+                })
+                .await;
+            self.duties.sessions.ran(Instant::now());
+        }
+    }
+
+    /// Replicates the primary datacenter's config entries or, if this datacenter has its own, writes those of the configuration files.
+    async fn keep_configs(&self) {
+        if let Some(copy) = &self.copy {
+            let job = &self.duties.configs;
+            config::replicator::follow(copy, &self.gateways, &self.store, job, |command| self.propose(command)).await;
+        }
+        for command in config::missing(&self.store.state().configs("", "").0, &self.config_entries) {
+            self.propose(command).await;
+        }
+    }
+
+    /// Replicates the primary's tokens, policies and roles, and deletes expired tokens.
+    async fn keep_acls(&self) {
+        let Some(acls) = &self.acls else { return };
+        let copy = acls.copy(&self.gateways, &self.duties.acls, |command| self.propose(command));
+        futures::future::join(copy, acls.keep(|command| self.propose(command))).await;
+    }
+
+    /// Replicates the primary datacenter's prepared queries or, if replication is off, deletes the copies.
+    async fn keep_queries(&self) {
+        if let Some(primary) = &self.queries {
+            let job = &self.duties.queries;
+            let propose = |command| self.propose(command);
+            crate::replicate::queries::replicator::follow(primary, &self.gateways, &self.store, job, propose).await;
+        }
+        let left_over = crate::replicate::queries::changes("", &self.store.state().queries().0, &[]);
+        if !left_over.is_empty() {
+            tracing::info!(queries = left_over.len(), "deleted replicated prepared queries: replication is off");
+        }
+        for command in left_over {
+            self.propose(command).await;
+        }
+    }
+
+    /// Removes tombstones that are older than [`TOMBSTONE_TTL`].
+    async fn reap(&self) {
+        let mut marks: VecDeque<(Instant, u64)> = VecDeque::new();
+        let mut step = tokio::time::interval(TOMBSTONE_STEP);
+        loop {
+            step.tick().await;
+            let (now, index) = (Instant::now(), self.store.state().index());
+            if marks.back().is_none_or(|(_, last)| *last < index) {
+                marks.push_back((now, index));
+            }
+            let mut through = None;
+            while let Some((at, index)) = marks.front()
+                && now.saturating_duration_since(*at) >= TOMBSTONE_TTL
+            {
+                through = Some(*index);
+                marks.pop_front();
+            }
+            if let Some(through_index) = through {
+                self.propose(Command {
+                    call: None,
+                    command: Some(command::Command::ReapTombstones(ReapTombstones { through_index })),
+                })
+                .await;
+            }
+            self.duties.tombstones.ran(now);
+            self.duties.tombstones.queued(marks.len() as u64);
+        }
+    }
+}
+
+/// A node's entry in the catalog.
+fn catalog_node(state: &State, name: &str) -> Option<CatalogNode> {
+    let row = state.node(name)?;
+    Some(CatalogNode {
+        node: causeway_proto::catalog::Node::clone(row.node()),
+        serf: row.checks().find(|c| c.id == SERF_HEALTH && c.service_id.is_empty()).map(|c| c.status.clone()),
+        server: row.services().find(|s| s.id == "consul").map(|s| causeway_proto::catalog::Service::clone(s)),
+    })
+}

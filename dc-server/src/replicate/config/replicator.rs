@@ -1,0 +1,170 @@
+//! Replicates the primary datacenter's config entries, on the leader.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock, and draws jitter for what it tries again")]
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_proto::command::Command;
+use causeway_proto::config::config_client::ConfigClient;
+use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest, Source};
+use causeway_proto::jobs::Job;
+use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::rejection::Reason;
+use tonic::Status;
+
+use super::{changes, local_entries};
+use crate::gateways::client::client;
+use crate::gateways::{Gateways, query_pause};
+use crate::replicate::NOT_WRITTEN;
+use crate::store::Store;
+
+/// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
+const HELD: Duration = Duration::from_secs(2);
+/// Additional time for the response to such a query.
+const GRACE: Duration = Duration::from_secs(5);
+/// Longest pause between retries.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// State of the replica of the primary's entries.
+#[derive(Debug)]
+pub struct ConfigReplica {
+    primary: String,
+    confirmed: Mutex<Option<Instant>>,
+}
+
+impl ConfigReplica {
+    /// A replica that was not confirmed yet.
+    pub fn of(primary: String) -> Self {
+        Self { primary, confirmed: Mutex::new(None) }
+    }
+
+    /// The datacenter that it replicates.
+    pub fn primary(&self) -> &str {
+        &self.primary
+    }
+
+    /// Its source and age, for responses.
+    pub fn source(&self) -> Source {
+        let confirmed = *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let age_ms = confirmed.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
+        Source { datacenter: self.primary.clone(), age_ms, known: confirmed.is_some() }
+    }
+
+    fn confirm(&self, at: Option<Instant>) {
+        *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner) = at;
+    }
+}
+
+/// Replicates until dropped. `propose` writes a command to the log and returns once it is applied or has failed. Reports each try to `job`.
+pub(crate) async fn follow<F: Future<Output = ()>>(
+    copy: &ConfigReplica,
+    gateways: &Gateways,
+    store: &Store,
+    job: &Job,
+    propose: impl Fn(Command) -> F,
+) {
+    copy.confirm(None);
+    let (mut index, mut failures, mut first) = (0, 0_u32, true);
+    loop {
+        let mut pause = Duration::ZERO;
+        let meta = Meta {
+            datacenter: Some(copy.primary.clone()),
+            min_index: index,
+            wait: Some(HELD),
+            hops: 1,
+            ..Meta::default()
+        };
+        match list(gateways, &meta, HELD + GRACE).await {
+            Ok((reply, answer)) => {
+                let ours = store.state().configs("", "").0;
+                let commands = changes(&copy.primary, &ours, &reply.entries);
+                let changed = !commands.is_empty();
+                announce(copy, &ours, &reply.entries, first);
+                first = false;
+                for command in commands {
+                    propose(command).await;
+                }
+                // Failed writes show up as differences again.
+                let whole = !changed || {
+                    let ours = store.state().configs("", "").0;
+                    changes(&copy.primary, &ours, &reply.entries).is_empty()
+                };
+                if changed {
+                    tracing::info!(primary = copy.primary, entries = reply.entries.len(), "replicated config entries");
+                }
+                if whole {
+                    copy.confirm(Some(Instant::now()));
+                    job.ran(Instant::now());
+                } else {
+                    job.failed(Instant::now(), NOT_WRITTEN);
+                }
+                pause = query_pause(index, answer.index);
+                index = if whole { answer.index } else { 0 };
+                failures = if whole { 0 } else { failures.saturating_add(1) };
+            }
+            Err(status) => {
+                if failures == 0 && Reason::of(&status) == Reason::Denied {
+                    tracing::warn!(
+                        primary = copy.primary,
+                        error = status.message(),
+                        "cannot replicate config entries: the primary does not export them; add an exports block with methods = [\"config\"] for this datacenter there"
+                    );
+                }
+                tracing::debug!(
+                    primary = copy.primary,
+                    error = status.message(),
+                    "cannot replicate config entries; retrying"
+                );
+                job.failed(Instant::now(), status.message());
+                failures = failures.saturating_add(1);
+            }
+        }
+        let source = copy.source();
+        if source.known {
+            metrics::gauge!("causeway_config_replication_age_seconds").set(source.age_ms as f64 / 1000.0);
+        }
+        if failures > 0 {
+            pause = causeway_proto::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Logs what happens to entries that were written here, before it happens.
+fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: bool) {
+    let (replaced, stay) = local_entries(ours, theirs);
+    for entry in replaced {
+        // Logs the whole entry, since this is its last trace.
+        tracing::warn!(
+            primary = copy.primary,
+            kind = entry.kind,
+            name = entry.name,
+            was = ?entry.resolver,
+            "replaced a local config entry with that of the primary"
+        );
+    }
+    if first && !stay.is_empty() {
+        let names: Vec<String> = stay.iter().map(|e| format!("{}/{}", e.kind, e.name)).collect();
+        tracing::warn!(
+            primary = copy.primary,
+            entries = names.join(" "),
+            "config entries of this datacenter are unknown to the primary and stay in effect; write them there, or delete them"
+        );
+    }
+}
+
+async fn list(gateways: &Gateways, meta: &Meta, within: Duration) -> Result<(EntriesReply, AnswerMeta), Status> {
+    let reply = gateways.call(meta, within, ListRequest::default(), client!(ConfigClient::list)).await?;
+    let answer = AnswerMeta::of(&reply);
+    Ok((reply.into_inner(), answer))
+}
+
+/// Forwards a write to the datacenter in `meta`.
+pub(crate) async fn forward(
+    gateways: &Gateways,
+    meta: &Meta,
+    request: ApplyRequest,
+    within: Duration,
+) -> Result<ApplyReply, Status> {
+    gateways.call(meta, within, request, client!(ConfigClient::apply)).await.map(tonic::Response::into_inner)
+}

@@ -1,0 +1,320 @@
+//! Replicates key prefixes on the leader, and reports their state.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock for lag and pauses, draws jitter, asks other datacenters"
+)]
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_proto::command::{Command, Outcome, command};
+use causeway_proto::jobs;
+use causeway_proto::kv::kv_client::KvClient;
+use causeway_proto::kv::{Entry, ListRequest};
+use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::name::is_reserved_key;
+use causeway_proto::rejection::Reason;
+use causeway_proto::status::status_client::StatusClient;
+use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::Job;
+use super::changes::{changes, pause};
+use super::loops::{Trace, overlap, trace};
+use crate::gateways::client::client;
+use crate::gateways::{Gateways, query_pause};
+use crate::store::Store;
+
+/// Timeout of a blocking query at the source. So the lag of an identical copy stays below this.
+const WAIT: Duration = Duration::from_secs(5);
+/// Additional time for the response.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Interval of the search for replication loops.
+const LOOK: Duration = Duration::from_secs(5);
+/// Upper bound on the datacenters asked in one search.
+const SITES: usize = 32;
+/// Advice for a replication without a token.
+const TOKEN_HINT: &str = "acl.tokens.replication is sent to the primary datacenter only: where the source has access control, set \
+                          kv_replication.token to a token of it with key_prefix read and operator read";
+
+#[derive(Debug, Clone, Default)]
+struct Report {
+    state: &'static str,
+    error: String,
+    index: u64,
+    synced: Option<Instant>,
+    keys: u64,
+    written: u64,
+    deleted: u64,
+}
+
+#[derive(Debug)]
+struct Inner {
+    jobs: watch::Sender<Arc<Vec<Job>>>,
+    reports: Mutex<BTreeMap<Job, Report>>,
+}
+
+/// The replicated prefixes, shared by the leader's task, the services and configuration reloads.
+#[derive(Debug, Clone)]
+pub struct ReplicatedPrefixes(Arc<Inner>);
+
+impl ReplicatedPrefixes {
+    /// Replicates these prefixes.
+    pub fn new(jobs: Vec<Job>) -> Self {
+        Self(Arc::new(Inner { jobs: watch::Sender::new(Arc::new(jobs)), reports: Mutex::default() }))
+    }
+
+    /// Replaces the prefixes. Keys that were copied below a removed one stay, as keys of this datacenter.
+    pub fn set(&self, jobs: Vec<Job>) {
+        self.0.jobs.send_if_modified(|current| {
+            let changed = **current != jobs;
+            if changed {
+                *current = Arc::new(jobs);
+            }
+            changed
+        });
+    }
+
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<Job, Report>> {
+        self.0.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The replication to whose target a write of this datacenter belongs. `tree`: the write affects all keys with this prefix.
+    pub fn find(&self, key: &str, tree: bool) -> Option<Job> {
+        let jobs = self.0.jobs.borrow();
+        let job = jobs.iter().find(|job| key.starts_with(&job.target) || (tree && overlap(key, &job.target)))?;
+        // A refused replication writes nothing, so it does not block writes.
+        let idle = self.reports().get(job).is_some_and(|report| report.state == "loop");
+        (!idle).then(|| job.clone())
+    }
+
+    /// State of each replication; beyond the configuration, only the leader knows it.
+    pub fn status(&self, datacenter: &str) -> ReplicationReply {
+        let jobs = self.0.jobs.borrow().clone();
+        let reports = self.reports();
+        let shown = |job: &Job| {
+            let report = reports.get(job).cloned().unwrap_or_default();
+            Replication {
+                from: job.from.clone(),
+                source: job.source.clone(),
+                target: job.target.clone(),
+                state: report.state.to_owned(),
+                error: report.error,
+                index: report.index,
+                lag_ms: report.synced.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+                keys: report.keys,
+                written: report.written,
+                deleted: report.deleted,
+            }
+        };
+        ReplicationReply { datacenter: datacenter.to_owned(), copies: jobs.iter().map(shown).collect() }
+    }
+}
+
+/// Whether calls to a datacenter get a token.
+pub type HasToken = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// Replicates key prefixes while this server leads.
+pub struct Replicator {
+    /// The prefixes to replicate.
+    pub copies: ReplicatedPrefixes,
+    /// This server's store.
+    pub store: Arc<Store>,
+    /// Gateways to other datacenters.
+    pub gateways: Gateways,
+    /// Own datacenter.
+    pub datacenter: String,
+    /// Whether calls to a datacenter get a token if the job has none; `None`: access control is off.
+    pub has_token_for: Option<HasToken>,
+}
+
+fn secret(job: &Job) -> Option<String> {
+    job.token.get().map(str::to_owned)
+}
+
+impl Replicator {
+    /// Whether calls of this job carry no token at all.
+    fn lacks_token(&self, job: &Job) -> bool {
+        job.token.get().is_none() && self.has_token_for.as_ref().is_some_and(|has| !has(&job.from))
+    }
+
+    /// Runs while this server leads, until dropped. `propose` writes a command to the log. Reports each try to `duty`.
+    pub async fn run<F>(&self, duty: &jobs::Job, propose: impl Fn(Command) -> F)
+    where
+        F: Future<Output = Result<Outcome, Status>>,
+    {
+        let mut jobs = self.copies.0.jobs.subscribe();
+        loop {
+            let current = jobs.borrow_and_update().clone();
+            self.copies.reports().clear();
+            let follow = current.iter().map(|job| self.follow(job, &current, duty, &propose));
+            let follow = futures::future::join_all(follow);
+            tokio::select! {
+                _ = follow => if jobs.changed().await.is_err() { return },
+                changed = jobs.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    fn note(&self, job: &Job, change: impl FnOnce(&mut Report)) {
+        let mut reports = self.copies.reports();
+        let report = reports.entry(job.clone()).or_insert_with(|| Report { state: "starting", ..Report::default() });
+        change(report);
+        let lag = report.synced.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
+        let label = |name: &'static str, value: &str| metrics::Label::new(name, value.to_owned());
+        let labels = vec![label("from", &job.from), label("prefix", &job.target)];
+        metrics::gauge!("causeway_replication_lag_seconds", labels.clone()).set(lag);
+        metrics::gauge!("causeway_replication_index", labels).set(report.index as f64);
+    }
+
+    async fn follow<F>(&self, job: &Job, jobs: &[Job], duty: &jobs::Job, propose: &impl Fn(Command) -> F)
+    where
+        F: Future<Output = Result<Outcome, Status>>,
+    {
+        let (mut failures, mut index) = (0_u32, 0);
+        let mut looked: Option<Instant> = None;
+        self.note(job, |_| {});
+        let lacks_token = self.lacks_token(job);
+        if lacks_token {
+            tracing::warn!(from = job.from, prefix = job.source, advice = TOKEN_HINT, "kv_replication has no token");
+        }
+        loop {
+            if looked.is_none_or(|at| at.elapsed() >= LOOK) {
+                if let Some(path) = self.find_loop(job, jobs).await {
+                    let error = format!(
+                        "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication",
+                        job.target,
+                        path.join(" <- ")
+                    );
+                    if looked.is_none() || index > 0 {
+                        tracing::warn!(from = job.from, prefix = job.target, error, "kv_replication refused");
+                    }
+                    duty.failed(Instant::now(), &error);
+                    self.note(job, |report| (report.state, report.error) = ("loop", error));
+                    index = 0;
+                    looked = Some(Instant::now());
+                    tokio::time::sleep(pause(6, rand::random())).await;
+                    // Search again before anything is written.
+                    looked = looked.and_then(|at| at.checked_sub(LOOK));
+                    continue;
+                }
+                looked = Some(Instant::now());
+            }
+            match self.round(job, index, propose).await {
+                Ok((at, written)) => {
+                    duty.ran(Instant::now());
+                    failures = 0;
+                    tokio::time::sleep(written.max(query_pause(index, at))).await;
+                    index = at;
+                }
+                Err(status) => {
+                    failures = failures.saturating_add(1);
+                    index = 0;
+                    if failures == 1 {
+                        tracing::warn!(
+                            from = job.from,
+                            prefix = job.source,
+                            error = status.message(),
+                            "cannot replicate keys; retrying"
+                        );
+                    }
+                    let denied = Reason::of(&status) == Reason::Denied;
+                    let state = if denied { "refused" } else { "behind" };
+                    let hint = if denied && lacks_token { format!(" ({TOKEN_HINT})") } else { String::new() };
+                    let error = format!("{}{hint}", status.message());
+                    duty.failed(Instant::now(), &error);
+                    self.note(job, |report| (report.state, report.error) = (state, error));
+                    tokio::time::sleep(pause(failures, rand::random())).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for a change of the source and applies it. Returns the source's index, and how long to pause.
+    async fn round<F>(&self, job: &Job, after: u64, propose: &impl Fn(Command) -> F) -> Result<(u64, Duration), Status>
+    where
+        F: Future<Output = Result<Outcome, Status>>,
+    {
+        let meta = Meta {
+            datacenter: Some(job.from.clone()),
+            token: secret(job),
+            min_index: after,
+            wait: Some(WAIT),
+            ..Meta::default()
+        };
+        let list = ListRequest { prefix: job.source.clone() };
+        let answer = self.gateways.call(&meta, WAIT + PATIENCE, list, client!(KvClient::list)).await?;
+        let at = AnswerMeta::of(&answer).index;
+        let mut source: Vec<Entry> = answer.into_inner().entries;
+        // Servers of earlier releases list the federation's state, too.
+        source.retain(|entry| !is_reserved_key(&entry.key));
+        let heard = Instant::now();
+        let local = self.store.state().kv_list(&job.target).0;
+        let changes = changes(job, &source, &local);
+        let rest = changes.throttle();
+        if !changes.batches.is_empty() && after > 0 {
+            self.note(job, |report| report.state = "behind");
+        }
+        for batch in changes.batches {
+            let proposal = Command { call: None, command: Some(command::Command::Txn(batch)) };
+            let late = || Reason::Deadline.status("writing the replicated keys timed out");
+            let outcome = timeout(PATIENCE, propose(proposal)).await.map_err(|_| late())??;
+            let refused = outcome.txn.as_ref().and_then(|txn| txn.errors.first()).map(|error| error.what.clone());
+            let refused = refused.or_else(|| Some(outcome.error.clone()).filter(|e| !e.is_empty()));
+            if let Some(what) = refused {
+                return Err(Reason::Refused.status(format!("cannot write the replicated keys: {what}")));
+            }
+        }
+        metrics::counter!("causeway_replication_writes_total", "from" => job.from.clone(), "prefix" => job.target.clone())
+            .increment(changes.set + changes.deleted);
+        self.note(job, |report| {
+            report.state = "in-sync";
+            report.error = match changes.skipped {
+                0 => String::new(),
+                n => format!("skipped {n} keys that are too long or reserved under {:?}", job.target),
+            };
+            report.index = at;
+            report.synced = Some(heard);
+            report.keys = source.len() as u64 - changes.skipped;
+            report.written += changes.set;
+            report.deleted += changes.deleted;
+        });
+        // The time spent on writing counts towards the pause.
+        Ok((at, rest.saturating_sub(heard.elapsed())))
+    }
+
+    /// The datacenters of the loop that this job would close.
+    async fn find_loop(&self, job: &Job, jobs: &[Job]) -> Option<Vec<String>> {
+        let mut known = BTreeMap::new();
+        loop {
+            match trace(&self.datacenter, job, jobs, &known) {
+                Trace::Clear => return None,
+                Trace::Loop(path) => return Some(path),
+                Trace::Ask(dc) if known.len() < SITES => {
+                    let there = self.jobs_of(&dc, jobs).await;
+                    known.insert(dc, there);
+                }
+                Trace::Ask(_) => return None,
+            }
+        }
+    }
+
+    /// The replications of another datacenter; empty if it does not answer, since it is asked again soon. `jobs`: ours, which may
+    /// have a token for it.
+    async fn jobs_of(&self, dc: &str, jobs: &[Job]) -> Vec<Job> {
+        let token = jobs.iter().filter(|job| job.from == dc).find_map(secret);
+        let meta = Meta { datacenter: Some(dc.to_owned()), token, ..Meta::default() };
+        let within = Duration::from_secs(5);
+        match self.gateways.call(&meta, within, ReplicationRequest {}, client!(StatusClient::replication)).await {
+            Ok(answer) => {
+                let job = |r: Replication| Job { from: r.from, source: r.source, target: r.target, ..Job::default() };
+                answer.into_inner().copies.into_iter().map(job).collect()
+            }
+            Err(_) => Vec::new(),
+        }
+    }
+}

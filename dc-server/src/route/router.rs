@@ -1,0 +1,355 @@
+//! Routes calls: admits each, decides who answers it ([`super::decide`]), and retries until there is a response or the deadline passes.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock for deadlines and draws jitter")]
+
+mod admission;
+mod authorize;
+mod body;
+mod call;
+mod forward;
+mod reserved;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_proto::access::{DerivedToken, NOT_FOUND};
+use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::meta::{IdempotencyKey, Meta, grpc_timeout, neighbour};
+use causeway_proto::method::{Kind, Method, find};
+use causeway_proto::peer::Peer;
+use causeway_proto::rejection::{NO_LEADER, Reason};
+use causeway_proto::trace;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use tracing::Instrument;
+
+pub use self::admission::Limits;
+use self::admission::{BODY_TIMEOUT, REMOTE_SHARE};
+use self::body::{compact, encoded, hold_until_sent};
+use self::call::{Attempt, Call, is_again, is_in_doubt, timed_out};
+use super::client_limits::{ClientLimits, Sender, client_address};
+use super::decide::{Caller, Proof, Route, ServerState, deadline, decide, is_long};
+use super::large::executor::LargeReads;
+use super::large::is_large;
+use super::remote_limits::RemoteLimits;
+use crate::access::acl::Acls;
+use crate::access::exports::enforcer::Exports;
+use crate::access::frame;
+use crate::access::neighbour::Neighbour;
+use crate::consensus::Consensus;
+use crate::consensus::node::leadership;
+use crate::gateways::Gateways;
+use crate::store::{KeyedWrite, RequestDigest, Store};
+
+/// The layer in front of a server's services.
+pub struct Router {
+    consensus: Arc<Consensus>,
+    services: Door,
+    gateways: Gateways,
+    datacenter: String,
+    tls: bool,
+    limits: Limits,
+    calls: Arc<Semaphore>,
+    waits: Arc<Semaphore>,
+    remote: RemoteLimits,
+    large: LargeReads,
+    clients: ClientLimits,
+    draining: watch::Receiver<bool>,
+    exports: Exports,
+    store: Arc<Store>,
+    acls: Option<Acls>,
+}
+
+/// Outcome of an in-process write.
+pub(crate) enum WriteOutcome<T> {
+    /// Applied, or refused for good.
+    Done(Result<T, Status>),
+    /// Outcome unknown; [`Router::retry_door`] retries with this idempotency key.
+    Lost(IdempotencyKey, Status),
+}
+
+impl Router {
+    /// A router in front of `services`.
+    #[allow(clippy::too_many_arguments, reason = "built in one place, from parts that have nothing else in common")]
+    pub fn new(
+        consensus: Arc<Consensus>,
+        services: Door,
+        gateways: Gateways,
+        datacenter: String,
+        tls: bool,
+        limits: Limits,
+        draining: watch::Receiver<bool>,
+        exports: Exports,
+        store: Arc<Store>,
+        acls: Option<Acls>,
+        large_reads: Option<Handle>,
+    ) -> Self {
+        let (calls, waits) = (Arc::new(Semaphore::new(limits.calls)), Arc::new(Semaphore::new(limits.waits)));
+        let remote = RemoteLimits::new(limits.calls / REMOTE_SHARE, limits.waits / REMOTE_SHARE);
+        Self {
+            consensus,
+            services,
+            gateways,
+            datacenter,
+            tls,
+            limits,
+            calls,
+            waits,
+            remote,
+            large: LargeReads::new(large_reads),
+            clients: ClientLimits::default(),
+            draining,
+            exports,
+            store,
+            acls,
+        }
+    }
+
+    /// The router as a door.
+    pub fn door(self: Arc<Self>) -> Door {
+        self.retry_door(None)
+    }
+
+    /// A door for the retry of a write whose outcome is unknown. `doubt`: the error to return if the retry does not settle it.
+    pub(crate) fn retry_door(self: Arc<Self>, doubt: Option<Status>) -> Door {
+        let router = self;
+        Door::from_fn(move |request| {
+            let (router, doubt) = (router.clone(), doubt.clone());
+            async move {
+                match Box::pin(router.enter(request, doubt)).await {
+                    Ok(response) => Ok::<_, TransportError>(response),
+                    Err(status) => Ok(status.into_http()),
+                }
+            }
+        })
+    }
+
+    fn decide(&self, method: &Method, meta: &Meta, caller: Caller) -> Route {
+        let here = ServerState {
+            datacenter: &self.datacenter,
+            leadership: self.consensus.leadership(),
+            draining: *self.draining.borrow(),
+            tls: self.tls,
+        };
+        decide(method, meta, caller, &here)
+    }
+
+    /// Whether this process may answer its own read from the local store now. Decides and proves as [`Router::door`] does. Takes
+    /// no slot of [`Limits::calls`], since it holds nothing.
+    pub async fn admits(&self, method: &Method, meta: &Meta) -> bool {
+        if is_long(method, meta) {
+            return false;
+        }
+        let proof = match self.decide(method, meta, Caller::Inside) {
+            Route::Here(Proof::None) => return true,
+            Route::Here(proof) => proof,
+            _ => return false,
+        };
+        // No deadline: a caller waits for two ReadIndex rounds at most, which end earlier than any call's deadline.
+        self.consensus.make_current(proof == Proof::Quorum).await.is_ok()
+    }
+
+    /// Applies a write of this process without the door, if this server leads. `None`: nothing was done; use the door. The caller
+    /// has authorised the write.
+    pub(crate) async fn write<Q: prost::Message, T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        method: &Method,
+        meta: &Meta,
+        request: &Q,
+        write: impl FnOnce(KeyedWrite) -> F,
+    ) -> Option<WriteOutcome<T>> {
+        if !matches!(self.decide(method, meta, Caller::Inside), Route::Here(_)) {
+            return None;
+        }
+        let _place = self.calls.try_acquire().ok()?;
+        let (start, call) = (Instant::now(), IdempotencyKey::new(rand::random()));
+        // The digest of the encoded request, since a retry with this key may come through the door.
+        let digest = RequestDigest::of(method.path, &frame::body(request));
+        match write(KeyedWrite::new(call, digest)).await {
+            Err(status) if is_again(&status) => None,
+            Err(status) if is_in_doubt(&status, true) => Some(WriteOutcome::Lost(call.aged(start.elapsed()), status)),
+            done => Some(WriteOutcome::Done(done)),
+        }
+    }
+
+    /// Completes when no short call is in flight. Blocking queries and streams are not awaited: their clients retry them elsewhere.
+    pub async fn idle(&self) {
+        // Polled: waiting to acquire all slots would refuse new calls as overloaded instead of as draining.
+        while self.calls.available_permits() < self.limits.calls {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Handles a call, in a tracing span if debug logs are on.
+    async fn enter(self: &Arc<Self>, mut request: Request, doubt: Option<Status>) -> Result<Response, Status> {
+        // Calls among servers (Raft) are too frequent to be traced.
+        if !tracing::enabled!(tracing::Level::DEBUG)
+            || find(request.uri().path()).is_none_or(|m| m.kind == Kind::Servers)
+        {
+            return self.handle(request, doubt).await;
+        }
+        let start = Instant::now();
+        let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
+        let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
+        let (method, id, own) = (request.uri().path(), trace.id(), trace.span());
+        let span = tracing::debug_span!("call", trace = %id, span = %own, method, ?caller);
+        let result = self.handle(request, doubt).instrument(span.clone()).await;
+        let refused = match &result {
+            Ok(response) => Status::from_header_map(response.headers()).filter(|s| s.code() != tonic::Code::Ok),
+            Err(status) => Some(status.clone()),
+        };
+        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        span.in_scope(|| match refused {
+            None => tracing::debug!(ms, "call answered"),
+            Some(status) => tracing::debug!(ms, code = ?status.code(), why = status.message(), "call refused"),
+        });
+        result
+    }
+
+    async fn handle(self: &Arc<Self>, request: Request, doubt: Option<Status>) -> Result<Response, Status> {
+        // The services answer unknown methods.
+        let Some(method) = find(request.uri().path()) else { return self.call_services(request).await };
+        let mut meta = Meta::read(request.headers());
+        // The first party that sends a write gives it an idempotency key.
+        if method.kind == Kind::Write && meta.call.is_none() {
+            meta.call = Some(IdempotencyKey::new(rand::random()));
+        }
+        let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
+        if method.kind == Kind::Servers {
+            return match self.decide(method, &meta, caller) {
+                Route::Here(_) => self.call_services(request).await,
+                Route::Refuse(reason, text) => Err(reason.status(text)),
+                _ => Err(Reason::Invalid.status("only the addressed server itself answers this call")),
+            };
+        }
+        let proven = !self.tls || matches!(caller, Caller::Gateway | Caller::Server | Caller::Inside);
+        let asker = Neighbour::of(request.headers()).filter(|_| proven);
+        if asker.is_none() && meta.token.as_deref().and_then(DerivedToken::parse).is_some() {
+            return Err(Reason::Denied.status(NOT_FOUND));
+        }
+        let from = client_address(request.extensions().get::<Peer>(), caller);
+        let from = from.filter(|from| self.tls || !self.is_server_address(*from));
+        let mut sender = from.map_or(Sender::Own, |from| Sender::Address(from, None));
+        // A call that another server forwarded was counted there.
+        if let Some(from) = &meta.from
+            && (matches!(caller, Caller::Gateway | Caller::Inside) || !self.tls)
+        {
+            self.exports.count(from)?;
+            self.precheck_exports(method, from)?;
+            sender = Sender::Datacenter(neighbour(from).to_ascii_lowercase(), None);
+        }
+        let places = self.acquire_slots(method, &meta, &sender)?;
+        let asked = grpc_timeout(request.headers());
+        let start = Instant::now();
+        let end = start + deadline(method, &meta, asked, self.limits.call);
+        let (mut parts, body) = request.into_parts();
+        if let Some(neighbour) = asker {
+            parts.extensions.insert(neighbour);
+        }
+        let arrival = timeout_at(end.min(start + BODY_TIMEOUT), self.read_body(body, &mut sender));
+        let body = compact(arrival.await.map_err(|_| timed_out())??);
+        let hold = end.min(start + self.limits.hold);
+        let digest = (method.kind == Kind::Write).then(|| RequestDigest::of(method.path, &body));
+        let call = Call { method, meta, caller, parts, body, digest, identity: None, start, deadline: end, hold };
+        self.check_reserved(&call)?;
+        let mut response = self.carry_out(&call, doubt).await?;
+        if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
+            response = timeout_at(end, self.reserve_response(&sender, response)).await.map_err(|_| timed_out())??;
+        }
+        Ok(response.map(|body| hold_until_sent(body, places)))
+    }
+
+    async fn carry_out(self: &Arc<Self>, call: &Call, mut doubt: Option<Status>) -> Result<Response, Status> {
+        let done = self.retry(call, &mut doubt).await;
+        // The error that ended the retries says nothing of the first attempt.
+        done.map_err(|status| match (doubt, Reason::of(&status)) {
+            (Some(doubt), Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded) => doubt,
+            _ => status,
+        })
+    }
+
+    /// Each route is boxed, so that a blocking query holds the state of its own alone, and not room for the largest.
+    async fn retry(self: &Arc<Self>, call: &Call, doubt: &mut Option<Status>) -> Result<Response, Status> {
+        loop {
+            let verdict = self.decide(call.method, &call.meta, call.caller);
+            tracing::debug!(?verdict, "call routed");
+            let tried = match verdict {
+                Route::Refuse(reason, text) => return Err(reason.status(text)),
+                Route::Away(to) => {
+                    if let Some(acls) = &self.acls {
+                        Box::pin(acls.check_body(&to, call.method.path, &call.body)).await?;
+                    }
+                    return Box::pin(self.forward_to_gateway(call)).await;
+                }
+                Route::Gateway => {
+                    Box::pin(self.check_token(call)).await?;
+                    return Box::pin(self.forward_to_gateway(call)).await;
+                }
+                Route::Here(proof) if is_large(call.method, &call.body, &self.store.state()) => {
+                    Box::pin(self.large(call, proof)).await?
+                }
+                Route::Here(proof) => self.answer(call, proof).await?,
+                Route::Leader(leader) => Box::pin(self.forward_to_leader(call, leader)).await?,
+                Route::Hold => Attempt::Again,
+            };
+            match tried {
+                Attempt::Answer(response) => return Ok(response),
+                Attempt::Again => self.hold(call).await?,
+                Attempt::Doubt(status) => {
+                    metrics::counter!("causeway_route_writes_repeated_total").increment(1);
+                    *doubt = Some(status);
+                    self.hold(call).await?;
+                }
+            }
+        }
+    }
+
+    /// Waits for a change of leadership, or briefly.
+    async fn hold(&self, call: &Call) -> Result<(), Status> {
+        if Instant::now() >= call.hold {
+            return Err(Reason::NoLeader.status(NO_LEADER));
+        }
+        let mut turns = self.consensus.leadership_changes();
+        let before = self.consensus.leadership();
+        let changed = async {
+            while leadership(&turns.borrow_watched(), self.consensus.id()) == before {
+                if turns.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        // Jitter, so that held calls do not retry all at once.
+        let jitter = Duration::from_millis(rand::random_range(5..25));
+        let moment = Duration::from_millis(rand::random_range(80..160));
+        let _ = timeout_at(call.hold.min(Instant::now() + moment), changed).await;
+        tokio::time::sleep_until(call.hold.min(Instant::now() + jitter)).await;
+        Ok(())
+    }
+
+    /// Computes and encodes a large response on the threads for large reads.
+    async fn large(self: &Arc<Self>, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+        let long = is_long(call.method, &call.meta);
+        let (router, mut asked) = (Arc::clone(self), call.clone());
+        if !long {
+            // Resolved before the read takes a thread, since the primary datacenter may be slow.
+            asked.identity = timeout_at(call.deadline, self.identity(call)).await.map_err(|_| timed_out())?;
+        }
+        // Boxed, so that the futures of all other calls stay small.
+        let read = Box::pin(async move {
+            Ok(match router.answer(&asked, proof).await? {
+                Attempt::Answer(response) => Attempt::Answer(encoded(response).await?),
+                tried => tried,
+            })
+        });
+        if long {
+            return self.large.spawn(read).await;
+        }
+        self.large.run(call.deadline.saturating_duration_since(Instant::now()), read).await
+    }
+
+    async fn call_services(&self, request: Request) -> Result<Response, Status> {
+        self.services.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
+    }
+}

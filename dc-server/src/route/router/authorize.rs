@@ -1,0 +1,244 @@
+//! Authorises the calls that this server answers: by `exports` for other datacenters, by token for all.
+
+use std::sync::Arc;
+
+use causeway_proto::access::{Access, DENIED};
+use causeway_proto::catalog::{RegisterRequest, ServiceHealth};
+use causeway_proto::kv;
+use causeway_proto::meta::{Meta, neighbour};
+use causeway_proto::method::{Kind, Method};
+use causeway_proto::rejection::Reason;
+use tokio::time::timeout_at;
+use tonic::Status;
+
+use super::Router;
+use super::body::hold_until_sent;
+use super::call::{Attempt, Call, classify, refusal, timed_out};
+use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter};
+use crate::access::acl::{self, Acls, Credential, Identity};
+use crate::access::exports::authorize;
+use crate::access::exports::enforcer::{filtered, follow};
+use crate::route::decide::{Proof, is_long};
+
+impl Router {
+    /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the door then resolves it.
+    pub(crate) fn may_read_key(&self, meta: &Meta, key: &str) -> bool {
+        self.may(meta, |who| who.authorizer.key(key, Access::Read))
+    }
+
+    /// Whether a caller in this process may read the service. [`Self::filter_instances`] still filters its instances.
+    pub(crate) fn may_see_service(&self, meta: &Meta, name: &str) -> bool {
+        self.may(meta, |who| who.authorizer.service(name, Access::Read))
+    }
+
+    /// Removes the instances that a caller in this process may not read, and returns whether there were any. `None`: this server
+    /// no longer knows the token.
+    pub(crate) fn filter_instances(&self, meta: &Meta, instances: &mut Vec<ServiceHealth>) -> Option<bool> {
+        let Some(acls) = &self.acls else { return Some(false) };
+        let who = acls.local_identity(Credential::new(meta.token.as_deref(), false))?;
+        Some(acl::authorize::filter_instances(&who.authorizer, instances))
+    }
+
+    /// Whether a caller in this process may write the key or tree.
+    pub(crate) fn may_apply_kv(&self, meta: &Meta, request: &kv::ApplyRequest) -> bool {
+        self.may(meta, |who| acl::authorize::may_apply(&who.authorizer, request))
+    }
+
+    /// Whether a caller in this process may make the registration.
+    pub(crate) fn may_register(&self, meta: &Meta, request: &RegisterRequest) -> bool {
+        self.may(meta, |who| acl::authorize::register(&who.authorizer, request, &self.store.state()).is_ok())
+    }
+
+    fn may(&self, meta: &Meta, allowed: impl FnOnce(&Identity) -> bool) -> bool {
+        let Some(acls) = &self.acls else { return true };
+        acls.local_identity(Credential::new(meta.token.as_deref(), false)).is_some_and(|who| allowed(&who))
+    }
+
+    /// Resolves a call's token, if need be by asking the primary datacenter. `None`: the call needs no token.
+    pub(super) async fn identity(&self, call: &Call) -> Option<Result<Arc<Identity>, Status>> {
+        let acls = self.acls.as_ref()?;
+        if acl::authorize::need_of(call.method.path, &call.body).is_none_or(|need| need == Need::Open) {
+            return None;
+        }
+        let (token, foreign) = self.token_of(call);
+        Some(resolve(acls, call, Credential::new(token.as_deref(), foreign)).await)
+    }
+
+    /// The token that applies to a call, and whether it comes from another datacenter (see [`Credential::new`]).
+    fn token_of(&self, call: &Call) -> (Option<String>, bool) {
+        match acl::authorize::captured(call.method.path, &call.body, &self.store.state()) {
+            Some((token, copied)) => (Some(token), copied),
+            None => (call.meta.token.clone(), call.meta.from.is_some()),
+        }
+    }
+
+    /// Checks the token of a call that a gateway will answer.
+    pub(super) async fn check_token(&self, call: &Call) -> Result<(), Status> {
+        let need = acl::authorize::need_of(call.method.path, &call.body);
+        let (Some(who), Some(need)) = (self.identity(call).await, need) else {
+            return Ok(());
+        };
+        let who = who?;
+        if who.authorizer.is_everything() {
+            return Ok(());
+        }
+        acl::authorize::authorize(need, &who.authorizer, &call.body, &self.store.state(), false).map(drop)
+    }
+
+    /// Refuses another datacenter's call before its body is read, if `exports` allows the method for no body at all.
+    pub(super) fn precheck_exports(&self, method: &Method, from: &str) -> Result<(), Status> {
+        let rights = self.exports.watch().borrow().rights(from, &self.datacenter);
+        let rights = rights.behind_tokens(self.acls.is_some());
+        authorize::precheck(method.path, &rights).inspect_err(|status| not_exported(from, status))
+    }
+
+    /// Answers a call as far as `exports` and the token allow.
+    pub(super) async fn answer(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+        match &call.meta.from {
+            None if self.acls.is_none() => Box::pin(self.execute(call, proof)).await,
+            None => Box::pin(self.with_token(call, proof)).await,
+            Some(from) => Box::pin(self.with_exports(call, from, proof)).await,
+        }
+    }
+
+    /// Answers another datacenter's call, as far as `exports` allows.
+    pub(super) async fn with_exports(&self, call: &Call, from: &str, proof: Proof) -> Result<Attempt, Status> {
+        loop {
+            let mut changes = self.exports.watch();
+            let rights = changes.borrow_and_update().rights(from, &self.datacenter);
+            let rights = rights.behind_tokens(self.acls.is_some());
+            let admitted = authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
+                .inspect_err(|status| not_exported(from, status))?;
+            let inner = Call { body: admitted.body.clone(), ..call.clone() };
+            let tried = if call.method.kind == Kind::Read {
+                tokio::select! {
+                    tried = self.with_token(&inner, proof) => tried?,
+                    // `exports` changed: authorise the blocking query again.
+                    Ok(()) = changes.changed() => continue,
+                }
+            } else {
+                self.with_token(&inner, proof).await?
+            };
+            let response = match tried {
+                Attempt::Again | Attempt::Doubt(_) => return Ok(tried),
+                Attempt::Answer(response) if refusal(&response).is_some() => return Ok(Attempt::Answer(response)),
+                Attempt::Answer(response) => response,
+            };
+            let reading = self.exports.register_reader(from, call.method.path, &admitted.body);
+            let response = if call.method.kind == Kind::Stream {
+                follow(response, admitted, rights, changes, self.store.clone())
+            } else {
+                filtered(response, &admitted, &rights, &self.store).await?
+            };
+            return Ok(Attempt::Answer(match reading {
+                Some(reading) => response.map(|body| hold_until_sent(body, reading)),
+                None => response,
+            }));
+        }
+    }
+
+    /// Answers a call as far as its token allows.
+    pub(super) async fn with_token(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+        let Some(acls) = &self.acls else { return self.execute(call, proof).await };
+        let path = call.method.path;
+        let need = acl::authorize::need_of(path, &call.body).ok_or_else(|| Reason::Denied.status(DENIED))?;
+        if need == Need::Open {
+            return self.execute(call, proof).await;
+        }
+        loop {
+            let (token, foreign) = self.token_of(call);
+            let shown = Credential::new(token.as_deref(), foreign);
+            let who = match &call.identity {
+                Some(known) => known.clone()?,
+                None => resolve(acls, call, shown).await?,
+            };
+            let rights = &who.authorizer;
+            let entry = if rights.is_everything() {
+                AccessDecision::Whole
+            } else {
+                let state = self.store.state();
+                let entry = acl::authorize::authorize(need, rights, &call.body, &state, acls.settings().key_list);
+                acl::authorize::refine(
+                    path,
+                    entry.inspect_err(|status| {
+                        metrics::counter!("causeway_acl_refused_total").increment(1);
+                        tracing::debug!(accessor = who.accessor, path, why = status.message(), "refused");
+                    })?,
+                )
+            };
+            if let AccessDecision::Answer(message) = entry {
+                return Ok(Attempt::Answer(acl::resolver::filter::answer(message)));
+            }
+            let itemized;
+            let call = match entry {
+                AccessDecision::Part(ReplyFilter::Inventory) => {
+                    itemized = Call { body: authorize::itemized(&call.body)?, ..call.clone() };
+                    &itemized
+                }
+                _ => call,
+            };
+            let tried = if call.method.kind == Kind::Read && is_long(call.method, &call.meta) {
+                tokio::select! {
+                    tried = self.execute(call, proof) => tried?,
+                    // The token's rights changed: authorise the blocking query again.
+                    () = acls.until_changed(shown, &who) => continue,
+                }
+            } else {
+                self.execute(call, proof).await?
+            };
+            let sees = if let AccessDecision::Part(sees) = entry { Some(sees) } else { None };
+            return Ok(match (tried, sees) {
+                (tried @ (Attempt::Again | Attempt::Doubt(_)), _) => tried,
+                (Attempt::Answer(response), _) if refusal(&response).is_some() => Attempt::Answer(response),
+                (Attempt::Answer(response), sees) if call.method.kind == Kind::Stream => Attempt::Answer(
+                    acl::resolver::filter::follow(response, sees, who.clone(), (token, foreign), acls.clone()),
+                ),
+                (Attempt::Answer(response), Some(sees)) => {
+                    Attempt::Answer(acl::resolver::filter::filtered(response, sees, rights).await?)
+                }
+                (tried, None) => tried,
+            });
+        }
+    }
+
+    pub(super) async fn execute(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+        if proof != Proof::None {
+            match timeout_at(call.deadline, self.consensus.make_current(proof == Proof::Quorum)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Ok(Attempt::Again),
+                Err(_) => return Err(timed_out()),
+            }
+        }
+        let long = proof != Proof::None && is_long(call.method, &call.meta);
+        let request = call.request(&call.meta);
+        let response = tokio::select! {
+            response = timeout_at(call.deadline, self.call_services(request)) => response.map_err(|_| timed_out())??,
+            // A deposed leader learns of no changes: retry the blocking query with the new one.
+            () = self.consensus.deposed(), if long => return Ok(Attempt::Again),
+        };
+        if long {
+            let current = timeout_at(call.deadline, self.consensus.make_current(false)).await;
+            if current.map_err(|_| timed_out())?.is_err() {
+                return Ok(Attempt::Again);
+            }
+        }
+        Ok(classify(call, response, true))
+    }
+}
+
+/// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a secret derived from the query's token.
+async fn resolve(acls: &Acls, call: &Call, shown: Credential<'_>) -> Result<Arc<Identity>, Status> {
+    if let (Credential::Derived(derived), Some(from)) = (&shown, &call.meta.from)
+        && acl::authorize::executes_copy(call.method.path)
+        && let Some(who) = acls.lent(neighbour(from), derived)
+    {
+        return Ok(who);
+    }
+    acls.resolve(shown).await
+}
+
+/// Counts a refusal by `exports`. The label is the name in the certificate, since callers could invent any number of others.
+fn not_exported(from: &str, status: &Status) {
+    metrics::counter!("causeway_exports_refused_total", "from" => neighbour(from).to_owned()).increment(1);
+    tracing::debug!(from, why = status.message(), "not exported");
+}

@@ -1,0 +1,439 @@
+#![allow(clippy::disallowed_methods, reason = "moves bytes of relayed links, shakes hands inside them")]
+//! Opens, forwards and accepts the streams of relayed links.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use bytes::{Bytes, BytesMut};
+use causeway_proto::door::{Request, Response};
+use causeway_proto::rejection::Reason;
+use futures::{FutureExt, StreamExt};
+use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{PATH, Refusal, RelayDecision, RelayRequest};
+use crate::calls::frame;
+use crate::calls::frame::Item;
+use crate::calls::routes::Routes;
+use crate::calls::siblings::Sibling;
+use crate::calls::stream::{Incoming, Outgoing};
+use crate::config::Config;
+use crate::link::State;
+use crate::link::connection::handle::{Link, LinkEvent};
+use crate::link::peer_limits::PeerBudget;
+use crate::transport::TransportKind;
+use crate::transport::connection::{Tcp, TcpPeer, Transport};
+use crate::transport::happy_eyeballs::race::{Dialler, TcpContext};
+use crate::transport::tls::{RELAY_ALPN, Tls};
+use crate::transport::traffic::Traffic;
+
+/// Stream priority of relayed data, below everything of our own.
+pub(crate) const PRIORITY: i32 = -10;
+/// Timeout for opening a stream on the next link, and for sending the request.
+const OPEN: Duration = Duration::from_secs(1);
+/// Time without progress after which a relayed stream is closed.
+const STUCK: Duration = Duration::from_secs(30);
+/// Timeout for the TLS handshake inside an accepted stream.
+const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Buffer between TLS and the stream in each direction, in bytes.
+const PIPE: usize = 64 << 10;
+/// Most bytes written to the stream at once.
+const PIECE: usize = 32 << 10;
+
+/// Accepts and forwards the relayed streams of one direct link.
+#[derive(Clone)]
+pub(crate) struct RelayHandler {
+    pub(crate) config: Arc<Config>,
+    pub(crate) tls: Tls,
+    pub(crate) context: TcpContext,
+    pub(crate) events: mpsc::Sender<LinkEvent>,
+    pub(crate) routes: Arc<ArcSwap<Routes>>,
+    pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
+    /// Datacenter and address of the peer.
+    pub(crate) from: Arc<str>,
+    pub(crate) remote: SocketAddr,
+    /// Resources that it uses at this gateway, over all its links.
+    pub(crate) budget: Arc<PeerBudget>,
+}
+
+/// Serves a request for a relayed link.
+pub(crate) async fn serve(handler: RelayHandler, headers: &HeaderMap, incoming: Incoming, out: Outgoing) {
+    let out = out.with_priority(PRIORITY);
+    match admit(&handler, headers) {
+        Ok((RelayDecision::Ours, permit)) => accept(handler, incoming, out, permit).await,
+        Ok((RelayDecision::Onward(ask), permit)) => Box::pin(forward(handler, ask, incoming, out, permit)).await,
+        Err(refusal) => {
+            tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
+            metrics::counter!("causeway_gateway_relays_refused_total", "from" => handler.from.to_string()).increment(1);
+            refuse(out, &refusal.status()).await;
+        }
+    }
+}
+
+fn admit(handler: &RelayHandler, headers: &HeaderMap) -> Result<(RelayDecision, OwnedSemaphorePermit), Refusal> {
+    let ask = RelayRequest::read(headers)?;
+    let removed = handler.removed.load();
+    if let Some(site) = ask.passed.iter().chain([&ask.target]).find(|site| removed.contains(*site)) {
+        return Err(Refusal::Removed(site.clone()));
+    }
+    let own = &handler.config.datacenter;
+    let verdict = ask.decide(own, &handler.from, handler.config.relay)?;
+    let permit = handler.budget.relay(Instant::now()).map_err(|status| Refusal::Full(status.message().to_owned()))?;
+    Ok((verdict, permit))
+}
+
+async fn refuse(mut out: Outgoing, status: &Status) {
+    let response = status.clone().into_http::<()>();
+    let Ok(head) = frame::answer_head(response.status(), response.headers()) else { return };
+    if tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+        out.finish();
+    }
+}
+
+/// Forwards a stream to the next hop, and copies data until an end closes it or a link breaks.
+async fn forward(
+    handler: RelayHandler,
+    ask: RelayRequest,
+    incoming: Incoming,
+    out: Outgoing,
+    _permit: OwnedSemaphorePermit,
+) {
+    let next = handler.routes.load().next(&ask.target, &ask.passed);
+    let Some(link) = next else {
+        let sibling = handler.routes.load().relaying_sibling(&ask.target);
+        if let Some(sibling) = sibling {
+            return Box::pin(pass_to_sibling(&handler, &sibling, ask, incoming, out)).await;
+        }
+        let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+        tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
+        return refuse(out, &refusal.status()).await;
+    };
+    let (onward, back) = match tokio::time::timeout(OPEN, open(&link, &ask)).await {
+        Ok(Ok(opened)) => opened,
+        _ => {
+            let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+            return refuse(out, &refusal.status()).await;
+        }
+    };
+    tracing::debug!(from = %handler.from, via = link.datacenter, target = ask.target, "relaying a link");
+    let count = |from: &str, to: &str| metrics::counter!("causeway_gateway_relayed_bytes_total", "from" => from.to_owned(), "to" => to.to_owned());
+    let (there, here) = (count(&handler.from, &link.datacenter), count(&link.datacenter, &handler.from));
+    let mut state = link.watch();
+    tokio::select! {
+        () = copy(&handler.budget, incoming, onward, |n| { there.increment(n as u64); link.traffic.relay.sent(n); }) => {}
+        () = copy(&handler.budget, back, out, |n| { here.increment(n as u64); link.traffic.relay.received(n); }) => {}
+        // Dropping the streams informs both ends.
+        _ = state.wait_for(|s| *s >= State::Lost) => {}
+        () = handler.context.stop.cancelled() => {}
+    }
+}
+
+/// Copies data in one direction, decoding only its frames. Ends after [`STUCK`] without progress, so that a slow reader does not take up
+/// the flow control window of the link before. Both directions count towards the neighbour that requested the link.
+async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: impl Fn(usize)) {
+    let mut next = None;
+    loop {
+        let item = match next.take() {
+            Some(item) => item,
+            None => from.next().await,
+        };
+        let written = match item {
+            Ok(Some(Item::Data(data))) => {
+                // QUIC delivers one packet at a time; all that have arrived are written at once.
+                let (mut size, mut pieces) = (data.len(), frame::data(data));
+                while size < PIECE {
+                    match from.next().now_or_never() {
+                        Some(Ok(Some(Item::Data(more)))) => {
+                            size += more.len();
+                            pieces.extend(frame::data(more));
+                        }
+                        other => {
+                            next = other;
+                            break;
+                        }
+                    }
+                }
+                count(size);
+                pause(budget.relay_delay(Instant::now(), size)).await;
+                match tokio::time::timeout(STUCK, to.write(&mut pieces)).await {
+                    Ok(written) => written,
+                    Err(_) => return,
+                }
+            }
+            Ok(Some(Item::Head { status, headers, .. })) => {
+                let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                match frame::answer_head(status, &headers) {
+                    Ok(head) => to.write(&mut [head]).await,
+                    Err(_) => return,
+                }
+            }
+            Ok(Some(Item::Trailers(_)) | None) => return to.finish(),
+            Err(_) => return,
+        };
+        if written.is_err() {
+            return;
+        }
+    }
+}
+
+/// Passes a stream to another gateway of our datacenter, which has the link to the next hop: see [`forward_for_sibling`].
+async fn pass_to_sibling(
+    handler: &RelayHandler,
+    sibling: &Sibling,
+    ask: RelayRequest,
+    incoming: Incoming,
+    mut out: Outgoing,
+) {
+    let Ok(headers) = ask.headers() else { return refuse(out, &Refusal::Malformed.status()).await };
+    let budget = Arc::clone(&handler.budget);
+    let delay = move |size: usize| budget.relay_delay(Instant::now(), size);
+
+    let opened = sibling.open_stream(PATH, headers, into_body(incoming, std::future::pending(), delay.clone()));
+    let Ok(Ok(response)) = tokio::time::timeout(HANDSHAKE, opened).await else {
+        let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+        return refuse(out, &refusal.status()).await;
+    };
+
+    let (response, body) = response.into_parts();
+    let Ok(head) = frame::answer_head(response.status, &response.headers) else { return };
+    if tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+        tracing::debug!(from = %handler.from, gateway = sibling.name, target = ask.target, "relaying a link through another gateway");
+        handler.context.stop.run_until_cancelled(Box::pin(write_body(body, out, delay))).await;
+    }
+}
+
+/// Forwards a stream that another gateway of our datacenter has admitted. That one applies the limits of the neighbour.
+pub(crate) async fn forward_for_sibling(
+    config: &Config,
+    routes: &ArcSwap<Routes>,
+    context: &TcpContext,
+    request: Request,
+) -> Result<Response, Status> {
+    let ask = RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
+    if !config.relay {
+        return Err(Refusal::Closed(config.datacenter.clone()).status());
+    }
+    let no_way = || Refusal::NoWay { own: config.datacenter.clone(), target: ask.target.clone() }.status();
+    let link = routes.load().next(&ask.target, &ask.passed).ok_or_else(no_way)?;
+    let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN, open(&link, &ask)).await else { return Err(no_way()) };
+
+    let (traffic, stop, lost) = (Arc::clone(&link.traffic), context.stop.clone(), is_lost(&link));
+    let sending = write_body(request.into_body(), onward, move |size| {
+        traffic.relay.sent(size);
+        Duration::ZERO
+    });
+    context.tasks.spawn(async move {
+        tokio::select! {
+            () = Box::pin(sending) => {}
+            () = lost => {}
+            () = stop.cancelled() => {}
+        }
+    });
+
+    let Ok(Ok(Some(Item::Head { headers, .. }))) = tokio::time::timeout(HANDSHAKE, back.next()).await else {
+        return Err(no_way());
+    };
+    let traffic = Arc::clone(&link.traffic);
+    let mut response = Response::new(into_body(back, is_lost(&link), move |size| {
+        traffic.relay.received(size);
+        Duration::ZERO
+    }));
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// Completes when a link is lost or closed.
+fn is_lost(link: &Link) -> impl Future<Output = ()> + Send + use<> {
+    let mut state = link.watch();
+    async move {
+        // An error means that the link is closed.
+        let _ = state.wait_for(|state| *state >= State::Lost).await;
+    }
+}
+
+/// Turns the data of a stream into a body that ends with `until` at the latest. `delay` gets the size of each piece, and says how long to
+/// hold it back.
+fn into_body(
+    incoming: Incoming,
+    until: impl Future<Output = ()> + Send + 'static,
+    delay: impl Fn(usize) -> Duration + Send + 'static,
+) -> Body {
+    let pieces = futures::stream::unfold(Some((incoming, delay)), |state| async move {
+        let (mut incoming, delay) = state?;
+        match incoming.next().await {
+            Ok(Some(Item::Data(data))) => {
+                pause(delay(data.len())).await;
+                Some((Ok(Frame::data(data)), Some((incoming, delay))))
+            }
+            Ok(_) => None,
+            Err(error) => Some((Err(Reason::Unreachable.status(error.to_string())), None)),
+        }
+    });
+    Body::new(StreamBody::new(pieces.take_until(until)))
+}
+
+/// Writes a body to a stream, which is reset after an error or [`STUCK`] without progress. `delay`: see [`into_body`].
+async fn write_body(mut body: Body, mut out: Outgoing, delay: impl Fn(usize) -> Duration + Send) {
+    while let Some(piece) = body.frame().await {
+        let Ok(Ok(data)) = piece.map(Frame::into_data) else { return };
+        pause(delay(data.len())).await;
+        if !tokio::time::timeout(STUCK, out.write(&mut frame::data(data))).await.is_ok_and(|written| written.is_ok()) {
+            return;
+        }
+    }
+    out.finish();
+}
+
+/// Waits for this time; no timer is used for zero.
+async fn pause(time: Duration) {
+    if !time.is_zero() {
+        tokio::time::sleep(time).await;
+    }
+}
+
+async fn open(link: &Link, ask: &RelayRequest) -> Result<(Outgoing, Incoming), String> {
+    let head = ask.head().map_err(|e| e.to_string())?;
+    let (send, recv) = link.conn.open_bi().await?;
+    // Counted as relayed traffic by the caller, and not as calls.
+    let apart = Arc::new(Traffic::default());
+    let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&apart));
+    out.write(&mut [head]).await.map_err(|e| e.to_string())?;
+    Ok((out, Incoming::new(recv, apart)))
+}
+
+/// Accepts a relayed link at its target; the TLS handshake inside identifies the requester.
+async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, permit: OwnedSemaphorePermit) {
+    let Ok(head) = frame::answer_head(StatusCode::OK, &HeaderMap::new()) else { return };
+    if !tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+        return;
+    }
+    let RelayHandler { tls, context, events, from, remote, .. } = handler;
+    let io = pipe(incoming, out, Arc::default(), Some(permit), &context);
+    let began = Instant::now();
+    let work = async {
+        let stream = TlsAcceptor::from(tls.relay_server()).accept(io).await.map_err(|e| e.to_string())?;
+        let (_, session) = stream.get_ref();
+        if session.alpn_protocol() != Some(RELAY_ALPN) {
+            return Err("the peer is not a gateway".to_owned());
+        }
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        let (via, handshake_time) = (Some(Arc::clone(&from)), Some(began.elapsed()));
+        let made = TcpPeer { remote, kind: TransportKind::Relay, via, dialler: false, handshake_time, chain };
+        Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop).await
+    };
+    let result = tokio::select! {
+        () = context.stop.cancelled() => return,
+        result = tokio::time::timeout(HANDSHAKE, Box::pin(work)) => result,
+    };
+    match result {
+        Ok(Ok(tcp)) => {
+            // Fails when the gateway stops.
+            let _ = events.send(LinkEvent::Accepted(Transport::Tcp(Box::new(tcp)))).await;
+        }
+        Ok(Err(error)) => {
+            metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
+            tracing::debug!(via = %from, error, "TLS handshake of a relayed link failed");
+        }
+        Err(_) => tracing::debug!(via = %from, "TLS handshake of a relayed link timed out"),
+    }
+}
+
+/// Opens a relayed link to `target` through the neighbour at the other end of `link`. `own`: our datacenter.
+pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str) -> Result<Transport, String> {
+    let ask = RelayRequest { target: target.to_owned(), passed: vec![own.to_owned()] };
+    let began = Instant::now();
+    let (out, incoming) = open(link, &ask).await?;
+    let refused: Arc<OnceLock<String>> = Arc::default();
+    let io = pipe(incoming, out, Arc::clone(&refused), None, &dialler.context);
+    let name = ServerName::try_from(format!("gateway.{target}.{}", dialler.context.settings.domain))
+        .map_err(|e| e.to_string())?;
+    let connector = TlsConnector::from(dialler.tls.relay_client(target));
+    let stream =
+        connector.connect(name, io).await.map_err(|e| refused.get().cloned().unwrap_or_else(|| e.to_string()))?;
+    let (_, session) = stream.get_ref();
+    if session.alpn_protocol() != Some(RELAY_ALPN) {
+        return Err("the server at this address is not a gateway".to_owned());
+    }
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    let made = TcpPeer {
+        remote: link.conn.remote(),
+        kind: TransportKind::Relay,
+        via: Some(link.datacenter.as_str().into()),
+        dialler: true,
+        handshake_time: Some(began.elapsed()),
+        chain,
+    };
+    let context = &dialler.context;
+    Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop)
+        .await
+        .map(|tcp| Transport::Tcp(Box::new(tcp)))
+}
+
+/// A byte stream inside the frames of a call. `refused` receives the reason of a refusal.
+fn pipe(
+    incoming: Incoming,
+    out: Outgoing,
+    refused: Arc<OnceLock<String>>,
+    permit: Option<OwnedSemaphorePermit>,
+    context: &TcpContext,
+) -> DuplexStream {
+    let (near, far) = tokio::io::duplex(PIPE);
+    let (read, write) = tokio::io::split(far);
+    let stop = context.stop.clone();
+    context.tasks.spawn(async move {
+        // Held while the stream is open.
+        let _permit = permit;
+        tokio::select! {
+            () = inward(incoming, write, &refused) => {}
+            () = outward(read, out) => {}
+            () = stop.cancelled() => {}
+        }
+    });
+    near
+}
+
+async fn inward(mut incoming: Incoming, mut write: WriteHalf<DuplexStream>, refused: &OnceLock<String>) {
+    loop {
+        match incoming.next().await {
+            Ok(Some(Item::Data(data))) => {
+                if write.write_all(&data).await.is_err() {
+                    return;
+                }
+            }
+            Ok(Some(Item::Head { headers, .. })) => {
+                if let Some(status) = Status::from_header_map(&headers).filter(|s| s.code() != tonic::Code::Ok) {
+                    let _ = refused.set(status.message().to_owned());
+                    return;
+                }
+            }
+            Ok(Some(Item::Trailers(_)) | None) | Err(_) => return,
+        }
+    }
+}
+
+async fn outward(mut read: ReadHalf<DuplexStream>, mut out: Outgoing) {
+    let mut buffer = BytesMut::with_capacity(PIECE);
+    loop {
+        match read.read_buf(&mut buffer).await {
+            Ok(1..) => {
+                let piece: Bytes = buffer.split().freeze();
+                buffer.reserve(PIECE);
+                if out.write(&mut frame::data(piece)).await.is_err() {
+                    return;
+                }
+            }
+            Ok(0) => return out.finish(),
+            Err(_) => return,
+        }
+    }
+}

@@ -1,0 +1,1001 @@
+#![allow(clippy::disallowed_methods, reason = "dials, serves streams under deadlines, and owns their tasks")]
+//! Connections for flows, and the streams on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use causeway_certs::signed_statement::still_gateway;
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::meta::Meta;
+use causeway_proto::quota::Quotas;
+use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
+use causeway_proto::tunnel;
+use futures::future::BoxFuture;
+use http::{HeaderMap, StatusCode};
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls_pki_types::{ServerName, UnixTime};
+use socket2::SockRef;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, Sleep, interval, sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::pass;
+use crate::calls::frame::{self, Item};
+use crate::calls::routes::Routes;
+use crate::calls::siblings::{Sibling, is_from_sibling};
+use crate::calls::stream::{Incoming, Outgoing};
+use crate::config::Config;
+use crate::directory::NameStatus;
+use crate::link::connection::handle::Link;
+use crate::link::peer_limits::{self, Bound, SlowedAddresses};
+use crate::link::{State, connection as links};
+use crate::transport::connection::{RecvHalf, SendHalf, Tcp, TcpPeer, Transport};
+use crate::transport::happy_eyeballs::race::{connect, tune_for_flows, without_mapping};
+use crate::transport::quic::endpoint::KEEP_ALIVE;
+use crate::transport::quic::socket::io::Socket;
+use crate::transport::quic::socket::{are_far, is_bulk};
+use crate::transport::tls::Tls;
+use crate::transport::traffic::Traffic;
+use crate::transport::{CloseCode, Settings, TransportKind, quic};
+
+/// Stream priority of flows on a link, below that of calls.
+const PRIORITY: i32 = -5;
+/// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a link.
+const DIAL: Duration = Duration::from_millis(2500);
+/// Timeout for the other end's dial.
+const ARRIVAL: Duration = Duration::from_secs(2);
+/// Head start of QUIC over TCP beyond two round trips; a lost first packet is retransmitted in that time.
+const BEFORE_TCP: Duration = Duration::from_millis(500);
+/// Timeout for opening a stream, and for writing a response head.
+const OPEN: Duration = Duration::from_secs(2);
+/// Connections from one datacenter.
+const EACH: usize = 16;
+/// Pending dials requested by one datacenter: one for each of its gateways.
+const ASKED: usize = 16;
+/// TCP connections to one datacenter. Several, since a lost packet blocks all flows on its connection.
+const OVER_TCP: usize = 4;
+/// Initial and highest limit of concurrent streams; quinn allocates a table entry for each in advance.
+const FIRST_STREAMS: usize = 1024;
+const STREAMS: usize = 32_768;
+/// Delay after a refused stream, for each connection of its datacenter.
+const REFUSED: Duration = Duration::from_millis(1);
+/// Flow control window of a connection, in bytes.
+const WINDOW: u32 = 64 << 20;
+/// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep the initial window.
+const WIDE: usize = 4;
+/// Interval at which connections are checked, and time without an acknowledgement after which one is closed; its flows continue over
+/// another. Where only UDP is lost, [`is_dead`] tells sooner.
+const LOOK: Duration = Duration::from_millis(250);
+const SILENT: Duration = Duration::from_millis(2500);
+/// A link over TCP works if it was heard at this look or the last. Its state proves less: in a blackout it stays up longer than
+/// one over UDP.
+const JUST_HEARD: Duration = Duration::from_millis(375);
+/// Interval at which certificates are checked for expiry.
+const REVIEW: Duration = Duration::from_secs(3);
+/// Time for which flows use links after no connection could be established.
+const AGAIN: Duration = Duration::from_secs(30);
+/// Longest time for which the start of a frame waits for its rest.
+const HOLD: Duration = Duration::from_millis(50);
+
+/// Dependencies of flows.
+pub(crate) struct Parts {
+    pub(crate) config: Arc<Config>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) endpoint: quinn::Endpoint,
+    /// The endpoint's socket.
+    pub(crate) udp: Arc<Socket>,
+    pub(crate) tls: Tls,
+    pub(crate) routes: Arc<ArcSwap<Routes>>,
+    pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
+    /// Client addresses slowed down for having too many connections.
+    pub(crate) slowed: Arc<SlowedAddresses>,
+    /// Serves flows from other datacenters; `None`: they are refused.
+    pub(crate) services: Option<Door>,
+    pub(crate) tasks: Tasks,
+    pub(crate) stop: CancellationToken,
+}
+
+/// A connection that carries flows.
+struct Connection {
+    transport: Transport,
+    datacenter: String,
+    /// Limit on streams of its datacenter.
+    places: Arc<Semaphore>,
+    /// Streams of the peer, and ours.
+    serving: AtomicUsize,
+    busy: AtomicUsize,
+    traffic: Arc<Traffic>,
+}
+
+#[derive(Default)]
+struct Peer {
+    connections: Vec<Arc<Connection>>,
+    /// Limit on its streams.
+    places: Option<Arc<Semaphore>>,
+    /// Held while dialling: one dial at a time.
+    dialling: Arc<tokio::sync::Mutex<()>>,
+    arrived: Arc<Notify>,
+    /// Until when flows use links, after a failed dial.
+    over_links: Option<Instant>,
+    /// When UDP may be tried again beside TCP connections.
+    udp_at: Option<Instant>,
+}
+
+impl Peer {
+    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless all [`EACH`] are wanted.
+    fn best(&self, enough: usize) -> Option<Arc<Connection>> {
+        let up = || self.connections.iter().filter(|c| c.transport.is_open());
+        let cost = |c: &&Arc<Connection>| match c.transport.kind() {
+            TransportKind::Quic => (0, 0, c.transport.rtt()),
+            _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
+        };
+        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < EACH;
+        up().min_by_key(cost).filter(|best| will_do(best) || up().count() >= enough).cloned()
+    }
+
+    /// How many connections are enough, if one is to be dialled now beside a link of this kind. `is_busy`: whether the best one, over
+    /// TCP, carries flows.
+    fn wanted(&mut self, now: Instant, link: TransportKind, is_busy: bool) -> Option<usize> {
+        let enough = match link {
+            TransportKind::Quic => EACH,
+            _ if is_busy => OVER_TCP,
+            _ => return None,
+        };
+        if self.dialling.try_lock().is_err() || self.best(enough).is_some() {
+            return None;
+        }
+        if enough == EACH {
+            if self.udp_at.is_some_and(|at| now < at) {
+                return None;
+            }
+            self.udp_at = Some(now + AGAIN);
+        }
+        Some(enough)
+    }
+}
+
+struct Inner {
+    parts: Parts,
+    sites: Mutex<BTreeMap<String, Peer>>,
+    /// Pending dials requested by other datacenters.
+    asked: Arc<Quotas<String>>,
+}
+
+/// The flows of a gateway; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Flows(Arc<Inner>);
+
+impl std::fmt::Debug for Flows {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Flows")
+    }
+}
+
+/// The connection or link for a flow's stream.
+enum FlowPath {
+    Own(Arc<Connection>),
+    Link(Arc<Link>),
+}
+
+impl FlowPath {
+    async fn open(&self) -> Result<(SendHalf, RecvHalf, Arc<Traffic>), String> {
+        let (transport, traffic) = match self {
+            Self::Own(connection) => (&connection.transport, &connection.traffic),
+            Self::Link(link) => (&link.conn, &link.traffic),
+        };
+        let (send, recv) = transport.open_bi().await?;
+        Ok((send, recv, Arc::clone(traffic)))
+    }
+
+    /// Completes once flows must leave the path. A connection of their own is closed instead.
+    fn given_up(&self, routes: &Arc<ArcSwap<Routes>>) -> BoxFuture<'static, ()> {
+        match self {
+            Self::Own(_) => Box::pin(std::future::pending()),
+            Self::Link(link) => {
+                let (link, routes) = (Arc::clone(link), Arc::clone(routes));
+                Box::pin(async move { replaceable(&link, &routes).await })
+            }
+        }
+    }
+}
+
+/// Completes once a link is lost, or is silent while another one to its datacenter answers.
+async fn replaceable(link: &Link, routes: &ArcSwap<Routes>) {
+    let mut state = link.watch();
+    loop {
+        // An error means that the link is closed.
+        let is_closed = state.wait_for(|s| *s >= State::Suspected).await.is_err();
+        if is_closed || link.state() >= State::Lost {
+            return;
+        }
+        let table = routes.load_full();
+        if table.pick(&link.datacenter, &[link.id]).is_some() {
+            return;
+        }
+        tokio::select! {
+            _ = state.changed() => {}
+            () = table.replaced() => {}
+        }
+    }
+}
+
+/// Counts a flow of ours on its connection until it is dropped.
+struct ActiveFlow(Option<Arc<Connection>>);
+
+impl ActiveFlow {
+    fn new(way: &FlowPath) -> Self {
+        let FlowPath::Own(connection) = way else { return Self(None) };
+        connection.busy.fetch_add(1, Ordering::Relaxed);
+        Self(Some(Arc::clone(connection)))
+    }
+}
+
+impl Drop for ActiveFlow {
+    fn drop(&mut self) {
+        if let Some(connection) = &self.0 {
+            connection.busy.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Flows {
+    pub(crate) fn new(parts: Parts) -> Self {
+        Self(Arc::new(Inner { parts, sites: Mutex::default(), asked: Arc::default() }))
+    }
+
+    /// Opens a flow to another datacenter, for an agent of our own.
+    pub(crate) async fn call(&self, request: Request) -> Response {
+        Box::pin(self.0.open(request)).await.unwrap_or_else(Status::into_http)
+    }
+
+    /// Forwards messages of our agents that end flows.
+    pub(crate) async fn end_here(&self, request: Request) -> Result<Response, TransportError> {
+        match &self.0.parts.services {
+            Some(services) => services.call(request).await,
+            None => Ok(Reason::Refused.status("this gateway does not accept flows").into_http()),
+        }
+    }
+
+    /// Adds an accepted connection.
+    pub(crate) fn accepted(&self, transport: Transport) {
+        let identities = self.0.parts.tls.identities(&transport.chain());
+        let datacenter = self.0.parts.tls.datacenter_of(&identities);
+        match datacenter.filter(|dc| *dc != self.0.parts.config.datacenter) {
+            Some(datacenter) => drop(self.0.add_connection(transport, datacenter)),
+            None => transport.close(CloseCode::Identity),
+        }
+    }
+
+    /// Closes the connections of a datacenter whose name belongs to another one, and ends its flows.
+    pub(crate) fn cut_off(&self, datacenter: &str) {
+        for connection in self.0.sites().get(datacenter).into_iter().flat_map(|site| &site.connections) {
+            connection.transport.close(CloseCode::NameTaken);
+        }
+        let (inner, datacenter) = (Arc::clone(&self.0), datacenter.to_owned());
+        self.0.parts.tasks.spawn(async move { inner.end_flows(&datacenter).await });
+    }
+
+    /// Dials a connection for flows beside a link that we dialled, at the peer's request.
+    pub(crate) fn dial_for(&self, link: Arc<Link>) {
+        let Some(asked) = self.0.asked.take(link.datacenter.clone(), 1, ASKED, usize::MAX) else {
+            return peer_limits::count(&link.datacenter, Bound::Dials);
+        };
+        let (inner, stop) = (Arc::clone(&self.0), self.0.parts.stop.clone());
+        self.0.parts.tasks.spawn(async move {
+            let wanted = Box::pin(inner.connection_beside(&link, EACH));
+            if let Some(Err(why)) = stop.run_until_cancelled(wanted).await {
+                tracing::debug!(datacenter = link.datacenter, why, "cannot connect for flows");
+            }
+            drop(asked);
+        });
+    }
+
+    /// Ends the flows of a datacenter whose gateway is no longer trusted, unless they find another connection.
+    pub(crate) fn end_untrusted(&self, datacenter: &str) {
+        let (inner, stop, datacenter) = (Arc::clone(&self.0), self.0.parts.stop.clone(), datacenter.to_owned());
+        self.0.parts.tasks.spawn(async move { stop.run_until_cancelled(inner.end_flows(&datacenter)).await });
+    }
+
+    /// Serves a flow that arrives over a link, for lack of another connection.
+    pub(crate) async fn serve(&self, from: &str, headers: &HeaderMap, incoming: Incoming, out: Outgoing) {
+        Box::pin(self.0.serve(from, headers, incoming, out.with_priority(PRIORITY))).await;
+    }
+}
+
+impl Inner {
+    fn sites(&self) -> MutexGuard<'_, BTreeMap<String, Peer>> {
+        self.sites.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn open(self: &Arc<Self>, request: Request) -> Result<Response, Status> {
+        let (parts, body) = request.into_parts();
+        let own = &self.parts.config.datacenter;
+        let target = Meta::read(&parts.headers).datacenter.filter(|target| target != own);
+        let target = target.ok_or_else(|| Reason::Invalid.status("flows go to other datacenters only"))?;
+        let unreachable = |why: String| Reason::Unreachable.status(format!("no path to {target}: {why}"));
+        let mut headers = HeaderMap::new();
+        Meta { datacenter: Some(target.clone()), ..Meta::default() }.write(&mut headers);
+        if let Some(sibling) = self.sibling_for(&target).filter(|_| !is_from_sibling(&parts.headers, own)) {
+            return sibling.open_stream(tunnel::OPEN, headers, body).await.map_err(|error| unreachable(error.text));
+        }
+        let head = frame::request_head(tunnel::OPEN, &headers).map_err(|e| Reason::Invalid.status(e.to_string()))?;
+        let way = self.select_path(&target).await?;
+        let busy = ActiveFlow::new(&way);
+        let (send, recv, traffic) = timeout(OPEN, way.open())
+            .await
+            .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
+            .map_err(unreachable)?;
+        let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
+        out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
+        let (unwanted, stop) = (out.cancelled(), self.parts.stop.clone());
+        let given_up = way.given_up(&self.parts.routes);
+        self.parts.tasks.spawn(async move {
+            tokio::select! {
+                () = pass::write(body, out) => {}
+                () = unwanted => {}
+                () = given_up => {}
+                () = stop.cancelled() => {}
+            }
+            drop(busy);
+        });
+        let mut incoming = Incoming::new(recv, traffic);
+        let mut given_up = way.given_up(&self.parts.routes);
+        let head = tokio::select! {
+            head = incoming.next() => head,
+            () = &mut given_up => return Err(unreachable(pass::SILENT.to_owned())),
+        };
+        match head {
+            Ok(Some(Item::Head { status, headers, .. })) => {
+                let mut response = Response::new(pass::body(incoming, given_up, hold));
+                *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                *response.headers_mut() = headers;
+                Ok(response)
+            }
+            Ok(_) => Err(unreachable("its gateway did not answer".to_owned())),
+            Err(cut) => Err(unreachable(cut.to_string())),
+        }
+    }
+
+    /// The gateway of our datacenter that carries new flows to a datacenter, if this one has neither a connection nor a link.
+    fn sibling_for(&self, datacenter: &str) -> Option<Arc<Sibling>> {
+        let sibling = self.parts.routes.load().siblings(datacenter).first().cloned();
+        sibling.filter(|_| self.best_connection(datacenter, 1).is_none())
+    }
+
+    fn best_connection(&self, datacenter: &str, enough: usize) -> Option<Arc<Connection>> {
+        self.sites().get(datacenter)?.best(enough)
+    }
+
+    /// Opens another connection if the best one uses TCP, and is busy or UDP works again.
+    fn relieve(self: &Arc<Self>, connection: &Connection) {
+        let datacenter = &connection.datacenter;
+        if connection.transport.kind().is_quic() {
+            return;
+        }
+        let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else { return };
+        let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
+        let wanted = |site: &mut Peer| site.wanted(Instant::now(), link.conn.kind(), is_busy);
+        let Some(enough) = self.sites().get_mut(datacenter).and_then(wanted) else { return };
+        let (inner, stop) = (Arc::clone(self), self.parts.stop.clone());
+        self.parts.tasks.spawn(async move {
+            // An error leaves the flows on the existing one.
+            let _ = stop.run_until_cancelled(Box::pin(inner.connection_beside(&link, enough))).await;
+        });
+    }
+
+    /// Selects the connection or link for a new flow.
+    async fn select_path(self: &Arc<Self>, datacenter: &str) -> Result<FlowPath, Status> {
+        loop {
+            if let Some(connection) = self.best_connection(datacenter, 1) {
+                self.relieve(&connection);
+                return Ok(FlowPath::Own(connection));
+            }
+            let link = self.link(datacenter).await?;
+            if self.uses_links(datacenter) {
+                return Ok(FlowPath::Link(link));
+            }
+            let connected = tokio::select! {
+                connected = Box::pin(self.connection_beside(&link, 1)) => connected,
+                // The next one is dialled beside the link that answers.
+                () = replaceable(&link, &self.parts.routes) => continue,
+            };
+            return Ok(match connected {
+                Ok(connection) => FlowPath::Own(connection),
+                Err(why) => {
+                    tracing::debug!(datacenter, why, "flows use the link");
+                    FlowPath::Link(link)
+                }
+            });
+        }
+    }
+
+    /// Whether new flows use links, since the last dial failed.
+    fn uses_links(&self, datacenter: &str) -> bool {
+        let over_links = self.sites().get(datacenter).and_then(|site| site.over_links);
+        over_links.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Waits for a link to the datacenter, if one may come up shortly.
+    async fn link(&self, datacenter: &str) -> Result<Arc<Link>, Status> {
+        let found = async {
+            loop {
+                let table = self.parts.routes.load_full();
+                if table.known(datacenter) != NameStatus::Yes {
+                    return Err(Reason::NoPath.status(NO_PATH));
+                }
+                match table.pick(datacenter, &[]) {
+                    Some(link) => return Ok(link),
+                    None if !table.may_be_linked_soon(datacenter) => {
+                        return Err(table.unreachable(std::time::Instant::now(), datacenter));
+                    }
+                    None => {}
+                }
+                table.request_link(datacenter);
+                table.replaced().await;
+            }
+        };
+        let late = || Reason::Unreachable.status(format!("the links to {datacenter} do not answer"));
+        timeout(DIAL, found).await.map_err(|_| late())?
+    }
+
+    /// Returns a connection for flows between the gateways of this link. Unless there are `enough`, the end that can dial opens another
+    /// one.
+    async fn connection_beside(self: &Arc<Self>, link: &Arc<Link>, enough: usize) -> Result<Arc<Connection>, String> {
+        let datacenter = &link.datacenter;
+        let (dialling, arrived) = {
+            let mut sites = self.sites();
+            let site = sites.entry(datacenter.clone()).or_default();
+            (Arc::clone(&site.dialling), Arc::clone(&site.arrived))
+        };
+        let _one = dialling.lock().await;
+        if let Some(connection) = self.best_connection(datacenter, enough) {
+            return Ok(connection);
+        }
+        // Flows that waited for a dial that failed do not repeat it one after the other.
+        if enough == 1 && self.uses_links(datacenter) {
+            return Err("the last dial failed".to_owned());
+        }
+        let connected = self.connect_beside(link, &arrived).await;
+        if connected.is_err() && enough == 1 {
+            self.sites().entry(datacenter.clone()).or_default().over_links = Some(Instant::now() + AGAIN);
+        }
+        connected
+    }
+
+    /// Dials a connection beside this link, or has the other end dial it.
+    async fn connect_beside(self: &Arc<Self>, link: &Arc<Link>, arrived: &Notify) -> Result<Arc<Connection>, String> {
+        let (datacenter, kind) = (&link.datacenter, link.conn.kind());
+        if !matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
+            return Err(format!("the link is over {}", kind.as_str()));
+        }
+        if let Some(addr) = link.conn.dialled() {
+            let dialled = async {
+                // Gateways listen at the same port for both.
+                let over_tcp = self.dial_tcp(without_mapping(addr), datacenter);
+                if kind.is_quic() {
+                    let head_start = link.conn.rtt() * 2 + BEFORE_TCP;
+                    first_to_connect(self.dial(addr, datacenter), over_tcp, head_start).await
+                } else {
+                    over_tcp.await
+                }
+            };
+            let transport = timeout(DIAL, Box::pin(dialled)).await.map_err(|_| format!("{addr}: no answer"))??;
+            return self.add_connection(transport, datacenter.clone());
+        }
+        let arrival = arrived.notified();
+        let asked = async {
+            links::ask_flows(Arc::clone(link)).await;
+            arrival.await;
+        };
+        let _ = timeout(ARRIVAL, asked).await;
+        self.best_connection(datacenter, 1).ok_or_else(|| "the other gateway, which must dial, does not".to_owned())
+    }
+
+    async fn dial(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, String> {
+        let crypto = QuicClientConfig::try_from(self.parts.tls.flows_client(datacenter)).map_err(|e| e.to_string())?;
+        let mut client = quinn::ClientConfig::new(Arc::new(crypto));
+        client.transport_config(quic::endpoint::connection(&self.parts.settings, None));
+        let name = format!("gateway.{datacenter}.{}", self.parts.settings.domain);
+        let connecting = self.parts.endpoint.connect_with(client, addr, &name).map_err(|e| e.to_string())?;
+        connecting.await.map(Transport::Quic).map_err(|e| format!("{addr}: {e}"))
+    }
+
+    async fn dial_tcp(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, String> {
+        let Parts { settings, tls, tasks, stop, .. } = &self.parts;
+        let name = format!("gateway.{datacenter}.{}", settings.domain);
+        let name = ServerName::try_from(name).map_err(|e| e.to_string())?;
+        let stream = connect(addr).await.map_err(|e| format!("{addr}: {e}"))?;
+        tune_for_flows(&SockRef::from(&stream));
+        let connecting = TlsConnector::from(tls.flows_client(datacenter)).connect(name, stream);
+        let stream = connecting.await.map_err(|e| format!("{addr}: {e}"))?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let kind = TransportKind::Tcp;
+        let made = TcpPeer { remote: addr, kind, via: None, dialler: true, handshake_time: None, chain };
+        Ok(Transport::Tcp(Box::new(Tcp::start(stream, made, settings, tasks, stop).await?)))
+    }
+
+    /// Adds a connection, and serves its streams.
+    fn add_connection(self: &Arc<Self>, transport: Transport, datacenter: String) -> Result<Arc<Connection>, String> {
+        if self.parts.removed.load().contains(&datacenter) {
+            transport.close(CloseCode::Removed);
+            return Err(format!("{datacenter} was removed from the federation"));
+        }
+        transport.allow_streams(u32::try_from(FIRST_STREAMS).unwrap_or(u32::MAX));
+        let places = {
+            let mut sites = self.sites();
+            let places = &mut sites.entry(datacenter.clone()).or_default().places;
+            Arc::clone(places.get_or_insert_with(|| Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))))
+        };
+        let connection = Arc::new(Connection {
+            transport,
+            datacenter: datacenter.clone(),
+            places,
+            serving: AtomicUsize::new(0),
+            busy: AtomicUsize::new(0),
+            traffic: Arc::default(),
+        });
+        {
+            let mut sites = self.sites();
+            let site = sites.entry(datacenter.clone()).or_default();
+            if site.connections.len() >= EACH {
+                connection.transport.close(CloseCode::Full);
+                if connection.transport.dialled().is_none() {
+                    self.parts.slowed.refused(Instant::now().into_std(), connection.transport.remote().ip());
+                }
+                peer_limits::count(&datacenter, Bound::FlowLinks);
+                return Err(format!("{datacenter} has {EACH} connections for flows"));
+            }
+            site.connections.push(Arc::clone(&connection));
+            self.widen(site);
+            site.over_links = None;
+            site.arrived.notify_waiters();
+        }
+        let (transport, remote) = (connection.transport.kind().as_str(), connection.transport.remote());
+        tracing::info!(datacenter, transport, %remote, "flow connection established");
+        let (inner, held, began) = (Arc::clone(self), Arc::clone(&connection), Instant::now());
+        self.parts.tasks.spawn(async move {
+            let code = tokio::select! {
+                () = inner.accept(&held) => CloseCode::Silent,
+                code = inner.watch(&held) => code,
+                () = inner.parts.tls.material().revoked(&held.transport.chain()) => CloseCode::Distrusted,
+                () = inner.parts.stop.cancelled() => CloseCode::Stopping,
+            };
+            held.transport.close(code);
+            tracing::info!(datacenter = held.datacenter, ?code, "flow connection closed");
+            if let Some(site) = inner.sites().get_mut(&held.datacenter) {
+                site.connections.retain(|other| !Arc::ptr_eq(other, &held));
+                inner.widen(site);
+                // A gateway with too many connections refuses another one after the handshake.
+                if held.transport.dialled().is_some() && began.elapsed() < OPEN {
+                    site.over_links = Some(Instant::now() + AGAIN);
+                }
+            }
+            if matches!(code, CloseCode::Removed | CloseCode::Distrusted) {
+                inner.end_flows(&held.datacenter).await;
+            }
+        });
+        Ok(connection)
+    }
+
+    /// Widens the windows of the connections that may have large ones.
+    fn widen(&self, site: &Peer) {
+        let is_quic = |connection: &Arc<Connection>| connection.transport.kind().is_quic();
+        let kinds: Vec<bool> = site.connections.iter().map(is_quic).collect();
+        for (connection, _) in site.connections.iter().zip(wide(&kinds)).filter(|(_, wide)| *wide) {
+            connection.transport.widen(if is_quic(connection) { WINDOW } else { self.parts.settings.receive_window });
+        }
+    }
+
+    /// Serves streams until the connection is closed.
+    async fn accept(self: &Arc<Self>, connection: &Arc<Connection>) {
+        let mut allowed = FIRST_STREAMS;
+        while let Ok((send, recv)) = connection.transport.accept_bi().await {
+            if connection.serving.fetch_add(1, Ordering::Relaxed) >= allowed / 2 && allowed < STREAMS {
+                allowed = (allowed * 4).min(STREAMS);
+                connection.transport.allow_streams(u32::try_from(allowed).unwrap_or(u32::MAX));
+            }
+            let (inner, connection, stop) = (Arc::clone(self), Arc::clone(connection), self.parts.stop.clone());
+            let place = Arc::clone(&connection.places).try_acquire_owned();
+            if place.is_err() {
+                // Immediate retries after refusals would keep this gateway busy.
+                let connections = self.sites().get(&connection.datacenter).map_or(1, |site| site.connections.len());
+                sleep(refusal_delay(connections)).await;
+            }
+            // Limited by the peer's streams; ends with the connection.
+            self.parts.tasks.spawn(async move {
+                let mut incoming = Incoming::new(recv, Arc::clone(&connection.traffic));
+                let out = Outgoing::new(send, 0, Arc::clone(&connection.traffic));
+                let work = async {
+                    if place.is_err() {
+                        let datacenter = &connection.datacenter;
+                        peer_limits::count(datacenter, Bound::FlowStreams);
+                        let refused = limit_reached(datacenter, Bound::FlowStreams.as_str(), "gateway");
+                        return inner.answer(refused.into_http(), out).await;
+                    }
+                    if let Ok(Ok(Some(Item::Head { path, headers, .. }))) = timeout(OPEN, incoming.next()).await
+                        && path == tunnel::OPEN
+                    {
+                        inner.serve(&connection.datacenter, &headers, incoming, out).await;
+                    }
+                };
+                let _ = stop.run_until_cancelled(Box::pin(work)).await;
+                connection.serving.fetch_sub(1, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// Completes when the connection must be closed.
+    async fn watch(&self, connection: &Connection) -> CloseCode {
+        let (mut tick, mut own, mut links) =
+            (interval(LOOK), Silence::new(Instant::now()), Silence::new(Instant::now()));
+        let (mut review_at, mut packets) = (Instant::now() + REVIEW, 0);
+        loop {
+            tick.tick().await;
+            let now = Instant::now();
+            // For TCP the kernel detects this.
+            if connection.transport.kind().is_quic() {
+                let (routes, datacenter) = (self.parts.routes.load(), &connection.datacenter);
+                let before = std::mem::replace(&mut packets, connection.transport.packets());
+                if is_bulk(packets - before, LOOK) && are_far(routes.round_trips_over_udp()) {
+                    self.parts.udp.moderate(LOOK * 2);
+                }
+                let silence = own.measure(now, connection.transport.progress());
+                let without_udp = links.measure(now, routes.progress_without_udp(datacenter));
+                let only_tcp = routes.answer_without_udp(datacenter).then_some(without_udp);
+                if is_dead(silence, connection.transport.rtt(), only_tcp) {
+                    return CloseCode::Silent;
+                }
+            }
+            if self.parts.removed.load().contains(&connection.datacenter) {
+                return CloseCode::Removed;
+            }
+            if now >= review_at {
+                review_at = now + REVIEW;
+                let (material, chain) = (self.parts.tls.material(), connection.transport.chain());
+                if still_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
+                    return CloseCode::Distrusted;
+                }
+            }
+        }
+    }
+
+    /// Ends the flows of a datacenter that find no other connection, for which its gateways need a valid certificate.
+    async fn end_flows(&self, datacenter: &str) {
+        let Some(services) = &self.parts.services else { return };
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = http::Uri::from_static(tunnel::END);
+        Meta { from: Some(datacenter.to_owned()), ..Meta::default() }.write(request.headers_mut());
+        // Fails when this process stops, which ends all flows.
+        let _ = services.call(request).await;
+    }
+
+    /// Serves a flow from another datacenter, through our agents.
+    async fn serve(&self, from: &str, headers: &HeaderMap, incoming: Incoming, out: Outgoing) {
+        let own = &self.parts.config.datacenter;
+        let refused = match (Meta::read(headers).datacenter, &self.parts.services) {
+            (Some(target), Some(services)) if target == *own => {
+                // The caller abandons a silent link.
+                let mut request = Request::new(pass::body(incoming, Box::pin(std::future::pending()), hold));
+                *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);
+                // The caller is the datacenter in the certificate, regardless of the headers.
+                Meta { from: Some(from.to_owned()), ..Meta::default() }.write(request.headers_mut());
+                match services.call(request).await {
+                    Ok(response) => return self.answer(response, out).await,
+                    Err(broken) => Reason::Unreachable.status(broken.text),
+                }
+            }
+            (Some(target), Some(_)) => Reason::NoPath.status(format!("a flow for {target} reached a gateway of {own}")),
+            (_, _) => Reason::Refused.status(format!("{own} does not accept flows")),
+        };
+        self.answer(refused.into_http(), out).await;
+    }
+
+    async fn answer(&self, response: Response, mut out: Outgoing) {
+        let (parts, body) = response.into_parts();
+        let Ok(head) = frame::answer_head(parts.status, &parts.headers) else { return };
+        if !timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+            return;
+        }
+        let unwanted = out.cancelled();
+        tokio::select! {
+            () = pass::write(body, out) => {}
+            () = unwanted => {}
+        }
+    }
+}
+
+/// Measures for how long a counter has not grown.
+struct Silence {
+    progress: u64,
+    heard: Instant,
+}
+
+impl Silence {
+    fn new(now: Instant) -> Self {
+        Self { progress: 0, heard: now }
+    }
+
+    fn measure(&mut self, now: Instant, progress: u64) -> Duration {
+        if progress > std::mem::replace(&mut self.progress, progress) {
+            self.heard = now;
+        }
+        now.duration_since(self.heard)
+    }
+}
+
+/// Completes after [`HOLD`].
+fn hold() -> Sleep {
+    sleep(HOLD)
+}
+
+/// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing answer to a keepalive is enough.
+/// `only_tcp`: the silence of the links over TCP, if no others are up.
+fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool {
+    let is_udp_lost = only_tcp.is_some_and(|silence| silence < JUST_HEARD);
+    silence > SILENT || silence > KEEP_ALIVE + rtt * 3 && is_udp_lost
+}
+
+/// Returns the first connection that is established. The second dial starts after `head_start`, or once the first one has failed.
+async fn first_to_connect<T>(
+    first: impl Future<Output = Result<T, String>>,
+    second: impl Future<Output = Result<T, String>>,
+    head_start: Duration,
+) -> Result<T, String> {
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+    let both = |first: String, second: String| format!("{first}; {second}");
+    match timeout(head_start, &mut first).await {
+        Ok(Ok(connected)) => return Ok(connected),
+        Ok(Err(failed)) => return second.await.map_err(|error| both(failed, error)),
+        Err(_) => {}
+    }
+    tokio::select! {
+        result = &mut first => match result {
+            Ok(connected) => Ok(connected),
+            Err(failed) => second.await.map_err(|error| both(failed, error)),
+        },
+        result = &mut second => match result {
+            Ok(connected) => Ok(connected),
+            Err(failed) => first.await.map_err(|error| both(error, failed)),
+        },
+    }
+}
+
+/// Delay after a refused stream: with more connections, a datacenter is refused no more streams in a second.
+fn refusal_delay(connections: usize) -> Duration {
+    REFUSED * u32::try_from(connections.max(1)).unwrap_or(u32::MAX)
+}
+
+/// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses QUIC.
+fn wide(are_quic: &[bool]) -> Vec<bool> {
+    let mut places = [WIDE; 2];
+    let has_place = |is_quic: &bool| {
+        let left = &mut places[usize::from(*is_quic)];
+        let has = *left > 0;
+        *left = left.saturating_sub(1);
+        has
+    };
+    are_quic.iter().map(has_place).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::FutureExt;
+    use http_body_util::{BodyExt, StreamBody};
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::calls::routes::{Sources, build};
+    use crate::transport::Congestion;
+
+    /// A connection over a pipe, and the other end of that. `kind`: what it passes for.
+    async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
+        let settings = Settings {
+            domain: String::new(),
+            proxy: None,
+            congestion: Congestion::default(),
+            stream_window: 2 << 20,
+            receive_window: 16 << 20,
+        };
+        let (tasks, stop) = (Tasks::new(), CancellationToken::new());
+        let (near, far) = tokio::io::duplex(1 << 10);
+        let peer = |dialler| TcpPeer {
+            remote: SocketAddr::from(([127, 0, 0, 1], 1)),
+            kind,
+            via: None,
+            dialler,
+            handshake_time: None,
+            chain: Vec::new(),
+        };
+        let near = Tcp::start(near, peer(true), &settings, &tasks, &stop).await.unwrap();
+        let far = Tcp::start(far, peer(false), &settings, &tasks, &stop).await.unwrap();
+        (Transport::Tcp(Box::new(near)), far)
+    }
+
+    async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
+        let (near, far) = pipe(kind).await;
+        (Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)), far)
+    }
+
+    /// Adds a connection for flows, and returns its other end.
+    async fn add(site: &mut Peer, kind: TransportKind) -> Tcp {
+        let (transport, far) = pipe(kind).await;
+        let (datacenter, places) = ("dc2".to_owned(), Arc::new(Semaphore::new(1)));
+        let (serving, busy, traffic) = Default::default();
+        site.connections.push(Arc::new(Connection { transport, datacenter, places, serving, busy, traffic }));
+        far
+    }
+
+    fn routes(up: &[Arc<Link>]) -> Arc<Routes> {
+        let from = Sources {
+            own: "dc1",
+            known: &BTreeMap::new(),
+            up,
+            suspected: &BTreeSet::new(),
+            redialled: &BTreeMap::new(),
+            promising: &BTreeMap::new(),
+            link_requests: &mpsc::channel(1).0,
+            direct: Vec::new(),
+            net: Arc::default(),
+            calls: 1,
+        };
+        Arc::new(build(from, &mut BTreeMap::new()))
+    }
+
+    #[tokio::test]
+    async fn flows_leave_a_silent_link_once_another_one_answers() {
+        let ((one, _far), (two, _further)) = (link(1, TransportKind::Quic).await, link(2, TransportKind::Tcp).await);
+        one.set_state(State::Up);
+        let table = ArcSwap::new(routes(std::slice::from_ref(&one)));
+        let mut left = pin!(replaceable(&one, &table));
+        assert!(left.as_mut().now_or_never().is_none(), "it answers");
+        one.set_state(State::Suspected);
+        assert!(left.as_mut().now_or_never().is_none(), "there is no other link");
+        two.set_state(State::Up);
+        table.swap(routes(&[Arc::clone(&one), two])).retire();
+        timeout(Duration::from_secs(60), left).await.expect("they stay");
+        one.set_state(State::Lost);
+        let alone = ArcSwap::new(routes(&[]));
+        timeout(Duration::from_secs(60), replaceable(&one, &alone)).await.expect("they stay on a lost link");
+    }
+
+    #[tokio::test]
+    async fn udp_is_lost_where_links_over_tcp_still_answer() {
+        let ((quic, _far), (tcp, _further)) = (link(1, TransportKind::Quic).await, link(2, TransportKind::Tcp).await);
+        let table = routes(&[Arc::clone(&quic), Arc::clone(&tcp)]);
+        let is_lost = |states: [State; 2]| {
+            [&quic, &tcp].into_iter().zip(states).for_each(|(link, state)| link.set_state(state));
+            table.answer_without_udp("dc2")
+        };
+        quic.doubt(quic.conn.progress());
+        assert!(!is_lost([State::Up, State::Up]), "one late answer proves nothing");
+        assert!(is_lost([State::Suspected, State::Up]));
+        assert!(!is_lost([State::Suspected, State::Suspected]), "nothing gets through");
+    }
+
+    #[tokio::test]
+    async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
+        let (mut site, mut ends, mut now) = (Peer::default(), Vec::new(), Instant::now());
+        for count in 1..=OVER_TCP + 2 {
+            ends.push(add(&mut site, TransportKind::Tcp).await);
+            assert_eq!(site.wanted(now, TransportKind::Tcp, true), (count < OVER_TCP).then_some(OVER_TCP));
+            assert_eq!(site.wanted(now, TransportKind::Tcp, false), None);
+            let enough = site.wanted(now, TransportKind::Quic, false).expect("flows stay on TCP");
+            assert!(site.best(enough).is_none(), "the dial is skipped beside {count} connections");
+            assert_eq!(site.wanted(now + AGAIN / 2, TransportKind::Quic, true), None, "TCP won just now");
+            now += AGAIN;
+        }
+        ends.push(add(&mut site, TransportKind::Quic).await);
+        assert!(site.best(1).is_some_and(|best| best.transport.kind().is_quic()));
+    }
+
+    #[test]
+    fn a_connection_is_given_up_sooner_where_only_udp_is_lost() {
+        let (ms, rtt) = (Duration::from_millis, Duration::from_millis(80));
+        assert!(!is_dead(ms(1200), rtt, Some(ms(0))), "a keepalive may be under way");
+        assert!(is_dead(ms(1250), rtt, Some(LOOK)) && !is_dead(ms(1250), rtt, None));
+        assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
+    }
+
+    #[test]
+    fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
+        let (began, rtt) = (Instant::now(), Duration::from_millis(80));
+        // The look at which the connection is closed, with this progress of the links over TCP.
+        let closed = |progress: fn(u32) -> u32| {
+            let mut links = Silence::new(began);
+            (0..).find(|look| {
+                let without_udp = links.measure(began + LOOK * *look, progress(*look).into());
+                is_dead(LOOK * *look, rtt, Some(without_udp))
+            })
+        };
+        assert_eq!(closed(|look| look), Some(5), "only UDP is lost");
+        assert_eq!(closed(|look| look.min(1)), Some(11));
+        assert_eq!(closed(|look| if look < 5 { 9 } else { 4 }), Some(11), "a link was removed");
+    }
+
+    /// A stream on which `after` arrived with the head, and its connection.
+    async fn stream(after: &[u8]) -> (Outgoing, Incoming, impl Sized + use<>) {
+        let (near, far) = pipe(TransportKind::Tcp).await;
+        let (send, recv) = near.open_bi().await.unwrap();
+        let mut out = Outgoing::new(send, 0, Arc::default());
+        let head = frame::request_head(tunnel::OPEN, &HeaderMap::new()).unwrap();
+        out.write(&mut [Bytes::from([&head[..], after].concat())]).await.unwrap();
+        let (back, arriving) = far.accept_bi().await.unwrap();
+        let mut incoming = Incoming::new(RecvHalf::Tcp(arriving), Arc::default());
+        assert!(matches!(incoming.next().await, Ok(Some(Item::Head { .. }))));
+        (out, incoming, (near, far, recv, back))
+    }
+
+    async fn data(body: &mut Body) -> Bytes {
+        timeout(Duration::from_secs(60), body.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_frame_is_forwarded_whole_unless_its_rest_is_late() {
+        let frames = ["select 1", "commit"].map(|text| frame::data(text.into()).concat()).concat();
+        let (begun, rest) = frames.split_at(11);
+        let (mut out, incoming, _connection) = stream(begun).await;
+        let mut body = pass::body(incoming, Box::pin(std::future::pending()), std::future::pending::<()>);
+        assert!(body.frame().now_or_never().is_none(), "a part was forwarded");
+        out.write(&mut [Bytes::copy_from_slice(&rest[..rest.len() - 3])]).await.unwrap();
+        assert_eq!(data(&mut body).await, "select 1com", "it does not wait for the next frame");
+
+        let (_out, incoming, _connection) = stream(begun).await;
+        let mut body = pass::body(incoming, Box::pin(std::future::pending()), || std::future::ready(()));
+        assert_eq!(data(&mut body).await, "select");
+    }
+
+    #[tokio::test]
+    async fn available_pieces_are_written_as_one_frame_before_the_end() {
+        let (out, mut incoming, _connection) = stream(&[]).await;
+        let pieces = ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
+        pass::write(Body::new(StreamBody::new(futures::stream::iter(pieces))), out).await;
+        assert!(matches!(incoming.next().await, Ok(Some(Item::Data(data))) if data == "select 1"));
+        assert!(matches!(incoming.next().await, Ok(None)));
+    }
+
+    #[tokio::test]
+    async fn the_first_connection_wins() {
+        let (at_once, never) = (Duration::ZERO, Duration::MAX);
+        let silent = std::future::pending::<Result<&str, String>>;
+        let connects = |name| async move { Ok(name) };
+        let fails = |why: &'static str| async move { Err::<&str, _>(why.to_owned()) };
+        assert_eq!(first_to_connect(connects("quic"), silent(), never).await, Ok("quic"));
+        assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await, Ok("tcp"));
+        assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await, Ok("tcp"));
+        let (failed, told) = tokio::sync::oneshot::channel();
+        let late = async { told.await.map(|()| "quic").map_err(|_| "never told".to_owned()) };
+        let refused = async {
+            failed.send(()).unwrap();
+            Err("refused".to_owned())
+        };
+        assert_eq!(first_to_connect(late, refused, at_once).await, Ok("quic"));
+        let error = first_to_connect(fails("refused"), fails("closed"), never).await;
+        assert_eq!(error, Err("refused; closed".to_owned()));
+    }
+
+    #[test]
+    fn more_connections_get_no_more_refusals() {
+        assert_eq!([0, 1, EACH].map(|connections| refusal_delay(connections).as_millis()), [1, 1, 16]);
+    }
+
+    /// TCP connections stay open when UDP works again, but new flows use the QUIC connection.
+    #[test]
+    fn connections_over_tcp_leave_large_windows_to_those_over_udp() {
+        let mut are_quic = vec![false, false, false, false, false, true];
+        assert_eq!(wide(&are_quic), [true, true, true, true, false, true]);
+        are_quic.remove(0);
+        assert_eq!(wide(&are_quic), [true; 5], "another one takes its place");
+        assert_eq!(wide(&[true; 6]), [true, true, true, true, false, false]);
+    }
+}

@@ -1,0 +1,782 @@
+#![allow(clippy::disallowed_methods, reason = "owns the tasks that follow remote streams, under deadlines")]
+//! Multiplexes remote views: one stream for all subscribers of a topic.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::meta::{AnswerMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
+use causeway_proto::rejection::{Reason, UNREACHABLE};
+use causeway_proto::trace::TRACEPARENT;
+use futures::future::BoxFuture;
+use http::{HeaderMap, HeaderValue};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::freshness::{Freshness, SILENCE, is_late};
+use super::last_known::LastKnown;
+use super::token::{self, TokenVersion};
+use super::topic::{Next, Position, Topic};
+use super::wire::Splitter;
+use super::{ViewKey, wire};
+use crate::calls::admission;
+use crate::calls::forward::LinkState;
+use crate::link::State;
+use crate::link::peer_limits::{self, Bound};
+
+/// Largest subscription request, in bytes.
+const MAX_REQUEST: usize = 64 << 10;
+/// Timeout for receiving it.
+const ASK_TIME: Duration = Duration::from_secs(5);
+/// Requests for a remote stream whose responses may be late before that is an error.
+const ATTEMPTS: usize = 2;
+/// Timeout for reopening a broken stream before subscribers are told.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A stream that breaks within this time of its start is not reopened at once.
+const STEADY: Duration = Duration::from_secs(1);
+/// How long a remote stream is kept without subscribers, so that one who returns at once finds it.
+const LINGER: Duration = Duration::from_secs(1);
+/// Interval between requests of a new snapshot for a long log.
+const REFRESH: Duration = Duration::from_secs(5);
+
+/// Divisor of the memory limit: share of the views of one datacenter, and of ended views.
+const SHARES: usize = 4;
+
+/// Limits on shared views.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Bounds {
+    pub(crate) topics: usize,
+    pub(crate) subscribers: usize,
+    pub(crate) bytes: usize,
+}
+
+/// Memory for views, in bytes: for each datacenter, and in total.
+#[derive(Debug, Default)]
+struct KeptBytes {
+    all: usize,
+    each: HashMap<String, usize>,
+}
+
+impl KeptBytes {
+    /// Updates the size of a view; returns an error if a limit is exceeded.
+    fn change(&mut self, datacenter: &str, before: usize, now: usize, most: usize) -> Option<Status> {
+        let each = self.each.entry(datacenter.to_owned()).or_default();
+        (*each, self.all) = (*each - before + now, self.all - before + now);
+        let part = most / SHARES;
+        if *each > part {
+            let limit = Bound::ViewBytes.as_str();
+            return Some(Reason::Overloaded.status(format!(
+                "{datacenter} has reached the limit {limit:?} of this gateway: views of {datacenter} take up the {} MiB that one datacenter may have",
+                part >> 20
+            )));
+        }
+        if *each == 0 {
+            self.each.remove(datacenter);
+        }
+        (self.all > most).then(|| {
+            Reason::Overloaded.status(format!("views of other datacenters take up the {} MiB allowed", most >> 20))
+        })
+    }
+}
+
+type Head = Result<HeaderMap, Status>;
+
+/// A shared topic and its subscribers.
+struct Shared {
+    topic: Mutex<Topic>,
+    /// Incremented after each event, and at the end.
+    changed: watch::Sender<u64>,
+    /// Headers of the remote response, or its error.
+    head: watch::Sender<Option<Head>>,
+    subscribers: watch::Sender<usize>,
+    freshness: Mutex<Freshness>,
+}
+
+impl Shared {
+    fn new(now: Instant) -> Self {
+        Self {
+            topic: Mutex::default(),
+            changed: watch::Sender::new(0),
+            head: watch::Sender::new(None),
+            subscribers: watch::Sender::new(0),
+            freshness: Mutex::new(Freshness::new(now, Duration::ZERO)),
+        }
+    }
+
+    fn topic(&self) -> MutexGuard<'_, Topic> {
+        lock(&self.topic)
+    }
+
+    /// Another remote stream continues the topic, after a response with these headers.
+    fn reopened(&self, now: Instant, headers: &HeaderMap) {
+        self.topic().reopened();
+        lock(&self.freshness).reopened(now, AnswerMeta::read(headers).last_contact);
+    }
+
+    fn finish(&self, status: Status) {
+        self.topic().finish(status.clone());
+        self.head.send_if_modified(|head| {
+            let first = head.is_none();
+            head.get_or_insert(Err(status));
+            first
+        });
+        self.changed.send_modify(|n| *n += 1);
+    }
+}
+
+struct Inner {
+    /// Calls to other datacenters.
+    away: Door,
+    /// The servers of this datacenter, which resolve tokens; `None`: access control is off.
+    servers: Option<Door>,
+    topics: Mutex<HashMap<ViewKey, Arc<Shared>>>,
+    subscribers: AtomicUsize,
+    bytes: Mutex<KeptBytes>,
+    last_known: Mutex<LastKnown<Arc<Shared>>>,
+    bounds: Bounds,
+    tasks: Tasks,
+    stop: CancellationToken,
+    /// Counts suspensions of the machine, unlike timers.
+    clock: fn() -> Instant,
+}
+
+/// Shares views of other datacenters among subscribers; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ViewMultiplexer(Arc<Inner>);
+
+impl std::fmt::Debug for ViewMultiplexer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ViewMultiplexer").field("topics", &lock(&self.0.topics).len()).finish_non_exhaustive()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
+    let mut request = http::Request::new(Body::new(Full::new(ask.clone())));
+    *request.method_mut() = head.method.clone();
+    *request.uri_mut() = head.uri.clone();
+    *request.version_mut() = head.version;
+    *request.headers_mut() = head.headers.clone();
+    // The deadline of one subscriber does not apply to all.
+    request.headers_mut().remove(GRPC_TIMEOUT);
+    // Nor does the staleness that it accepts.
+    request.headers_mut().remove(LAST_KNOWN);
+    request
+}
+
+impl ViewMultiplexer {
+    pub(crate) fn new(
+        away: Door,
+        servers: Option<Door>,
+        bounds: Bounds,
+        tasks: Tasks,
+        stop: CancellationToken,
+    ) -> Self {
+        Self::with_clock(away, servers, bounds, tasks, stop, causeway_certs::clock::now)
+    }
+
+    fn with_clock(
+        away: Door,
+        servers: Option<Door>,
+        bounds: Bounds,
+        tasks: Tasks,
+        stop: CancellationToken,
+        clock: fn() -> Instant,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            away,
+            servers,
+            topics: Mutex::default(),
+            subscribers: AtomicUsize::new(0),
+            bytes: Mutex::default(),
+            last_known: Mutex::new(LastKnown::new(bounds.topics, bounds.bytes / SHARES)),
+            bounds,
+            tasks,
+            stop,
+            clock,
+        }))
+    }
+
+    /// Subscribes to a view at another datacenter.
+    pub(crate) async fn call(&self, request: Request) -> Response {
+        self.subscribe(request).await.unwrap_or_else(Status::into_http)
+    }
+
+    async fn subscribe(&self, request: Request) -> Result<Response, Status> {
+        let inner = &self.0;
+        let (head, body) = request.into_parts();
+        let meta = Meta::read(&head.headers);
+        admission::hops(&meta)?;
+        let ask = match tokio::time::timeout(ASK_TIME, Limited::new(body, MAX_REQUEST).collect()).await {
+            Ok(Ok(body)) => body.to_bytes(),
+            Ok(Err(error)) => {
+                return Err(Reason::TooLarge.status(format!("cannot accept the request for a view: {error}")));
+            }
+            Err(_) => return Err(Reason::Deadline.status("the request for a view timed out")),
+        };
+        let alone = async |ask: &Bytes| {
+            let request = http::Request::from_parts(head.clone(), Body::new(Full::new(ask.clone())));
+            inner.away.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
+        };
+        let Some(mut key) = ViewKey::of(&meta, &ask) else { return alone(&ask).await };
+        if let Some(servers) = &inner.servers {
+            key.version = Box::pin(token::resolve(servers, meta.token.as_deref())).await;
+        }
+        let Some((seat, begun)) = inner.subscribe(&key)? else { return alone(&ask).await };
+        let content_with = meta.last_known.map(|most| (key.clone(), most));
+        if begun {
+            let follow = follow(Arc::clone(inner), key, Arc::clone(&seat.shared), head.clone(), ask);
+            inner.tasks.spawn(follow);
+        } else {
+            tracing::debug!(
+                datacenter = key.datacenter,
+                trace = meta.trace.map(tracing::field::display),
+                "joined an existing view stream"
+            );
+        }
+        let mut told = seat.shared.head.subscribe();
+        let answer = match told.wait_for(Option::is_some).await {
+            Ok(head) => head.clone().unwrap_or_else(|| Err(stopping())),
+            Err(_) => Err(stopping()),
+        };
+        let (seat, mut headers, end) = match answer {
+            Ok(mut headers) => {
+                if let Some(age) = lock(&seat.shared.freshness).age(inner.now()) {
+                    headers.insert(LAST_KNOWN, in_ms(age));
+                }
+                (seat, headers, None)
+            }
+            Err(status) => {
+                let (seat, headers) = inner.recall(content_with, &status).ok_or_else(|| status.clone())?;
+                (seat, headers, Some(status))
+            }
+        };
+        let changed = seat.shared.changed.subscribe();
+        let position = seat.shared.topic().subscribe();
+        // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
+        headers.insert(LAST_CONTACT, in_ms(lock(&seat.shared.freshness).last_contact));
+        let subscriber = Subscriber { seat, position, changed, end };
+        let stream = futures::stream::unfold(Some(subscriber), |subscriber| async move {
+            let mut subscriber = subscriber?;
+            match subscriber.next().await {
+                Ok(event) => Some((Ok::<_, Status>(Frame::data(event)), Some(subscriber))),
+                Err(status) => {
+                    let mut trailers = HeaderMap::new();
+                    // Fails only for a text that is not valid in a header; gRPC treats a missing status as an error too.
+                    let _ = status.add_header(&mut trailers);
+                    Some((Ok(Frame::trailers(trailers)), None))
+                }
+            }
+        });
+        let mut response = http::Response::new(Body::new(StreamBody::new(stream)));
+        *response.headers_mut() = headers;
+        Ok(response)
+    }
+}
+
+/// Age as a header value.
+fn in_ms(age: Duration) -> HeaderValue {
+    HeaderValue::from(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn stopping() -> Status {
+    Reason::Draining.status("this gateway is shutting down; use another gateway")
+}
+
+impl Inner {
+    fn now(&self) -> Instant {
+        (self.clock)()
+    }
+
+    /// Subscribes to a topic; the flag tells whether a stream has to be started. `None`: the limit of topics is reached.
+    fn subscribe(self: &Arc<Self>, key: &ViewKey) -> Result<Option<(Subscription, bool)>, Status> {
+        if self.stop.is_cancelled() {
+            return Err(stopping());
+        }
+        let mut topics = lock(&self.topics);
+        let (shared, begun) = match topics.get(key) {
+            Some(shared) => (Arc::clone(shared), false),
+            None if topics.len() >= self.bounds.topics => return Ok(None),
+            None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new(self.now())))), true),
+        };
+        if self.subscribers.fetch_add(1, Ordering::Relaxed) >= self.bounds.subscribers {
+            self.subscribers.fetch_sub(1, Ordering::Relaxed);
+            if begun {
+                topics.remove(key);
+            }
+            return Err(
+                Reason::Overloaded.status("too many views of other datacenters at this gateway; try again later")
+            );
+        }
+        shared.subscribers.send_modify(|n| *n += 1);
+        self.show(&topics);
+        drop(topics);
+        Ok(Some((Subscription { inner: Arc::clone(self), shared }, begun)))
+    }
+
+    /// Last content of a view that cannot be followed because of `why`, if the subscriber accepts stale data.
+    fn recall(
+        self: &Arc<Self>,
+        content_with: Option<(ViewKey, Duration)>,
+        why: &Status,
+    ) -> Option<(Subscription, HeaderMap)> {
+        let (key, most) = content_with.filter(|_| Reason::of(why) == Reason::Unreachable)?;
+        let (shared, age) = lock(&self.last_known).recall(&key, self.now(), most)?;
+        let mut headers = shared.head.borrow().clone()?.ok()?;
+        // At least a millisecond, since 0 would mean current.
+        headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
+        self.subscribers.fetch_add(1, Ordering::Relaxed);
+        shared.subscribers.send_modify(|n| *n += 1);
+        Some((Subscription { inner: Arc::clone(self), shared }, headers))
+    }
+
+    fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
+        let mut topics = lock(&self.topics);
+        if topics.get(key).is_some_and(|kept| Arc::ptr_eq(kept, shared)) {
+            topics.remove(key);
+        }
+        self.show(&topics);
+    }
+
+    fn show(&self, topics: &HashMap<ViewKey, Arc<Shared>>) {
+        metrics::gauge!("causeway_gateway_views").set(topics.len() as f64);
+        metrics::gauge!("causeway_gateway_view_subscribers").set(self.subscribers.load(Ordering::Relaxed) as f64);
+        metrics::gauge!("causeway_gateway_view_bytes").set(lock(&self.bytes).all as f64);
+    }
+
+    /// Returns once the topic has had no subscribers for a while, after removing it from the table.
+    async fn unwanted(&self, key: &ViewKey, shared: &Arc<Shared>) {
+        let mut subscribers = shared.subscribers.subscribe();
+        loop {
+            // The sender lives as long as `shared`.
+            let _ = subscribers.wait_for(|n| *n == 0).await;
+            if tokio::time::timeout(LINGER, subscribers.wait_for(|n| *n > 0)).await.is_ok() {
+                continue;
+            }
+            let mut topics = lock(&self.topics);
+            // New subscriptions are counted under the same lock.
+            if *shared.subscribers.borrow() == 0 {
+                topics.remove(key);
+                self.show(&topics);
+                return;
+            }
+        }
+    }
+}
+
+/// Counts a subscriber until it is dropped.
+struct Subscription {
+    inner: Arc<Inner>,
+    shared: Arc<Shared>,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.inner.subscribers.fetch_sub(1, Ordering::Relaxed);
+        self.shared.subscribers.send_modify(|n| *n -= 1);
+    }
+}
+
+struct Subscriber {
+    seat: Subscription,
+    position: Position,
+    changed: watch::Receiver<u64>,
+    /// Final status for this subscriber, in place of the view's own.
+    end: Option<Status>,
+}
+
+impl Subscriber {
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        loop {
+            self.changed.mark_unchanged();
+            let next = self.seat.shared.topic().next(&mut self.position);
+            match next {
+                Next::Event { bytes, complete: None } => return Ok(bytes),
+                Next::Event { bytes, complete: Some(complete) } => return Ok(wire::with_complete(&bytes, complete)),
+                Next::End(status) => return Err(self.end.take().unwrap_or(status)),
+                Next::Wait => {}
+            }
+            if self.changed.changed().await.is_err() {
+                return Err(stopping());
+            }
+        }
+    }
+}
+
+/// Follows a topic until it fails or has no subscribers.
+async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http::request::Parts, ask: Bytes) {
+    let mut kept = ByteCount { inner: &inner, datacenter: &key.datacenter, bytes: 0 };
+    let status = tokio::select! {
+        biased;
+        () = inner.stop.cancelled() => stopping(),
+        () = inner.unwanted(&key, &shared) => stopping(),
+        status = Box::pin(follow_stream(&inner, &shared, &mut kept, head, ask)) => status,
+    };
+    tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
+    match Reason::of(&status) {
+        // It could not be told later whether such a token was deleted or changed.
+        _ if key.version == TokenVersion::Unknown => {}
+        Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
+            let heard = lock(&shared.freshness).confirmed;
+            lock(&inner.last_known).learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
+        }
+        Reason::Denied | Reason::NoPath => lock(&inner.last_known).forget(&key),
+        _ => {}
+    }
+    inner.remove(&key, &shared);
+    shared.finish(status);
+}
+
+/// Counts the memory of a topic until it is dropped.
+struct ByteCount<'a> {
+    inner: &'a Inner,
+    datacenter: &'a str,
+    bytes: usize,
+}
+
+impl ByteCount<'_> {
+    /// Updates the size; returns an error if a limit is exceeded.
+    fn set(&mut self, bytes: usize) -> Result<(), Status> {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        let over = lock(&self.inner.bytes).change(self.datacenter, before, bytes, self.inner.bounds.bytes);
+        over.map_or(Ok(()), |status| {
+            peer_limits::count(self.datacenter, Bound::ViewBytes);
+            Err(status)
+        })
+    }
+}
+
+impl Drop for ByteCount<'_> {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            lock(&self.inner.bytes).change(self.datacenter, self.bytes, 0, usize::MAX);
+        }
+    }
+}
+
+/// Follows the remote stream to its end; returns the status for all subscribers.
+async fn follow_stream(
+    inner: &Inner,
+    shared: &Shared,
+    kept: &mut ByteCount<'_>,
+    head: http::request::Parts,
+    ask: Bytes,
+) -> Status {
+    let mut stream = match open(inner, &head, &ask).await {
+        Ok((headers, stream)) => {
+            // The response may have taken long, but its content is current.
+            *lock(&shared.freshness) = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
+            shared.head.send_replace(Some(Ok(headers)));
+            stream
+        }
+        Err(status) => return status,
+    };
+    // Later requests do not belong to the first subscriber's trace.
+    let mut later = head;
+    later.headers.remove(TRACEPARENT);
+    let mut link = stream.link.take();
+    let mut opened = inner.now();
+    let mut refresh: Option<BoxFuture<'_, Result<(HeaderMap, Remote), Status>>> = None;
+    let mut not_before = opened;
+    loop {
+        let leaves = async {
+            if let Some(LinkState(state)) = link.as_mut()
+                && state.wait_for(|s| *s == State::Draining).await.is_ok()
+            {
+                return;
+            }
+            // The view uses no link, or a lost one, which the stream reports too.
+            std::future::pending().await
+        };
+        let renewed = async {
+            match refresh.as_mut() {
+                Some(refresh) => refresh.await,
+                None => std::future::pending().await,
+            }
+        };
+        let event = tokio::select! {
+            renewed = renewed => {
+                refresh = None;
+                if let Ok((headers, renewed)) = renewed {
+                    (stream, opened) = (renewed, inner.now());
+                    link = stream.link.take();
+                    not_before = opened;
+                    shared.reopened(opened, &headers);
+                }
+                continue;
+            }
+            () = leaves => {
+                // The link is draining: the view moves to another one before it is closed, unnoticed by subscribers.
+                link = None;
+                refresh = Some(Box::pin(open(inner, &later, &ask)));
+                continue;
+            }
+            event = tokio::time::timeout(SILENCE, stream.next()) => event,
+        };
+        let now = inner.now();
+        let is_late = is_late(lock(&shared.freshness).last_event, now);
+        let broken = match event {
+            Ok(Ok(event)) if !is_late => {
+                let (heartbeat, mut topic) = (event.mark.heartbeat, shared.topic());
+                if let Err(error) = topic.take(event) {
+                    return Reason::Internal.status(error.to_string());
+                }
+                lock(&shared.freshness).hear(now, heartbeat, !topic.is_renewing());
+                let (bytes, long, too_long) = (topic.bytes(), topic.is_long(), topic.is_too_long());
+                drop(topic);
+                shared.changed.send_modify(|n| *n += 1);
+                if let Err(status) = kept.set(bytes) {
+                    return status;
+                }
+                if too_long {
+                    return Reason::Draining.status("the view changes faster than it can be sent; subscribe again");
+                }
+                if long && refresh.is_none() && now >= not_before {
+                    not_before = now + REFRESH;
+                    refresh = Some(Box::pin(open(inner, &later, &ask)));
+                }
+                continue;
+            }
+            Ok(Err(status)) => status,
+            Ok(Ok(_)) | Err(_) => Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out")),
+        };
+        // Another link or server may continue the view, unnoticed by subscribers.
+        if now.saturating_duration_since(opened) < STEADY {
+            return broken;
+        }
+        refresh = None;
+        match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &ask)).await {
+            Ok(Ok((headers, again))) => {
+                tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
+                metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
+                (stream, opened) = (again, inner.now());
+                link = stream.link.take();
+                shared.reopened(opened, &headers);
+            }
+            Ok(Err(status)) => return status,
+            Err(_) => return broken,
+        }
+    }
+}
+
+/// A remote stream of events.
+struct Remote {
+    body: Body,
+    splitter: Splitter,
+    /// State of the link that carries it.
+    link: Option<LinkState>,
+}
+
+impl Remote {
+    /// Reads the next event, or the error that ended the stream. Cancel-safe.
+    async fn next(&mut self) -> Result<super::wire::Event, Status> {
+        loop {
+            match self.splitter.take() {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) => {}
+                Err(error) => return Err(Reason::Internal.status(error.to_string())),
+            }
+            let ended = || Reason::Unreachable.status(format!("{UNREACHABLE}: it ended the view"));
+            match self.body.frame().await {
+                None => return Err(ended()),
+                Some(Err(status)) => return Err(status),
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => self.splitter.push(&data),
+                    Err(frame) => {
+                        let trailers = frame.into_trailers().unwrap_or_default();
+                        let status = Status::from_header_map(&trailers).filter(|s| s.code() != tonic::Code::Ok);
+                        return Err(status.unwrap_or_else(ended));
+                    }
+                },
+            }
+        }
+    }
+}
+
+/// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old as the request.
+async fn open(inner: &Inner, head: &http::request::Parts, ask: &Bytes) -> Result<(HeaderMap, Remote), Status> {
+    for _ in 0..ATTEMPTS {
+        let asked = inner.now();
+        let opened = open_once(&inner.away, subscription_request(head, ask)).await?;
+        if !is_late(asked, inner.now()) {
+            return Ok(opened);
+        }
+    }
+    Err(Reason::Deadline.status("the other datacenter responds too slowly for a view; subscribe again"))
+}
+
+async fn open_once(away: &Door, request: Request) -> Result<(HeaderMap, Remote), Status> {
+    let response = away.call(request).await.map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return Err(status);
+    }
+    let (mut parts, body) = response.into_parts();
+    let link = parts.extensions.remove::<LinkState>();
+    Ok((parts.headers, Remote { body, splitter: Splitter::default(), link }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use causeway_proto::meta::last_known;
+    use causeway_proto::view::view_event::Change;
+    use causeway_proto::view::{Heartbeat, NamesChange, ViewEvent};
+    use prost::Message;
+    use tokio::sync::{mpsc, oneshot};
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    thread_local! {
+        /// A test and its tasks have one thread.
+        static NOW: Cell<Instant> = Cell::new(Instant::now());
+    }
+
+    /// Advances the clock and runs no timer, as a pause of the process does.
+    fn pause(time: Duration) {
+        NOW.set(NOW.get() + time);
+    }
+
+    async fn soon<T>(work: impl Future<Output = T>) -> T {
+        tokio::time::timeout(LONG, work).await.expect("it happens")
+    }
+
+    /// Subscriptions that arrive at the other datacenter.
+    struct Server(mpsc::Receiver<oneshot::Sender<Response>>);
+
+    /// The other datacenter's end of a stream.
+    struct Events(mpsc::Sender<Bytes>);
+
+    impl Server {
+        /// Responds to the next subscription, which takes this long to arrive.
+        async fn accept(&mut self, delay: Duration) -> Events {
+            let respond = soon(self.0.recv()).await.unwrap();
+            let (events, sent) = mpsc::channel(4);
+            let frames = futures::stream::unfold(sent, |mut sent| async move {
+                Some((Ok::<_, Status>(Frame::data(sent.recv().await?)), sent))
+            });
+            let response = http::Response::new(Body::new(StreamBody::new(frames)));
+            assert!(respond.send(response).is_ok());
+            pause(delay);
+            Events(events)
+        }
+    }
+
+    impl Events {
+        /// Returns once the gateway has read the event.
+        async fn send(&self, reset: bool, complete: bool, change: Change) {
+            let event = ViewEvent { index: 1, reset, complete, change: Some(change) }.encode_to_vec();
+            let length = u32::try_from(event.len()).unwrap().to_be_bytes();
+            self.0.try_send([&[0][..], &length, &event].concat().into()).unwrap();
+            // Fails if the gateway has closed the stream.
+            drop(soon(self.0.reserve_many(self.0.max_capacity())).await);
+        }
+
+        async fn snapshot(&self, reset: bool, complete: bool) {
+            self.send(reset, complete, Change::Names(NamesChange::default())).await;
+        }
+
+        async fn heartbeat(&self, last_contact_ms: u64) {
+            self.send(false, false, Change::Heartbeat(Heartbeat { last_contact_ms })).await;
+        }
+    }
+
+    fn gateway() -> (ViewMultiplexer, Server) {
+        let (ask, asked) = mpsc::channel(4);
+        let away = Door::from_fn(move |_: Request| {
+            let (respond, response) = oneshot::channel();
+            assert!(ask.try_send(respond).is_ok());
+            async move { Ok(response.await.unwrap()) }
+        });
+        let bounds = Bounds { topics: 1, subscribers: 4, bytes: 1 << 20 };
+        let views =
+            ViewMultiplexer::with_clock(away, None, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
+        (views, Server(asked))
+    }
+
+    async fn subscribe(views: &ViewMultiplexer) -> Response {
+        let mut request = http::Request::new(Body::new(Full::new(Bytes::from_static(b"\0\0\0\0\0"))));
+        Meta { datacenter: Some("dc2".into()), ..Meta::default() }.write(request.headers_mut());
+        let answer = soon(views.call(request)).await;
+        assert!(Status::from_header_map(answer.headers()).is_none());
+        answer
+    }
+
+    #[tokio::test]
+    async fn a_view_that_took_long_to_begin_is_current() {
+        let (views, mut server) = gateway();
+        let (answer, _events) = tokio::join!(subscribe(&views), server.accept(Duration::from_secs(3)));
+        assert_eq!(last_known(answer.headers()), None);
+    }
+
+    /// A new subscriber gets no heartbeat before the next one.
+    #[tokio::test]
+    async fn a_new_subscriber_learns_how_stale_the_server_is() {
+        let (views, mut server) = gateway();
+        let (_first, events) = tokio::join!(subscribe(&views), server.accept(Duration::ZERO));
+        events.snapshot(true, true).await;
+        for last_contact_ms in [60_000, 10] {
+            events.heartbeat(last_contact_ms).await;
+            let told = AnswerMeta::read(subscribe(&views).await.headers()).last_contact;
+            assert_eq!(told, Duration::from_millis(last_contact_ms));
+        }
+    }
+
+    /// The snapshot behind the response may be as old as the request.
+    #[tokio::test]
+    async fn a_response_that_waited_through_a_pause_is_requested_again() {
+        let (views, mut server) = gateway();
+        let both = async { (server.accept(LONG).await, server.accept(Duration::ZERO).await) };
+        let (answer, (late, timely)) = tokio::join!(subscribe(&views), both);
+        assert!(late.0.is_closed() && !timely.0.is_closed());
+        assert_eq!(last_known(answer.headers()), None);
+    }
+
+    #[tokio::test]
+    async fn events_that_waited_through_a_pause_confirm_nothing() {
+        let (views, mut server) = gateway();
+        let age = async || last_known(subscribe(&views).await.headers());
+        let (_first, events) = tokio::join!(subscribe(&views), server.accept(Duration::ZERO));
+        events.snapshot(true, true).await;
+        assert_eq!(age().await, None);
+        pause(LONG);
+        events.heartbeat(0).await;
+        assert_eq!(age().await, Some(LONG));
+        let events = server.accept(Duration::ZERO).await;
+        events.snapshot(true, false).await;
+        assert_eq!(age().await, Some(LONG), "subscribers still get the old snapshot");
+        events.snapshot(false, true).await;
+        assert_eq!(age().await, None);
+    }
+
+    #[test]
+    fn views_of_one_datacenter_have_their_part_of_the_memory() {
+        let (mut kept, most) = (KeptBytes::default(), 8 << 20);
+        assert!(kept.change("dc3", 0, 2 << 20, most).is_none());
+        let refused = kept.change("dc3", 0, 1, most).unwrap();
+        assert!(refused.message().contains("views of dc3 take up the 2 MiB"), "{refused}");
+        for other in ["dc2", "dc4"] {
+            assert!(kept.change(other, 0, 2 << 20, most).is_none(), "{other} has its own");
+        }
+        assert!(kept.change("dc3", 1, 0, most).is_none() && kept.change("dc3", 2 << 20, 1 << 20, most).is_none());
+        assert!(kept.change("dc5", 0, 2 << 20, most).is_none());
+        assert!(kept.change("dc6", 0, (1 << 20) + 1, most).is_some(), "all there is");
+        for (datacenter, bytes) in [("dc2", 2), ("dc4", 2), ("dc3", 1), ("dc5", 2)] {
+            kept.change(datacenter, bytes << 20, 0, most);
+        }
+        assert_eq!((kept.all, kept.each.len()), ((1 << 20) + 1, 1));
+    }
+}

@@ -1,0 +1,377 @@
+#![allow(clippy::disallowed_methods, reason = "resolves names, dials, reads the clock and the environment")]
+//! Runs the connectivity checks: resolves, dials and measures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use causeway_certs::material::Material;
+use causeway_proto::federation::v1::{SiteState, SiteStatus};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::{Address, CheckResult, DialResult, Finding};
+use crate::config::Config;
+use crate::directory::Anomalies;
+use crate::transport::connection::Transport;
+use crate::transport::fault::{DialError, Fault};
+use crate::transport::happy_eyeballs::is_private;
+use crate::transport::happy_eyeballs::race::{DialTarget, Dialler};
+use crate::transport::{CloseCode, DelayedTransport, End, Proxy, TransportKind};
+
+/// Timeout for a lookup, a handshake or a connection.
+const TIME: Duration = Duration::from_secs(3);
+/// Most addresses checked.
+const MAX: usize = 64;
+/// Most addresses checked at the request of another datacenter.
+const MAX_FOR_OTHERS: usize = 8;
+/// Concurrent checks of addresses.
+const SIDE_BY_SIDE: usize = 8;
+
+/// Time to wait for the peer's first message, and its largest size in bytes.
+const FIRST: Duration = Duration::from_secs(1);
+const MAX_FIRST: usize = 64 << 10;
+
+/// Findings about an address, and the result of each transport.
+type AddressReport = (Vec<Finding>, Vec<DialResult>);
+
+/// Dependencies of the checks.
+pub(crate) struct Doctor {
+    pub(crate) config: Arc<Config>,
+    pub(crate) dialler: Dialler,
+    pub(crate) material: Arc<Material>,
+    pub(crate) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) anomalies: Arc<Anomalies>,
+    pub(crate) removed: Arc<BTreeSet<String>>,
+    /// Addresses with which links were established, by datacenter.
+    pub(crate) met: BTreeMap<String, BTreeSet<IpAddr>>,
+}
+
+impl Doctor {
+    /// Checks one datacenter or all; an error if it is unknown.
+    pub(crate) async fn examine(self, wanted: Option<String>) -> Result<Vec<Finding>, String> {
+        let sites = self.sites.borrow().clone();
+        let mut found = vec![self.own_certificate()];
+        found.push(proxy(self.config.proxy.as_ref()).await);
+        let is_wanted = |dc: &str| wanted.as_ref().is_none_or(|w| w == dc);
+        let removed = self.removed.iter().filter(|dc| is_wanted(dc));
+        found.extend(removed.map(|dc| super::removed(dc, wanted.is_some())));
+        let mut known = found.len() > 2;
+        let mut addresses: Vec<Address> = Vec::new();
+        for status in sites.iter().filter(|s| !s.name_taken.is_empty()) {
+            let name = status.site.as_ref().map_or("", |site| site.datacenter.as_str());
+            if status.local || wanted.as_ref().is_none_or(|w| w == name) {
+                found.push(super::name_taken(name, &status.name_taken));
+            }
+        }
+        for status in sites.iter().filter(|s| !s.local) {
+            let Some(site) = status.site.as_ref().filter(|site| is_wanted(&site.datacenter)) else { continue };
+            let dc = &site.datacenter;
+            known = true;
+            if status.state() == SiteState::Left {
+                continue;
+            }
+            let linked = status.state() == SiteState::Linked;
+            found.push(super::clock(dc, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
+            found.extend(self.anomalies.split.get(dc).map(|clusters| super::split(dc, clusters)));
+            let before = addresses.len();
+            for gateway in &site.gateways {
+                let identity = (dc.clone(), gateway.name.clone());
+                addresses.extend(gateway.addresses.iter().map(|address| Address {
+                    text: address.clone(),
+                    datacenter: Some(dc.clone()),
+                    gateway: Some(gateway.name.clone()),
+                    retired: self.anomalies.retired.contains(&identity),
+                    dials_us: super::dials_us(status, &gateway.name),
+                    is_requested: wanted.is_some(),
+                    ..Address::default()
+                }));
+            }
+            if addresses.len() == before {
+                let text = "it tells no address: it dials out, and we cannot dial it".to_owned();
+                found.push(Finding::new(CheckResult::Skip, "udp", dc, text, ""));
+            }
+        }
+        match &wanted {
+            // For our own datacenter, only certificate and proxy are checked.
+            Some(name) if *name == self.config.datacenter => {}
+            Some(name) if !known => {
+                return Err(format!("unknown datacenter {name}: `causeway federation list` shows the known ones"));
+            }
+            Some(_) => {}
+            None => {
+                for peer in &self.config.peers {
+                    if !addresses.iter().any(|address| address.text == *peer) {
+                        addresses.push(Address { text: peer.clone(), ..Address::default() });
+                    }
+                }
+            }
+        }
+        addresses.truncate(MAX);
+        let is_shared = |address: &&Address| addresses.iter().filter(|other| other.text == address.text).count() > 1;
+        let shared_by: Vec<Option<String>> =
+            addresses.iter().map(|address| Some(address).filter(is_shared)?.gateway.clone()).collect();
+        let looks: Vec<BoxFuture<'_, AddressReport>> = addresses
+            .into_iter()
+            .map(|address| Box::pin(self.check_address(address)) as BoxFuture<'_, AddressReport>)
+            .collect();
+        let looked: Vec<AddressReport> = futures::stream::iter(looks).buffered(SIDE_BY_SIDE).collect().await;
+        let (mut findings, ways): (Vec<_>, Vec<_>) = looked.into_iter().unzip();
+        for (found, gateway) in findings.iter_mut().zip(shared_by) {
+            let Some(gateway) = gateway else { continue };
+            found.iter_mut().for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
+        }
+        // General findings come first.
+        let mut ways: Vec<DialResult> = ways.into_iter().flatten().collect();
+        // Read the state again: links that had just failed at the start are reported as down by now.
+        let (sites, linked) = (self.sites.borrow().clone(), self.linked());
+        let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|site| is_wanted(&site.datacenter));
+        let others: Vec<&SiteStatus> = sites.iter().filter(|status| !status.local).filter(named).collect();
+        for site in others.iter().filter_map(|status| status.site.as_ref()) {
+            let dc = &site.datacenter;
+            let is_told =
+                ways.iter().any(|(of, way)| of.as_ref() == Some(dc) && way.is_err_and(Fault::concerns_certificate));
+            if !is_told
+                && !linked.contains(dc)
+                && let Some(why) = self.material.refused_caller(dc, SystemTime::now())
+            {
+                let why = DialError::from(std::io::Error::other(why));
+                found.push(super::refused_caller(dc, &why));
+                ways.push((Some(dc.clone()), Err(why.fault)));
+            }
+        }
+        let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &ways, &linked));
+        found.splice(0..0, super::uplink(&ways, &linked).into_iter().chain(links));
+        found.extend(findings.into_iter().flatten());
+        for finding in &mut found {
+            finding.at.clone_from(&self.config.datacenter);
+        }
+        Ok(found)
+    }
+
+    /// Other datacenters that are linked now.
+    fn linked(&self) -> BTreeSet<String> {
+        let sites = self.sites.borrow();
+        let linked = sites.iter().filter(|status| !status.local && status.state() == SiteState::Linked);
+        linked.filter_map(|status| Some(status.site.as_ref()?.datacenter.clone())).collect()
+    }
+
+    /// Checks the way to a datacenter at the request of its gateway. The requester advertises the addresses, and could use this to scan our
+    /// network (SSRF), so only addresses with which links were established are checked.
+    pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
+        let mut found = vec![self.own_certificate()];
+        let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|site| site.datacenter == datacenter);
+        let sites = self.sites.borrow().clone();
+        let Some(status) = sites.iter().find(of) else { return found };
+        let linked = status.state() == SiteState::Linked;
+        found.push(super::clock(datacenter, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
+        let mut told: Vec<(&String, bool)> = Vec::new();
+        for gateway in status.site.iter().flat_map(|site| &site.gateways) {
+            let dials_us = super::dials_us(status, &gateway.name);
+            told.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
+        }
+        told.truncate(MAX_FOR_OTHERS);
+        let mut addresses: Vec<(&String, String, bool)> = Vec::new();
+        for (address, dials_us) in told {
+            let resolved = match address.parse::<SocketAddr>() {
+                Ok(addr) => Some(addr),
+                Err(_) => match tokio::time::timeout(TIME, tokio::net::lookup_host(address)).await {
+                    Ok(Ok(mut addrs)) => addrs.next(),
+                    Ok(Err(_)) | Err(_) => None,
+                },
+            };
+            if let Some(addr) = resolved.filter(|addr| self.has_met(datacenter, addr.ip())) {
+                addresses.push((address, addr.to_string(), dials_us));
+            }
+        }
+        let this = &self;
+        let looks = addresses.iter().map(|(told, address, dials_us)| async move {
+            let (text, datacenter) = (address.clone(), Some(datacenter.to_owned()));
+            let address = Address { text, datacenter, dials_us: *dials_us, ..Address::default() };
+            let (mut found, _) = this.check_address(address).await;
+            found.iter_mut().for_each(|f| f.subject.clone_from(told));
+            found
+        });
+        found.extend(futures::future::join_all(looks).await.into_iter().flatten());
+        found
+    }
+
+    /// Whether the datacenter was linked at this address.
+    fn has_met(&self, datacenter: &str, ip: IpAddr) -> bool {
+        self.met.get(datacenter).is_some_and(|met| met.contains(&ip.to_canonical()))
+    }
+
+    fn own_certificate(&self) -> Finding {
+        let names: Vec<String> =
+            self.material.identities().iter().map(causeway_proto::peer::Identity::dns_name).collect();
+        let wanted = format!("gateway.{}.{}", self.config.datacenter, self.config.domain);
+        let now = SystemTime::now();
+        let left = self.material.not_after().duration_since(now).ok();
+        let notice = self.material.expiry_notice(now);
+        super::certificate(&self.config.datacenter, &names, &wanted, left, notice.as_deref())
+    }
+
+    async fn check_address(&self, mut address: Address) -> AddressReport {
+        let mut found = Vec::new();
+        let to = match address.text.parse::<SocketAddr>() {
+            Ok(addr) => Some(addr),
+            Err(_) => {
+                let resolved = tokio::time::timeout(TIME, tokio::net::lookup_host(&address.text)).await;
+                let resolved = resolved.unwrap_or_else(|_| Err(std::io::Error::other("no answer from the resolver")));
+                match resolved {
+                    Ok(mut addrs) => {
+                        let first = addrs.next();
+                        let text = first.map_or_else(String::new, |addr| addr.ip().to_string());
+                        found.push(Finding::new(CheckResult::Pass, "names", &address.text, text, ""));
+                        first
+                    }
+                    Err(error) => {
+                        let advice = address.advice("UDP", Fault::Name);
+                        let text = error.to_string();
+                        found.push(Finding::new(CheckResult::Fail, "names", &address.text, text, &advice));
+                        return (found, Vec::new());
+                    }
+                }
+            }
+        };
+        let ip = to.map(|addr| addr.ip());
+        address.own.clone_from(&self.config.datacenter);
+        address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
+        address.private = ip.is_some_and(is_private);
+        address.is_proven =
+            ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.has_met(datacenter, ip));
+        address.is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
+        address.has_links = !self.linked().is_empty();
+        let is_readmitted = |datacenter: &String| self.material.readmitted(datacenter).is_some();
+        address.is_behind = address.datacenter.as_ref().is_some_and(is_readmitted) || address.has_links;
+        if let Some(to) = to {
+            address.from = source_address(to).await;
+        }
+        let one = |kind| self.dial(&address, kind);
+        let through = self.config.proxy.as_ref().filter(|p| p.serves(&address.text));
+        let (quic, tcp, proxied) = tokio::join!(one(TransportKind::Quic), one(TransportKind::Tcp), async {
+            match through {
+                Some(_) => Some(one(TransportKind::Proxy).await),
+                None => None,
+            }
+        });
+        let (quic, mtu) = match quic {
+            Ok((took, mtu)) => (Ok(took), mtu),
+            // QUIC reports a certificate error as a number, TLS over TCP as a detailed reason.
+            Err(why) if why.fault == Fault::Certificate => match &tcp {
+                Err(more) if matches!(more.fault, Fault::Time | Fault::Readmitted) => (Err(more.clone()), None),
+                _ => (Err(why), None),
+            },
+            Err(why) if why.fault == Fault::Silent => {
+                let fault = super::timeout_cause(tcp.as_ref().err().map(|tcp| tcp.fault));
+                (Err(DialError::new(fault, why.text)), None)
+            }
+            Err(why) => (Err(why), None),
+        };
+        found.push(super::udp(&address, &quic));
+        if let Some(mtu) = mtu {
+            found.push(super::mtu(&address.text, mtu));
+        }
+        let tcp = tcp.map(|(took, _)| took);
+        let proxied = proxied.map(|dialled| dialled.map(|(took, _)| took));
+        let passes = quic.is_ok() || address.dials_us || proxied.as_ref().is_some_and(Result::is_ok);
+        let direct = quic.is_ok() || tcp.is_ok();
+        // Over TCP a refusal may look like a broken connection.
+        let refused = |error: &DialError| error.fault.is_refusal() || error.fault == Fault::BrokenOff;
+        let is_same = |why: &DialError| tcp.as_ref().is_err_and(|tcp| super::is_same(why.fault, tcp.fault));
+        found.push(match &quic {
+            Err(why) if is_same(why) || why.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) => {
+                super::tcp_refused(&address)
+            }
+            _ => super::tcp(&address, &tcp, passes),
+        });
+        if let (Some(proxy), Some(dialled)) = (through, &proxied) {
+            found.push(super::proxy(&address, proxy.address(), dialled, !direct));
+        }
+        let is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
+        if address.private && is_linked {
+            // An address in another private network says nothing about our own connection.
+            return (found, Vec::new());
+        }
+        let ways = [Some(quic), Some(tcp), proxied].into_iter().flatten();
+        let of =
+            |way: Result<Duration, DialError>| (address.datacenter.clone(), way.map(drop).map_err(|error| error.fault));
+        (found, ways.map(of).collect())
+    }
+
+    /// Dials an address over one transport; returns the duration, and the MTU if known.
+    async fn dial(&self, address: &Address, kind: TransportKind) -> Result<(Duration, Option<u16>), DialError> {
+        let aim = DialTarget {
+            addresses: vec![address.text.clone()],
+            expect: address.datacenter.clone(),
+            gateway: address.gateway.clone(),
+            ways: vec![DelayedTransport { kind, after: Duration::ZERO }],
+            deadline: TIME,
+        };
+        let began = Instant::now();
+        let known = format!("{}: {}: ", kind.as_str(), address.text);
+        let won = Box::pin(self.dialler.dial(&aim)).await.map_err(|error| match error.text.strip_prefix(&known) {
+            // The finding names both already.
+            Some(text) => DialError::new(error.fault, text),
+            None => error,
+        });
+        let conn = won?.transport;
+        let took = began.elapsed();
+        // The peer sends its greeting, or refuses us.
+        if let Ok(Err(closed)) = tokio::time::timeout(FIRST, conn.receive_message(MAX_FIRST, FIRST)).await {
+            let fault = match closed.end {
+                End::Refused => Fault::Removed,
+                End::NameTaken => Fault::NameTaken,
+                End::Distrusted => Fault::Distrusted,
+                End::Untimely => Fault::Untimely,
+                End::Gone | End::Silent => Fault::BrokenOff,
+                // The path works. All datacenters may share one `gateway.peers`, which includes their own gateways.
+                End::OwnSite | End::Superseded => return Ok((took, None)),
+            };
+            return Err(DialError::new(fault, closed.why));
+        }
+        let mtu = match &conn {
+            Transport::Quic(conn) => Some(conn.stats().path.current_mtu),
+            Transport::Tcp(_) => None,
+        };
+        conn.close(CloseCode::Stopping);
+        Ok((took, mtu))
+    }
+}
+
+/// The source address of packets to this one; empty: unknown. Sends nothing.
+async fn source_address(to: SocketAddr) -> String {
+    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let Ok(socket) = tokio::net::UdpSocket::bind(any).await else { return String::new() };
+    match socket.connect(to).await.and_then(|()| socket.local_addr()) {
+        Ok(from) => from.ip().to_string(),
+        Err(_) => String::new(),
+    }
+}
+
+async fn proxy(proxy: Option<&Proxy>) -> Finding {
+    let Some(proxy) = proxy else {
+        let text = "none is configured (gateway.proxy or HTTPS_PROXY)".to_owned();
+        return Finding::new(CheckResult::Skip, "proxy", "-", text, "");
+    };
+    let advice = "correct gateway.proxy or HTTPS_PROXY, or start the proxy";
+    let host = proxy.address();
+    match tokio::time::timeout(TIME, tokio::net::TcpStream::connect(host)).await {
+        Ok(Ok(_)) => Finding::new(CheckResult::Pass, "proxy", host, "connected".to_owned(), ""),
+        Ok(Err(e)) => Finding::new(CheckResult::Fail, "proxy", host, e.to_string(), advice),
+        Err(_) => Finding::new(CheckResult::Fail, "proxy", host, "no answer".to_owned(), advice),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_source_of_packets_is_told_without_another_lookup() {
+        let listens = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        assert_eq!(source_address(listens.local_addr().unwrap()).await, "127.0.0.1");
+    }
+}

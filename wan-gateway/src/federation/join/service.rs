@@ -1,0 +1,624 @@
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, asks the servers, serves connections of those who join"
+)]
+//! Serves join requests.
+
+pub(crate) mod redeem;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use causeway_certs::authority::{CurrentAuthority, IssueError};
+use causeway_certs::certificates::{Kind as CertKind, Subject};
+use causeway_certs::issue_time::not_earlier;
+use causeway_certs::material::Material;
+use causeway_certs::{requests, signed_statement};
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::{LogoutRequest, OwnRequest, ReplicationRequest};
+use causeway_proto::clock::unix_ms;
+use causeway_proto::door::Door;
+use causeway_proto::federation::v1::SiteStatus;
+use causeway_proto::member::{Members, tag};
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::{Reason, is_acl_disabled};
+use prost::Message;
+use quinn::{Connection, VarInt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::attempt_limit::{AttemptLimit, Throttled};
+use super::token::{self, Purpose, Token};
+use super::token_record::{AclTokenCleanup, JoinDecision, TokenRecord};
+use super::wire::{JoinReply, JoinRequest, Kind, Refusal};
+use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret, token_record};
+use crate::config::Config;
+use crate::federation::shared_state::SharedState;
+use crate::transport::happy_eyeballs::is_private;
+
+/// Largest request, in bytes.
+const MAX_REQUEST: usize = 8 << 10;
+/// Timeout for a request, including queries to the servers.
+const TIME: Duration = Duration::from_secs(10);
+/// Timeout for receiving the request.
+const SAY: Duration = Duration::from_secs(5);
+/// Timeout for asking the servers for the primary datacenter.
+const PRIMARY: Duration = Duration::from_secs(2);
+/// Timeout for resolving our own names.
+const NAMES: Duration = Duration::from_secs(1);
+/// Concurrent join requests.
+const AT_ONCE: usize = 8;
+/// Interval between checks for expired join tokens, unless one changes or expires earlier.
+const LOOK: Duration = Duration::from_secs(600);
+/// Pause after the servers did not answer.
+const RETRY: Duration = Duration::from_secs(10);
+/// Attempts if another gateway redeems the same token at the same time.
+const ROUNDS: usize = 4;
+/// Close code after a request.
+const DONE: u32 = 0;
+
+/// Serves join requests.
+pub(crate) struct JoinService {
+    authority: CurrentAuthority,
+    material: Arc<Material>,
+    config: Arc<Config>,
+    advertised: Arc<ArcSwap<Vec<String>>>,
+    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    members: watch::Receiver<Members>,
+    removed: Arc<ArcSwap<BTreeSet<String>>>,
+    servers: Door,
+    shared_state: SharedState,
+    /// Locked only briefly.
+    attempts: Mutex<AttemptLimit>,
+    at_once: Semaphore,
+}
+
+impl std::fmt::Debug for JoinService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinService").finish_non_exhaustive()
+    }
+}
+
+/// Dependencies of a [`JoinService`].
+pub(crate) struct JoinServiceParts {
+    pub(crate) authority: CurrentAuthority,
+    pub(crate) material: Arc<Material>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) advertised: Arc<ArcSwap<Vec<String>>>,
+    pub(crate) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) members: watch::Receiver<Members>,
+    pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
+    pub(crate) servers: Door,
+    pub(crate) shared_state: SharedState,
+}
+
+fn unix_now() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+}
+
+impl JoinService {
+    pub(crate) fn open(parts: JoinServiceParts) -> Self {
+        let JoinServiceParts {
+            authority,
+            material,
+            config,
+            advertised,
+            sites,
+            members,
+            removed,
+            servers,
+            shared_state,
+        } = parts;
+        let (attempts, at_once) = (Mutex::default(), Semaphore::new(AT_ONCE));
+        Self {
+            authority,
+            material,
+            config,
+            advertised,
+            sites,
+            members,
+            removed,
+            servers,
+            shared_state,
+            attempts,
+            at_once,
+        }
+    }
+
+    /// Key that authenticates token records. It depends on the authority, as tokens do.
+    fn seal(&self) -> ring::hmac::Key {
+        signed_statement::derived(&self.authority.load(), token_record::PURPOSE)
+    }
+
+    /// Creates a token, and stores its record with the servers.
+    pub(crate) async fn create(
+        &self,
+        datacenter: &str,
+        purpose: Purpose,
+        lifetime: Duration,
+        addresses: Vec<String>,
+        tokens: &[Secret],
+    ) -> Result<CreatedToken, CreateError> {
+        let datacenter = causeway_proto::name::own_datacenter(datacenter)?;
+        if datacenter == self.config.datacenter && purpose == Purpose::Datacenter {
+            return Err(CreateError::Own(datacenter));
+        }
+        if self.removed.load().contains(&datacenter) {
+            return Err(CreateError::Removed(datacenter));
+        }
+        if lifetime < Duration::from_secs(1) || lifetime > MAX_LIFETIME {
+            return Err(CreateError::Lifetime);
+        }
+        let mut addresses = if addresses.is_empty() { self.peers() } else { addresses };
+        if addresses.is_empty() {
+            return Err(CreateError::NoAddress);
+        }
+        let shaped = |a: &String| {
+            a.len() <= 262
+                && a.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        };
+        if let Some(bad) = addresses.iter().find(|a| !shaped(a)).or(addresses.get(token::MAX_ADDRESSES)) {
+            return Err(CreateError::Address(bad.clone()));
+        }
+        // The new datacenter may have no DNS for these names.
+        let numbers = tokio::time::timeout(NAMES, resolve(&addresses)).await.unwrap_or_default();
+        addresses.extend(numbers);
+        addresses.truncate(token::MAX_ADDRESSES);
+        let now = unix_now();
+        let expires = now.saturating_add(lifetime.as_secs());
+        let secret = token_record::secret(purpose, rand::random());
+        let made = Token {
+            datacenter: datacenter.clone(),
+            issuer: self.config.datacenter.clone(),
+            domain: self.config.domain.clone(),
+            expires,
+            purpose: purpose.into(),
+            ..Token::new(secret, causeway_certs::tls_config::join::pin(self.authority.load().der()), addresses.clone())
+        };
+        self.make_room(now).await?;
+        let seal = self.seal();
+        let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).sealed(&seal);
+        let kept =
+            self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(CreateError::Servers)?;
+        if !kept {
+            return Err(CreateError::Servers("its place is taken".to_owned()));
+        }
+        tracing::info!(datacenter, expires, "created a join token");
+        Ok(CreatedToken { text: Secret(made.render()), datacenter, expires, addresses })
+    }
+
+    /// Deletes the ACL tokens of join tokens that expired unused, until stopped.
+    pub(crate) async fn expire_unused(self: Arc<Self>, stop: CancellationToken) {
+        let (mut after, mut wait) = (0, Duration::ZERO);
+        loop {
+            let looked = stop.run_until_cancelled(self.expire_acl_tokens(after, wait)).await;
+            match looked {
+                None => return,
+                Some(Ok(next)) => (after, wait) = next,
+                Some(Err(error)) => {
+                    tracing::debug!(error, "cannot delete the ACL tokens of unused join tokens; retrying");
+                    after = 0;
+                    if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for a change of the join tokens since this index, and handles those that are due. Returns the next index and wait.
+    async fn expire_acl_tokens(&self, after: u64, wait: Duration) -> Result<(u64, Duration), String> {
+        let (kept, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
+        let (now, seal) = (unix_now(), self.seal());
+        let mut wait = LOOK;
+        for kept in kept {
+            let Some(entry) = TokenRecord::opened(&kept.value, &seal) else { continue };
+            let next = match entry.acl_token_cleanup(now, &seal) {
+                AclTokenCleanup::None => continue,
+                AclTokenCleanup::Later(at) => {
+                    wait = wait.min(Duration::from_secs(at.saturating_sub(now)));
+                    continue;
+                }
+                AclTokenCleanup::Withdraw(next) => next,
+                AclTokenCleanup::End(tokens, next) => {
+                    for token in tokens {
+                        self.delete_acl_token(token).await?;
+                    }
+                    tracing::info!("deleted the ACL tokens of a join token that expired unused");
+                    next
+                }
+            };
+            // If it was changed meanwhile, the next call sees that.
+            self.shared_state.put(&kept.key, next.sealed(&seal), kept.index).await?;
+        }
+        // With an index or wait of zero the next call would not block.
+        Ok((index.max(1), wait.max(Duration::from_secs(1))))
+    }
+
+    /// Deletes an ACL token.
+    async fn delete_acl_token(&self, token: Secret) -> Result<(), String> {
+        let mut client = AclClient::new(self.servers.clone());
+        let meta = Meta { token: Some(token.0), ..Meta::default() };
+        let is_denied = |status: &Status| Reason::of(status) == Reason::Denied;
+        let work = async {
+            match client.logout(meta.request(LogoutRequest { any: true })).await {
+                Ok(_) => return Ok(()),
+                // Access control was switched off.
+                Err(status) if is_acl_disabled(&status) => return Ok(()),
+                Err(status) if !is_denied(&status) => return Err(status.to_string()),
+                // Either it was deleted already, or it exists and the servers run 0.1.0, which deletes only tokens of logins.
+                Err(_) => {}
+            }
+            match client.own(meta.request(OwnRequest {})).await {
+                Ok(_) => Err("the servers keep an unused ACL token: they may run release 0.1.0".to_owned()),
+                Err(status) if is_denied(&status) => Ok(()),
+                Err(status) => Err(status.to_string()),
+            }
+        };
+        tokio::time::timeout(TIME, work).await.unwrap_or_else(|late| Err(late.to_string()))
+    }
+
+    /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers do not answer.
+    pub(crate) async fn has_certified(&self, datacenter: &str) -> bool {
+        let kept = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await;
+        let (kept, _) = kept
+            .inspect_err(|error| tracing::warn!(error, "cannot read which join tokens were used"))
+            .unwrap_or_default();
+        kept.iter()
+            .filter_map(|kept| TokenRecord::opened(&kept.value, &self.seal()))
+            .any(|entry| entry.was_used_by(datacenter))
+    }
+
+    /// Deletes old token records, and invalid ones.
+    async fn make_room(&self, now: u64) -> Result<(), CreateError> {
+        let servers = CreateError::Servers;
+        let (kept, _) = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(servers)?;
+        let (mut open, mut over) = (0, Vec::new());
+        for kept in kept {
+            match TokenRecord::opened(&kept.value, &self.seal()) {
+                Some(entry) if entry.is_open(now) => open += 1,
+                Some(entry) => over.push((entry.is_old(now), entry.end(), kept)),
+                None => over.push((true, 0, kept)),
+            }
+        }
+        if open >= token_record::MAX_OPEN {
+            return Err(CreateError::Full);
+        }
+        over.sort_by_key(|(_, end, _)| *end);
+        let excess = (open + over.len() + 1).saturating_sub(token_record::MAX_KEPT);
+        for (i, (old, _, kept)) in over.iter().enumerate() {
+            if *old || i < excess {
+                // Fails if it has changed; then it is no longer old.
+                self.shared_state.delete(&kept.key, kept.index).await.map_err(servers)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Addresses of our datacenter's gateways: public ones before private ones, and otherwise those of this one first.
+    fn peers(&self) -> Vec<String> {
+        let mut peers = self.advertised.load().to_vec();
+        let sites = self.sites.borrow();
+        let own = sites.iter().filter(|s| s.local).filter_map(|s| s.site.as_ref());
+        let told = own.flat_map(|s| &s.gateways).flat_map(|g| &g.addresses).cloned();
+        let members = self.members.borrow();
+        let lan = members.iter().filter(|m| m.is_alive()).flat_map(|m| m.tag(tag::GATEWAY_WAN).split(','));
+        for address in told.chain(lan.filter(|a| !a.is_empty()).map(str::to_owned)) {
+            if !peers.contains(&address) {
+                peers.push(address);
+            }
+        }
+        // Public addresses must not be cut off by many private ones.
+        peers.sort_by_key(|address| address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip())));
+        peers.truncate(token::MAX_ADDRESSES);
+        peers
+    }
+
+    /// Addresses for a gateway of this datacenter to dial: ours, or those of other datacenters if it is one of ours.
+    fn peers_of(&self, datacenter: &str) -> Vec<String> {
+        if datacenter != self.config.datacenter {
+            return self.peers();
+        }
+        addresses_of_others(&self.sites.borrow())
+    }
+
+    /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of the command line. Others are empty.
+    fn certify(&self, request: &JoinRequest) -> Result<(Vec<String>, String), IssueError> {
+        let now = not_earlier(SystemTime::now(), self.material.readmitted(&request.datacenter));
+        let is_for_gateway = token_record::is_for_gateway(&request.secret);
+        let sign = |kind: CertKind, csr: &[u8]| {
+            if csr.is_empty() || is_for_gateway && matches!(kind, CertKind::Server | CertKind::Cli) {
+                return Ok(String::new());
+            }
+            let subject = Subject {
+                kind,
+                datacenter: request.datacenter.clone(),
+                domain: self.config.domain.clone(),
+                node: None,
+                additional_dns: Vec::new(),
+                additional_ips: Vec::new(),
+            };
+            self.authority.load().sign(csr, &subject, CERTIFICATE_DAYS, now)
+        };
+
+        let kinds = [CertKind::Gateway, CertKind::Server, CertKind::Client];
+        let roles = kinds.into_iter().zip(&request.requests).map(|(kind, csr)| sign(kind, csr));
+        Ok((roles.collect::<Result<_, _>>()?, sign(CertKind::Cli, &request.cli_request)?))
+    }
+
+    /// Handles a request. Marks the token as used together with the certificates, and stores both before it responds.
+    async fn answer(&self, from: IpAddr, request: &[u8]) -> JoinReply {
+        let mut reply = self.decide(request).await;
+        if !matches!(reply.refusal(), Refusal::None | Refusal::Busy) {
+            self.failed(from);
+        }
+        reply.unix_ms = unix_ms(SystemTime::now());
+        // Only with a valid token.
+        if let (Some(access), Refusal::None) = (&self.config.access, reply.refusal()) {
+            reply.primary = self.primary().await.unwrap_or_else(|| access.primary.clone());
+            access.default_policy.clone_into(&mut reply.default_policy);
+        }
+        reply
+    }
+
+    /// The current primary datacenter, which `causeway acl primary move` may have changed since the configuration was written. `None`: the
+    /// servers do not answer.
+    async fn primary(&self) -> Option<String> {
+        let mut client = AclClient::new(self.servers.clone());
+        let ask = client.replication(Meta::default().request(ReplicationRequest {}));
+        let says = tokio::time::timeout(PRIMARY, ask).await.ok()?;
+        let says = says.inspect_err(|error| tracing::warn!(%error, "cannot read the primary datacenter; sending the configured one to a joining datacenter")).ok()?;
+        Some(says.into_inner().primary).filter(|primary| !primary.is_empty())
+    }
+
+    async fn decide(&self, request: &[u8]) -> JoinReply {
+        let malformed =
+            |why: &str| JoinReply::refused(Refusal::Malformed, format!("the request makes no sense: {why}"));
+        let Ok(request) = JoinRequest::decode(request) else { return malformed("it cannot be read") };
+        if request.requests.len() != Kind::ALL.len() {
+            return malformed("three keys are required, for gateway, server and agent");
+        }
+        let mut keys = Vec::new();
+        for csr in &request.requests {
+            match requests::public_key(csr) {
+                Ok(key) => keys.extend(key),
+                Err(e) => return malformed(&e.to_string()),
+            }
+        }
+        let keys = token_record::hash(&keys);
+        let place = token_record::key_of(&request.secret);
+        for _ in 0..ROUNDS {
+            match self.redeem(&request, &keys, &place).await {
+                Ok(Some(reply)) => return reply,
+                // Another gateway was faster: read its result.
+                Ok(None) => {}
+                Err(why) => {
+                    tracing::warn!(
+                        datacenter = request.datacenter,
+                        why,
+                        "cannot admit a datacenter: the servers that keep join tokens do not answer"
+                    );
+                    return JoinReply::refused(
+                        Refusal::Busy,
+                        format!("the servers of {} do not answer its gateway now ({why})", self.config.datacenter),
+                    );
+                }
+            }
+        }
+        JoinReply::refused(Refusal::Busy, "the token is being used by another request")
+    }
+
+    async fn redeem(&self, request: &JoinRequest, keys: &[u8], place: &str) -> Result<Option<JoinReply>, String> {
+        let now = unix_now();
+        let kept = self.shared_state.get(place).await?;
+        let found = kept.and_then(|kept| Some((TokenRecord::opened(&kept.value, &self.seal())?, kept.index)));
+        let verdict = match &found {
+            Some((entry, _)) => entry.decide(now, &request.secret, &request.datacenter, keys),
+            None => token_record::unknown(),
+        };
+        let tokens = found.as_ref().map(|(entry, _)| entry.tokens(&request.secret)).unwrap_or_default();
+        let reply = match (verdict, found) {
+            (JoinDecision::Refuse(refusal, text), _) => {
+                tracing::warn!(datacenter = request.datacenter, ?refusal, "refused a joining datacenter");
+                JoinReply::refused(refusal, text)
+            }
+            (JoinDecision::Again(answer), _) => match JoinReply::decode(answer.as_slice()) {
+                Ok(reply) => reply,
+                Err(e) => JoinReply::refused(Refusal::Failed, format!("the answer given before cannot be read: {e}")),
+            },
+            (JoinDecision::Issue, _) if self.removed.load().contains(&request.datacenter) => JoinReply::refused(
+                Refusal::Unknown,
+                format!("{} was removed from the federation after the token was created", request.datacenter),
+            ),
+            (JoinDecision::Issue, Some((entry, index))) => {
+                let (certificates, cli_certificate) = match self.certify(request) {
+                    Ok(certificates) => certificates,
+                    Err(e) => {
+                        let text = format!("the keys could not be signed: {e}");
+                        return Ok(Some(JoinReply::refused(Refusal::Failed, text)));
+                    }
+                };
+                let reply = JoinReply {
+                    certificates,
+                    cli_certificate,
+                    authorities: self.authority.load().cert_pem().to_owned(),
+                    peers: self.peers_of(&request.datacenter),
+                    ..JoinReply::default()
+                };
+                let spent = entry.used(now, keys, reply.encode_to_vec()).sealed(&self.seal());
+                if !self.shared_state.put(place, spent, index).await? {
+                    return Ok(None);
+                }
+                tracing::info!(datacenter = request.datacenter, "datacenter joined: signed its certificates");
+                reply
+            }
+            (JoinDecision::Issue, None) => return Ok(None),
+        };
+        Ok(Some(if reply.refusal() == Refusal::None { JoinReply { tokens, ..reply } } else { reply }))
+    }
+
+    fn allows(&self, from: IpAddr) -> bool {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).allows(Instant::now(), from)
+    }
+
+    fn failed(&self, from: IpAddr) {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).failed(Instant::now(), from);
+    }
+
+    /// Takes a permit for a request.
+    fn admits(&self, from: IpAddr) -> Result<SemaphorePermit<'_>, Throttled> {
+        let permit = permit(&self.at_once, self.allows(from));
+        if permit.is_err() {
+            metrics::counter!("causeway_gateway_joins_refused_total").increment(1);
+        }
+        permit
+    }
+}
+
+fn permit(at_once: &Semaphore, is_allowed: bool) -> Result<SemaphorePermit<'_>, Throttled> {
+    if is_allowed { at_once.try_acquire().map_err(|_| Throttled::Gateway) } else { Err(Throttled::Address) }
+}
+
+/// Addresses for another gateway of our datacenter to dial: one of each other datacenter in turn, linked ones first.
+fn addresses_of_others(sites: &[SiteStatus]) -> Vec<String> {
+    let mut found: Vec<((i32, usize), &String)> = Vec::new();
+    for status in sites.iter().filter(|status| !status.local) {
+        let gateways = status.site.iter().flat_map(|site| &site.gateways);
+        let addresses = gateways.flat_map(|gateway| &gateway.addresses).enumerate();
+        found.extend(addresses.map(|(turn, address)| ((status.state, turn), address)));
+    }
+    // A stable sort keeps the nearest datacenter first in each turn.
+    found.sort_by_key(|(order, _)| *order);
+    let mut known = BTreeSet::new();
+    let addresses = found.into_iter().map(|(_, address)| address).filter(|address| known.insert(*address));
+    addresses.take(token::MAX_ADDRESSES).cloned().collect()
+}
+
+/// Resolves those addresses that are names.
+async fn resolve(addresses: &[String]) -> Vec<String> {
+    let mut out = Vec::new();
+    for name in addresses.iter().filter(|a| a.parse::<SocketAddr>().is_err()) {
+        if let Ok(found) = tokio::net::lookup_host(name.as_str()).await {
+            // Loopback addresses are useless to other machines.
+            out.extend(found.filter(|a| !a.ip().is_loopback()).map(|a| a.to_string()));
+        }
+    }
+    out
+}
+
+/// Serves one QUIC connection of a joining datacenter: one stream with one request, within [`TIME`].
+pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
+    conn.set_max_concurrent_uni_streams(VarInt::from_u32(0));
+    conn.set_max_concurrent_bi_streams(VarInt::from_u32(1));
+    let from = conn.remote_address().ip().to_canonical();
+    let _permit = match service.admits(from) {
+        Ok(permit) => permit,
+        Err(why) => return conn.close(VarInt::from_u32(why.code()), why.text().as_bytes()),
+    };
+    let work = async {
+        let request = async {
+            let (send, mut recv) = conn.accept_bi().await.ok()?;
+            Some((send, recv.read_to_end(MAX_REQUEST).await.ok()?))
+        };
+        let (mut send, bytes) = tokio::time::timeout(SAY, request).await.ok()??;
+        let reply = service.answer(from, &bytes).await;
+        send.write_all(&reply.encode_to_vec()).await.ok()?;
+        send.finish().ok()?;
+        // Wait until the response has arrived.
+        let _ = send.stopped().await;
+        Some(())
+    };
+    let done = tokio::time::timeout(TIME, work).await;
+    if !matches!(done, Ok(Some(()))) {
+        service.failed(from);
+    }
+    conn.close(VarInt::from_u32(DONE), b"");
+}
+
+/// Serves a request over TLS and TCP. Each message is preceded by its length (4 bytes, big endian).
+pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
+    service: Arc<JoinService>,
+    mut stream: S,
+    from: SocketAddr,
+) {
+    let from = from.ip().to_canonical();
+    let _permit = match service.admits(from) {
+        Ok(permit) => permit,
+        Err(why) => {
+            let busy = JoinReply::refused(Refusal::Busy, why.text());
+            let _ = tokio::time::timeout(SAY, write_message(&mut stream, &busy.encode_to_vec())).await;
+            return;
+        }
+    };
+    let work = async {
+        let request = read_message(&mut stream, MAX_REQUEST);
+        let bytes = tokio::time::timeout(SAY, request).await.ok()?.ok()?;
+        let reply = service.answer(from, &bytes).await;
+        write_message(&mut stream, &reply.encode_to_vec()).await.ok()?;
+        stream.shutdown().await.ok()
+    };
+    let done = tokio::time::timeout(TIME, work).await;
+    if !matches!(done, Ok(Some(()))) {
+        service.failed(from);
+    }
+}
+
+/// Reads a message with its length.
+pub(super) async fn read_message<S: AsyncRead + Unpin>(stream: &mut S, limit: usize) -> std::io::Result<Vec<u8>> {
+    let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
+    if length > limit {
+        return Err(std::io::Error::other("the message is too long"));
+    }
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+/// Writes a message with its length.
+pub(super) async fn write_message<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> std::io::Result<()> {
+    let length = u32::try_from(bytes.len()).map_err(std::io::Error::other)?;
+    stream.write_u32(length).await?;
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::federation::v1::{Gateway, GatewayRecord, SiteState};
+
+    use super::*;
+
+    #[test]
+    fn too_many_requests_at_once_are_no_fault_of_the_address() {
+        let at_once = Semaphore::new(1);
+        assert_eq!(permit(&at_once, false).err(), Some(Throttled::Address));
+        let first = permit(&at_once, true);
+        assert!(first.is_ok());
+        assert_eq!(permit(&at_once, true).err(), Some(Throttled::Gateway));
+    }
+
+    #[test]
+    fn a_new_gateway_learns_addresses_of_many_datacenters_linked_ones_first() {
+        let site = |datacenter: &str, state: SiteState, count: usize| {
+            let addresses = (1..=count).map(|n| format!("{datacenter}-{n}:443")).collect();
+            let gateways = vec![Gateway { name: "g".into(), addresses }];
+            let site = GatewayRecord { datacenter: datacenter.into(), gateways, ..GatewayRecord::default() };
+            SiteStatus { site: Some(site), state: state.into(), ..SiteStatus::default() }
+        };
+        let sites = [
+            SiteStatus { local: true, ..site("own", SiteState::Linked, 3) },
+            site("z", SiteState::Linked, 2),
+            site("y", SiteState::Linked, 1),
+            site("a", SiteState::Unreachable, 20),
+            site("b", SiteState::Unreachable, 1),
+        ];
+        let found = addresses_of_others(&sites);
+        assert_eq!(found.len(), token::MAX_ADDRESSES);
+        assert_eq!(found[..6], ["z-1:443", "y-1:443", "z-2:443", "a-1:443", "b-1:443", "a-2:443"]);
+    }
+}

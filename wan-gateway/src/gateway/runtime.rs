@@ -1,0 +1,430 @@
+#![allow(clippy::disallowed_methods, reason = "starts and stops the gateway's tasks")]
+//! Starts and stops a gateway.
+
+mod acceptor;
+mod directory_service;
+mod packet_forwarding;
+mod sibling_service;
+mod sibling_watcher;
+mod start;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use causeway_certs::authority::{Authority, CurrentAuthority};
+use causeway_certs::dial::Dialer;
+use causeway_certs::material::Material;
+use causeway_certs::tasks::Tasks;
+use causeway_proto::door::{Door, Request};
+use causeway_proto::federation::v1::directory_server::DirectoryServer;
+use causeway_proto::federation::v1::{GatewayRecord, SiteState, SiteStatus};
+use causeway_proto::member::Members;
+use causeway_proto::meta::Meta;
+use causeway_proto::method::{self, EXAMINE, Kind, RENEW, SITES};
+use causeway_proto::rejection;
+use futures::future::BoxFuture;
+use quinn::{Endpoint, VarInt};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use self::directory_service::{DirectoryService, Examiner, MAX_EXAMINATIONS};
+use self::packet_forwarding::Tunnels;
+use self::sibling_service::SiblingService;
+use self::sibling_watcher::SiblingWatcher;
+use super::control::event_loop::Command;
+use super::{Dependencies, Extras, StartError};
+use crate::calls::credentials;
+use crate::calls::routes::Routes;
+use crate::calls::siblings::client::Routed;
+use crate::calls::siblings::{self, is_from_sibling};
+use crate::calls::tunnel::connections::Flows;
+use crate::calls::views::multiplexer::ViewMultiplexer;
+use crate::config::Config;
+use crate::diagnostics::doctor::Finding;
+use crate::diagnostics::history::History;
+use crate::directory::Anomalies;
+use crate::federation::join::service::JoinService;
+use crate::federation::join::{CreateError, CreatedToken, Purpose, Secret};
+use crate::federation::membership::persistence::RemovedDatacenters;
+use crate::federation::membership::{GatewayError, Readmission, RemoveError};
+use crate::federation::renewal::Renewal;
+use crate::transport::CloseCode;
+use crate::transport::happy_eyeballs::race::Dialler;
+
+/// Time for calls in flight to finish when the gateway stops.
+const DRAIN: Duration = Duration::from_millis(600);
+/// Time to send the last packets.
+const FAREWELL: Duration = Duration::from_millis(300);
+
+/// A running gateway.
+#[derive(Debug)]
+pub struct Gateway {
+    config: Arc<Config>,
+    routes: Arc<ArcSwap<Routes>>,
+    /// Datacenters that receive ACL tokens themselves, since their release takes no derived ones.
+    secrets: Arc<ArcSwap<BTreeSet<String>>>,
+    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    history: watch::Receiver<History>,
+    anomalies: Arc<ArcSwap<Anomalies>>,
+    endpoint: Endpoint,
+    local_addr: SocketAddr,
+    advertised: Arc<ArcSwap<Vec<String>>>,
+    commands: mpsc::Sender<Command>,
+    tasks: Tasks,
+    stop: CancellationToken,
+    join: Option<Arc<JoinService>>,
+    removals: Arc<RemovedDatacenters>,
+    authority: Option<CurrentAuthority>,
+    renewal: Renewal,
+    dialler: Dialler,
+    material: Arc<Material>,
+    views: ViewMultiplexer,
+    flows: Flows,
+    listeners: Listeners,
+}
+
+/// What accepts connections at the gateway's address.
+#[derive(Debug)]
+struct Listeners {
+    /// Closes the TCP port.
+    tcp: CancellationToken,
+    colleagues: Tunnels,
+}
+
+impl Gateway {
+    /// Opens the sockets and starts to dial and accept. `stop` ends everything at once; [`Gateway::stop`] shuts down gracefully.
+    pub async fn start(
+        config: Config,
+        dependencies: Dependencies,
+        stop: CancellationToken,
+    ) -> Result<Self, StartError> {
+        Self::start_issuing(config, dependencies, None, stop).await
+    }
+
+    /// Starts a gateway at which new datacenters can join: with an authority it creates join tokens ([`Gateway::create_token`]) and signs
+    /// the keys of those that redeem one.
+    pub async fn start_issuing(
+        config: Config,
+        dependencies: Dependencies,
+        authority: Option<Arc<Authority>>,
+        stop: CancellationToken,
+    ) -> Result<Self, StartError> {
+        Self::start_with(config, dependencies, Extras { authority, ..Extras::default() }, stop).await
+    }
+
+    /// Starts a gateway that shares state with the other gateways of its datacenter.
+    ///
+    /// Boxed, so that the future is compiled with this crate and not with each program that starts a gateway.
+    pub fn start_with(
+        config: Config,
+        dependencies: Dependencies,
+        extras: Extras,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let gateway = Self::open(config, dependencies, extras, stop).await?;
+            if let Some(join) = &gateway.join {
+                gateway.tasks.spawn(Arc::clone(join).expire_unused(gateway.stop.clone()));
+            }
+            Ok(gateway)
+        })
+    }
+
+    /// Starts to use the links and the records of the other gateways among these members, each of which serves [`Gateway::door`] at its
+    /// `gateway.lan_port`.
+    pub fn use_siblings(&self, members: watch::Receiver<Members>) {
+        let watcher = SiblingWatcher {
+            config: Arc::clone(&self.config),
+            dialer: Dialer::new(Some(Arc::clone(&self.material)), &self.config.datacenter, &self.config.domain),
+            commands: self.commands.clone(),
+            context: self.dialler.context.clone(),
+        };
+        self.tasks.spawn(watcher.run(members));
+    }
+
+    /// The door for this datacenter's servers and other gateways: takes calls with the header `causeway-dc` for other datacenters, and those
+    /// of `Directory`.
+    pub fn door(&self) -> Door {
+        let removed = self.removals.removed();
+        let remote =
+            remote_door(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
+        let (views, flows) = (self.views.clone(), self.flows.clone());
+        let config = Arc::clone(&self.config);
+        let directory = DirectoryServer::new(DirectoryService {
+            sites: self.sites.clone(),
+            history: self.history.clone(),
+            gateway: config.node_name.clone(),
+            renewal: self.renewal.clone(),
+            examiner: self.examiner(),
+            examinations: Arc::new(Semaphore::new(MAX_EXAMINATIONS)),
+        });
+        let sibling_service = Arc::new(SiblingService {
+            config: Arc::clone(&config),
+            routes: Arc::clone(&self.routes),
+            history: self.history.clone(),
+            commands: self.commands.clone(),
+            context: self.dialler.context.clone(),
+        });
+        Door::from_fn(move |request: Request| {
+            let sibling_service = Arc::clone(&sibling_service);
+            let (remote, views, flows, config) = (remote.clone(), views.clone(), flows.clone(), Arc::clone(&config));
+            let mut directory = directory.clone();
+            async move {
+                if request.uri().path() == causeway_proto::tunnel::OPEN {
+                    return Ok(flows.call(request).await);
+                }
+                if matches!(request.uri().path(), causeway_proto::tunnel::ATTACH | causeway_proto::tunnel::TAKE) {
+                    return flows.end_here(request).await;
+                }
+                if SiblingService::serves(request.uri().path()) {
+                    return Ok(Box::pin(sibling_service.call(request)).await);
+                }
+                // A sibling shares its view itself. If it joined one here that we follow through it, each would wait for the other.
+                let is_view = method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream);
+                if is_view && !is_from_sibling(request.headers(), &config.datacenter) {
+                    return Ok(Box::pin(views.call(request)).await);
+                }
+                if is_for_directory(&request, &config.datacenter) {
+                    return match tower::Service::call(&mut directory, request).await {
+                        Ok(response) => Ok(response),
+                        Err(never) => match never {},
+                    };
+                }
+                remote.call(request).await
+            }
+        })
+    }
+
+    /// All known datacenters, our own first; updated after changes and once a second.
+    pub fn sites(&self) -> watch::Receiver<Arc<Vec<SiteStatus>>> {
+        self.sites.clone()
+    }
+
+    /// Whether another datacenter of this name is in the federation, linked or not.
+    pub fn knows(&self, datacenter: &str) -> bool {
+        let named = |site: &GatewayRecord| site.datacenter.eq_ignore_ascii_case(datacenter);
+        let there = |status: &SiteStatus| !status.local && status.state() != SiteState::Left;
+        let sites = self.sites.borrow();
+        sites.iter().any(|status| there(status) && status.site.as_ref().is_some_and(named))
+            && !self.removals.removed().load().contains(&datacenter.to_ascii_lowercase())
+    }
+
+    /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from gossip, a redeemed token or a removal.
+    pub async fn remembers(&self, datacenter: &str) -> bool {
+        let datacenter = datacenter.to_ascii_lowercase();
+        let named = |status: &SiteStatus| status.site.as_ref().is_some_and(|site| site.datacenter == datacenter);
+        if self.sites.borrow().iter().any(named) || self.removals.remembers(&datacenter) {
+            return true;
+        }
+        match &self.join {
+            Some(join) => join.has_certified(&datacenter).await,
+            None => false,
+        }
+    }
+
+    /// Earliest issue time of certificates that are accepted from a readmitted datacenter, in Unix seconds; `None`: no limit.
+    pub fn readmitted(&self, datacenter: &str) -> Option<u64> {
+        self.material.readmitted(&datacenter.to_ascii_lowercase())
+    }
+
+    /// Whether this gateway issues certificates with the authority of this certificate (DER).
+    pub fn signs_with(&self, authority: &[u8]) -> bool {
+        self.authority.as_ref().is_some_and(|own| own.load().der() == authority)
+    }
+
+    /// Replaces the authority that issues certificates, and signs removals of datacenters anew. Without effect where the gateway started
+    /// without an authority.
+    pub fn set_authority(&self, new: Arc<Authority>) {
+        let Some(authority) = &self.authority else { return };
+        if authority.load().der() != new.der() {
+            tracing::info!("the gateway has another certificate authority");
+        }
+        authority.store(new);
+        let removals = Arc::clone(&self.removals);
+        self.tasks.spawn_blocking(move || removals.renew_signatures());
+    }
+
+    /// Creates a token with which machines of a datacenter get certificates. `addresses`: addresses to dial; empty: the advertised ones.
+    /// `tokens`: ACL tokens that the datacenter receives with its certificates.
+    pub fn create_token(
+        &self,
+        datacenter: String,
+        purpose: Purpose,
+        lifetime: Duration,
+        addresses: Vec<String>,
+        tokens: Vec<Secret>,
+    ) -> impl Future<Output = Result<CreatedToken, CreateError>> + Send + 'static {
+        let join = self.join.clone();
+        async move {
+            let Some(join) = join else { return Err(CreateError::NoAuthority) };
+            join.create(&datacenter, purpose, lifetime, addresses, &tokens).await
+        }
+    }
+
+    /// Removes a datacenter from the federation: its certificates are refused, its links closed, and calls are routed neither to it nor
+    /// through it. Holds for every gateway of every datacenter if this one has the authority's key (`true`), else for this gateway
+    /// (`false`). Saved on disk.
+    pub async fn remove(&self, datacenter: String) -> Result<bool, RemoveError> {
+        self.set_removed(datacenter, None).await
+    }
+
+    /// Takes the removal of a datacenter back, with the same reach as [`Gateway::remove`].
+    pub async fn readmit(&self, datacenter: String, readmission: Readmission) -> Result<bool, RemoveError> {
+        self.set_removed(datacenter, Some(readmission)).await
+    }
+
+    async fn set_removed(&self, datacenter: String, readmission: Option<Readmission>) -> Result<bool, RemoveError> {
+        let datacenter = causeway_proto::name::own_datacenter(&datacenter)?;
+        if datacenter == self.config.datacenter {
+            return Err(RemoveError::Own(datacenter));
+        }
+        let mut known = self.sites.borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter);
+        // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
+        if let (false, None, Some(join)) = (known, readmission, &self.join) {
+            known = join.has_certified(&datacenter).await;
+        }
+        let removals = Arc::clone(&self.removals);
+        let set = tokio::task::spawn_blocking(move || removals.set(&datacenter, readmission, known)).await;
+        set.unwrap_or_else(|dead| Err(RemoveError::Disk(dead.to_string())))
+    }
+
+    /// Removes the record of another gateway of our datacenter, which is gone, at every gateway of every datacenter.
+    pub async fn remove_gateway(&self, name: String) -> Result<(), GatewayError> {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        self.commands.send(Command::RemoveGateway { name, done }).await.map_err(|_| GatewayError::Stopping)?;
+        wait.await.unwrap_or(Err(GatewayError::Stopping))
+    }
+
+    /// Checks the requirements of links to all known datacenters, or to one, from this end and, over existing links, from the other.
+    /// Changes nothing.
+    pub async fn doctor(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
+        self.examiner().examine(datacenter).await
+    }
+
+    fn examiner(&self) -> Examiner {
+        Examiner {
+            config: Arc::clone(&self.config),
+            dialler: self.dialler.clone(),
+            material: Arc::clone(&self.material),
+            sites: self.sites.clone(),
+            anomalies: Arc::clone(&self.anomalies),
+            removals: Arc::clone(&self.removals),
+            commands: self.commands.clone(),
+        }
+    }
+
+    /// Changes the directory for qlog traces of QUIC connections, one file each; `None`: no traces. Existing links are replaced, so that
+    /// they are traced too; calls in flight finish on the old ones.
+    pub fn set_qlog(&self, dir: Option<PathBuf>) {
+        self.dialler.qlog.set(dir);
+    }
+
+    /// Announces new addresses (`host:port`) for other datacenters to dial. Existing links stay.
+    pub async fn move_to(&self, addresses: Vec<String>) {
+        if **self.advertised.load() != addresses {
+            self.advertised.store(Arc::new(addresses));
+            // Fails when the gateway stops.
+            let _ = self.commands.send(Command::Moved).await;
+        }
+    }
+
+    /// The addresses (`host:port`) that this gateway announces now. A change is followed by an update of [`Gateway::sites`].
+    pub fn advertised(&self) -> Vec<String> {
+        self.advertised.load().to_vec()
+    }
+
+    /// Node name.
+    pub fn node_name(&self) -> &str {
+        &self.config.node_name
+    }
+
+    /// Address of the UDP socket; TCP has the same.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local_addr
+    }
+
+    /// Where other gateways share this one's address: closes the TCP port, so that the health checks of a load balancer fail, and returns
+    /// `true`. Links go on, and so does forwarding for the others, until this gateway is stopped.
+    pub fn fail_health_checks(&self) -> bool {
+        let is_shared = self.config.listen.is_some() && self.listeners.colleagues.any();
+        if is_shared {
+            self.listeners.tcp.cancel();
+        }
+        is_shared
+    }
+
+    /// Announces that this gateway leaves for good (if it is the last one, that the datacenter leaves), and stops.
+    pub async fn leave(&self) {
+        self.end(true).await;
+    }
+
+    /// Stops within a second: asks the other datacenters for no new calls, lets those in flight finish for a moment, closes the links.
+    pub async fn stop(&self) {
+        self.end(false).await;
+    }
+
+    async fn end(&self, leave: bool) {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        if self.commands.send(Command::Drain { leave, done }).await.is_ok() {
+            let _ = tokio::time::timeout(DRAIN, wait).await;
+        }
+        self.stop.cancel();
+        self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+        self.tasks.close();
+        let _ = tokio::time::timeout(FAREWELL, async {
+            self.tasks.wait().await;
+            self.endpoint.wait_idle().await;
+        })
+        .await;
+    }
+}
+
+/// Whether the gateway itself answers this call of our servers.
+fn is_for_directory(request: &Request, own: &str) -> bool {
+    match request.uri().path() {
+        EXAMINE => true,
+        RENEW | SITES => Meta::read(request.headers()).datacenter.is_none_or(|datacenter| datacenter == own),
+        _ => false,
+    }
+}
+
+/// The door for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived, unless a
+/// sibling takes the call and derives its token.
+fn remote_door(
+    routes: Arc<ArcSwap<Routes>>,
+    config: Arc<Config>,
+    secrets: Arc<ArcSwap<BTreeSet<String>>>,
+    removed: Arc<ArcSwap<BTreeSet<String>>>,
+) -> Door {
+    Door::from_fn(move |request: Request| {
+        let removed = removed.load();
+        let is_removed = !removed.is_empty()
+            && Meta::read(request.headers()).datacenter.is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
+        let (routes, config, secrets) = (Arc::clone(&routes), Arc::clone(&config), Arc::clone(&secrets));
+        async move {
+            if is_removed {
+                return Ok(rejection::removed().into_http());
+            }
+            let limit = config.limits.request_bytes;
+            let siblings_for = |datacenter: &str| routes.load().siblings(datacenter).to_vec();
+            let routed = Box::pin(siblings::client::call(siblings_for, &config.datacenter, limit, request));
+            let mut request = match routed.await {
+                Routed::Answered(response) => return Ok(response),
+                Routed::Unsent(request) => request,
+            };
+            credentials::derive(request.headers_mut(), &secrets.load());
+            Ok(Box::pin(crate::calls::forward::call(&routes, &config.datacenter, limit, request)).await)
+        }
+    })
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+    }
+}

@@ -1,0 +1,192 @@
+#![allow(clippy::disallowed_methods, reason = "reads the clock, waits for the far ends")]
+//! Serves `Directory` to the servers of our own datacenter: known datacenters, connectivity checks, renewed certificates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use arc_swap::ArcSwap;
+use causeway_certs::material::Material;
+use causeway_proto::federation::v1::directory_server::Directory;
+use causeway_proto::federation::v1::{
+    self as wire, ExamineReply, ExamineRequest, RenewReply, RenewRequest, SiteStatus, SitesReply, SitesRequest,
+};
+use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::rejection::Reason;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tonic::{Request, Response, Status};
+
+use crate::config::Config;
+use crate::diagnostics::doctor::probes::Doctor;
+use crate::diagnostics::doctor::{CheckResult, Finding};
+use crate::diagnostics::history::History;
+use crate::directory::{self, Anomalies};
+use crate::federation::membership::persistence::RemovedDatacenters;
+use crate::federation::renewal::Renewal;
+use crate::gateway::control::event_loop::Command;
+use crate::transport::happy_eyeballs::race::Dialler;
+
+/// Time for the checks of another gateway.
+const FAR_END: Duration = Duration::from_secs(12);
+/// Concurrent checks for servers.
+pub(super) const MAX_EXAMINATIONS: usize = 2;
+
+/// Checks the requirements of links from both ends.
+#[derive(Debug, Clone)]
+pub(super) struct Examiner {
+    pub(super) config: Arc<Config>,
+    pub(super) dialler: Dialler,
+    pub(super) material: Arc<Material>,
+    pub(super) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) anomalies: Arc<ArcSwap<Anomalies>>,
+    pub(super) removals: Arc<RemovedDatacenters>,
+    pub(super) commands: mpsc::Sender<Command>,
+}
+
+impl Examiner {
+    /// Checks from here and, over existing links, from the other ends.
+    pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
+        let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
+        let sites = self.sites.borrow().clone();
+        let named = |s: &SiteStatus| s.site.as_ref().map(|s| s.datacenter.clone());
+        let wanted = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
+        let others: Vec<String> = sites.iter().filter(|s| !s.local).filter_map(named).filter(wanted).collect();
+        let doctor = Doctor {
+            config: Arc::clone(&self.config),
+            dialler: self.dialler.clone(),
+            material: Arc::clone(&self.material),
+            sites: self.sites.clone(),
+            anomalies: self.anomalies.load_full(),
+            removed: self.removals.removed().load_full(),
+            met: self.met().await,
+        };
+        let far = futures::future::join_all(others.iter().map(|dc| self.far_end(dc)));
+        let (here, there) = tokio::join!(Box::pin(doctor.examine(datacenter.clone())), far);
+        let mut found = here?;
+        found.extend(there.into_iter().flatten());
+        Ok(found)
+    }
+
+    /// Addresses with which links were established, by datacenter; empty while the gateway stops.
+    async fn met(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        let ask = async {
+            self.commands.send(Command::Met { done }).await.ok()?;
+            wait.await.ok()
+        };
+        tokio::time::timeout(FAR_END, ask).await.ok().flatten().unwrap_or_default()
+    }
+
+    /// Findings of a gateway of that datacenter.
+    async fn far_end(&self, datacenter: &str) -> Vec<Finding> {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        let command = Command::Examine { datacenter: datacenter.to_owned(), done };
+        let report = match self.commands.send(command).await {
+            Ok(()) => tokio::time::timeout(FAR_END, wait).await,
+            Err(_) => return Vec::new(),
+        };
+        let own = &self.config.datacenter;
+        let why = match report {
+            Ok(Ok(report)) => match report.findings(datacenter) {
+                Ok(found) => return found,
+                Err(why) => why,
+            },
+            Ok(Err(_)) => "no link to ask it over".to_owned(),
+            Err(_) => format!(
+                "its gateway did not answer within {} s: it hangs, or is of an older release",
+                FAR_END.as_secs()
+            ),
+        };
+        let advice = format!("in {datacenter}: causeway federation doctor {own}");
+        vec![Finding {
+            at: datacenter.to_owned(),
+            verdict: CheckResult::Skip,
+            check: "far end",
+            subject: own.clone(),
+            found: why,
+            advice,
+        }]
+    }
+}
+
+/// The gRPC service `Directory`.
+pub(super) struct DirectoryService {
+    pub(super) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) history: watch::Receiver<History>,
+    pub(super) gateway: String,
+    pub(super) renewal: Renewal,
+    pub(super) examiner: Examiner,
+    pub(super) examinations: Arc<Semaphore>,
+}
+
+fn answer(index: u64, reply: SitesReply) -> Response<SitesReply> {
+    AnswerMeta { index, known_leader: true, last_contact: Duration::ZERO, filtered: false }.response(reply)
+}
+
+impl DirectoryService {
+    /// All datacenters with their links and the last changes; a blocking query if the request has an index.
+    async fn links(&self, meta: &Meta, changes: usize) -> Response<SitesReply> {
+        let mut history = self.history.clone();
+        if meta.min_index > 0 {
+            // Each gateway has indexes of its own, so a client with a higher one waits only for the next change.
+            let current = history.borrow().index();
+            let known = if meta.await_higher { meta.min_index.min(current) } else { meta.min_index };
+            let news = history.wait_for(|history| history.index() != known);
+            // On timeout the current state is sent, with current round trip times.
+            let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
+        }
+        let (index, (changes, changes_since_ms)) = {
+            let history = history.borrow();
+            (history.index(), history.changes(changes))
+        };
+        // Read after the index, so that the data is never older than it.
+        let sites = self.sites.borrow().as_ref().clone();
+        answer(index, SitesReply { sites, gateway: self.gateway.clone(), changes, changes_since_ms })
+    }
+}
+
+#[tonic::async_trait]
+impl Directory for DirectoryService {
+    async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineReply>, Status> {
+        let Ok(_turn) = self.examinations.try_acquire() else {
+            return Err(Reason::Overloaded.status("the gateway looks already; ask again in a few seconds"));
+        };
+        let datacenter = Some(request.into_inner().datacenter).filter(|name| !name.is_empty());
+        let tell = |f: Finding| wire::Finding {
+            at: f.at,
+            result: f.verdict.as_str().to_owned(),
+            check: f.check.to_owned(),
+            subject: f.subject,
+            found: f.found,
+            advice: f.advice,
+        };
+        Ok(Response::new(match Box::pin(self.examiner.examine(datacenter)).await {
+            Ok(found) => ExamineReply { findings: found.into_iter().map(tell).collect(), unknown: String::new() },
+            Err(unknown) => ExamineReply { findings: Vec::new(), unknown },
+        }))
+    }
+
+    async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
+        self.renewal.renew(request.get_ref(), SystemTime::now()).map(Response::new)
+    }
+
+    async fn sites(&self, request: Request<SitesRequest>) -> Result<Response<SitesReply>, Status> {
+        let meta = Meta::read(request.metadata().as_ref());
+        if request.get_ref().links {
+            return Ok(self.links(&meta, request.get_ref().changes as usize).await);
+        }
+        let mut seen = self.sites.clone();
+        if meta.min_index > 0 {
+            let news = seen.wait_for(|sites| directory::index(sites) != meta.min_index);
+            // On timeout the current state is sent, with current round trip times.
+            let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
+        }
+        let mut sites = seen.borrow().as_ref().clone();
+        let index = directory::index(&sites);
+        for site in &mut sites {
+            site.links.clear();
+        }
+        Ok(answer(index, SitesReply { sites, gateway: self.gateway.clone(), ..SitesReply::default() }))
+    }
+}

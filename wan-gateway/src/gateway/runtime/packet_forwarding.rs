@@ -1,0 +1,135 @@
+#![allow(clippy::disallowed_methods, reason = "dials the other gateways, and waits between dials")]
+//! Keeps a tunnel to each gateway of our datacenter that shares an address with this one.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use causeway_proto::backoff;
+use causeway_proto::member::{Member, Members};
+use quinn::Connection;
+use quinn::crypto::rustls::QuicClientConfig;
+use tokio::sync::watch;
+use tokio_util::sync::DropGuard;
+
+use crate::transport::happy_eyeballs::race::TcpContext;
+use crate::transport::quic;
+use crate::transport::quic::lan::forwarder::Lan;
+use crate::transport::quic::server_id::ServerId;
+use crate::transport::tls::Tls;
+
+/// Timeout for a dial, and for the name that the dialling gateway sends first.
+const TIME: Duration = Duration::from_secs(3);
+/// Shortest and longest pause between failed dials.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Longest node name, in bytes.
+const MAX_NAME: usize = 256;
+
+/// Tunnels to the gateways that share an address with this one.
+#[derive(Clone, Debug)]
+pub(super) struct Tunnels {
+    pub(super) own: Arc<str>,
+    pub(super) datacenter: Arc<str>,
+    /// Addresses for other datacenters to dial.
+    pub(super) advertised: Arc<ArcSwap<Vec<String>>>,
+    pub(super) endpoint: quinn::Endpoint,
+    pub(super) tls: Tls,
+    pub(super) context: TcpContext,
+    pub(super) lan: Lan,
+    pub(super) members: watch::Receiver<Members>,
+}
+
+impl Tunnels {
+    /// LAN address for links of this gateway, if it is alive and shares an address with us.
+    pub(super) fn address(&self, name: &str) -> Option<SocketAddr> {
+        self.members.borrow().iter().find(|m| m.name == name).and_then(|m| self.sharing(m))
+    }
+
+    /// Whether another gateway shares an address with us.
+    pub(super) fn any(&self) -> bool {
+        self.members.borrow().iter().any(|m| self.sharing(m).is_some())
+    }
+
+    fn sharing(&self, member: &Member) -> Option<SocketAddr> {
+        let shares = member.gateway_wan().any(|address| self.advertised.load().iter().any(|ours| ours == address));
+        member.gateway_links().filter(|_| shares && member.is_alive() && member.name != *self.own)
+    }
+
+    /// Dials the gateways with greater names until stopped; the others dial us.
+    pub(super) async fn run(mut self) {
+        let mut tunnels: BTreeMap<String, (SocketAddr, DropGuard)> = BTreeMap::new();
+        loop {
+            let members = Arc::clone(&self.members.borrow_and_update());
+            let wanted = members.iter().filter(|m| *m.name > *self.own);
+            let wanted: BTreeMap<&str, SocketAddr> =
+                wanted.filter_map(|m| Some((m.name.as_str(), self.sharing(m)?))).collect();
+            tunnels.retain(|name, (addr, _)| wanted.get(name.as_str()) == Some(addr));
+            for (name, addr) in wanted {
+                tunnels.entry(name.to_owned()).or_insert_with(|| {
+                    let stop = self.context.stop.child_token();
+                    let (this, name, until) = (self.clone(), name.to_owned(), stop.clone());
+                    self.context
+                        .tasks
+                        .spawn(async move { until.run_until_cancelled(this.maintain(&name, addr)).await });
+                    (addr, stop.drop_guard())
+                });
+            }
+            tokio::select! {
+                () = self.context.stop.cancelled() => return,
+                changed = self.members.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn maintain(&self, name: &str, addr: SocketAddr) {
+        let mut failures = 0;
+        loop {
+            match tokio::time::timeout(TIME, Box::pin(self.dial(addr))).await {
+                Ok(Ok(conn)) => {
+                    tracing::info!(gateway = name, %addr, "forwarding packets for a gateway behind the same address");
+                    failures = 0;
+                    self.lan.run(ServerId::of(name), &conn).await;
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(gateway = name, %addr, error, "cannot open a tunnel to a gateway behind the same address")
+                }
+                Err(_) => {
+                    tracing::debug!(gateway = name, %addr, "opening a tunnel to a gateway behind the same address timed out")
+                }
+            }
+            failures += 1;
+            tokio::time::sleep(backoff::pause(PAUSE_MIN, PAUSE_MAX, failures, rand::random())).await;
+        }
+    }
+
+    async fn dial(&self, addr: SocketAddr) -> Result<Connection, String> {
+        let crypto = QuicClientConfig::try_from(self.tls.lan_client(&self.datacenter)).map_err(|e| e.to_string())?;
+        let mut client = quinn::ClientConfig::new(Arc::new(crypto));
+        client.transport_config(quic::endpoint::connection(&self.context.settings, None));
+        let name = format!("gateway.{}.{}", self.datacenter, self.context.settings.domain);
+        let connecting = self.endpoint.connect_with(client, addr, &name).map_err(|e| e.to_string())?;
+        let conn = connecting.await.map_err(|e| e.to_string())?;
+        let mut say = conn.open_uni().await.map_err(|e| e.to_string())?;
+        say.write_all(self.own.as_bytes()).await.map_err(|e| e.to_string())?;
+        say.finish().map_err(|e| e.to_string())?;
+        Ok(conn)
+    }
+
+    /// Accepts a tunnel: the dialling gateway must be of our datacenter, and sends its name first.
+    pub(super) async fn accepted(&self, conn: Connection) {
+        let chain = crate::transport::connection::chain(&conn);
+        if self.tls.datacenter_of(&self.tls.identities(&chain)).as_deref() != Some(&*self.datacenter) {
+            metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
+            return;
+        }
+        let name = async { conn.accept_uni().await.ok()?.read_to_end(MAX_NAME).await.ok() };
+        let Ok(Some(name)) = tokio::time::timeout(TIME, name).await else { return };
+        let Ok(name) = String::from_utf8(name) else { return };
+        if causeway_proto::name::node(&name).is_ok() {
+            self.lan.run(ServerId::of(&name), &conn).await;
+        }
+    }
+}

@@ -1,0 +1,154 @@
+#![allow(clippy::disallowed_methods, reason = "queries the other gateways, and waits between queries")]
+//! Follows the report of each sibling by blocking queries, and passes it to the control loop.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_certs::dial::Dialer;
+use causeway_proto::backoff;
+use causeway_proto::door::{Door, MAX_MESSAGE, Request};
+use causeway_proto::federation::v1::SitesRequest;
+use causeway_proto::federation::v1::directory_client::DirectoryClient;
+use causeway_proto::member::Members;
+use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_proto::peer::Role;
+use causeway_proto::rejection::Reason;
+use http::{HeaderValue, Method, Uri};
+use http_body_util::{BodyExt, Limited};
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::DropGuard;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::calls::siblings::Sibling;
+use crate::config::Config;
+use crate::gateway::control::event_loop::Command;
+use crate::gateway::control::sibling_report::{self, KNOWN_DIGEST, SiblingReport};
+use crate::transport::happy_eyeballs::race::TcpContext;
+
+/// Longest wait of a query, and thus the greatest age of round trip times.
+const WAIT: Duration = Duration::from_secs(5);
+/// Timeout of a query. The connection detects a dead sibling sooner.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// Pause between two queries. It doubles after each failure, up to [`PAUSE_MAX`].
+const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Failures in a row that are logged as a warning. Gossip reports a dead sibling before that, which ends the queries.
+const WARN_AT: u32 = 15;
+
+#[derive(Clone)]
+pub(super) struct SiblingWatcher {
+    pub(super) config: Arc<Config>,
+    /// Presents the certificate of this gateway.
+    pub(super) dialer: Dialer,
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) context: TcpContext,
+}
+
+/// What a query says about the previous response.
+#[derive(Clone, Copy, Default)]
+struct Known {
+    index: u64,
+    digest: u64,
+}
+
+impl SiblingWatcher {
+    /// Follows each sibling while it is alive, until the gateway stops.
+    pub(super) async fn run(self, mut members: watch::Receiver<Members>) {
+        let mut followed: BTreeMap<(String, SocketAddr), DropGuard> = BTreeMap::new();
+        loop {
+            let current = Arc::clone(&members.borrow_and_update());
+            let alive = current.iter().filter(|member| member.is_alive() && member.name != self.config.node_name);
+            let wanted: Vec<(String, SocketAddr)> =
+                alive.filter_map(|member| Some((member.name.clone(), member.gateway_addr()?))).collect();
+
+            followed.retain(|sibling, _| wanted.contains(sibling));
+            for (name, address) in wanted {
+                followed.entry((name.clone(), address)).or_insert_with(|| self.spawn(name, address));
+            }
+
+            tokio::select! {
+                () = self.context.stop.cancelled() => return,
+                changed = members.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Follows a sibling until the returned guard is dropped.
+    fn spawn(&self, name: String, address: SocketAddr) -> DropGuard {
+        let stop = self.context.stop.child_token();
+        let (watcher, until) = (self.clone(), stop.clone());
+        self.context
+            .tasks
+            .spawn(async move { until.run_until_cancelled(Box::pin(watcher.follow(name, address))).await });
+        stop.drop_guard()
+    }
+
+    async fn follow(&self, name: String, address: SocketAddr) {
+        let sibling = Sibling::new(&name, &self.config.datacenter, || self.dialer.separate(address, Role::Gateway));
+        let door = self.dialer.separate(address, Role::Gateway);
+        let (mut known, mut failures) = (Known::default(), 0_u32);
+        loop {
+            let answer = tokio::time::timeout(TIMEOUT, Box::pin(query(&door, known))).await;
+            let command = match answer.unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out"))) {
+                Ok((index, report)) => {
+                    (known, failures) = (Known { index, digest: report.digest }, 0);
+                    Command::SiblingReported(Arc::clone(&sibling), report)
+                }
+                Err(status) => {
+                    (known, failures) = (Known::default(), failures.saturating_add(1));
+                    let error = status.message().to_owned();
+                    if failures == WARN_AT {
+                        tracing::warn!(
+                            gateway = name,
+                            %address,
+                            error,
+                            "cannot use the links of another gateway of this datacenter; allow TCP to gateway.lan_port between the gateways"
+                        );
+                    }
+                    Command::SiblingFailed { name: name.clone(), error }
+                }
+            };
+
+            if self.commands.send(command).await.is_err() {
+                return;
+            }
+            let pause = if failures == 0 { PAUSE } else { backoff::pause(PAUSE, PAUSE_MAX, failures, rand::random()) };
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+/// Returns the next report of a sibling, with its index.
+async fn query(door: &Door, known: Known) -> Result<(u64, SiblingReport), Status> {
+    let meta = Meta { min_index: known.index, wait: Some(WAIT), ..Meta::default() };
+    let mut request = Request::new(Body::empty());
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static(sibling_report::PATH);
+    meta.write(request.headers_mut());
+    request.headers_mut().insert(KNOWN_DIGEST, HeaderValue::from(known.digest));
+
+    let response = door.call(request).await.map_err(|error| Reason::Unreachable.status(error.text))?;
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() == Code::Unimplemented => return query_earlier_release(door, &meta).await,
+        Some(status) => return Err(status),
+        None => {}
+    }
+
+    let index = AnswerMeta::read(response.headers()).index;
+    let body = Limited::new(response.into_body(), MAX_MESSAGE).collect().await;
+    let body = body.map_err(|error| Reason::Unreachable.status(error.to_string()))?.to_bytes();
+    let report = SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
+    Ok((index, report))
+}
+
+/// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers is all its own.
+async fn query_earlier_release(door: &Door, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
+    let mut client = DirectoryClient::new(door.clone()).max_decoding_message_size(MAX_MESSAGE);
+    let reply = client.sites(meta.request(SitesRequest { links: true, ..SitesRequest::default() })).await?;
+    let index = AnswerMeta::of(&reply).index;
+    Ok((index, SiblingReport { sites: reply.into_inner().sites, ..SiblingReport::default() }))
+}

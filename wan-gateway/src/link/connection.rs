@@ -1,0 +1,213 @@
+#![allow(clippy::disallowed_methods, reason = "runs connections, under deadlines")]
+//! Runs the connection of a link: receives gossip, answers probes, detects its end.
+
+pub(crate) mod handle;
+pub(crate) mod message;
+#[cfg(test)]
+mod recorded_tests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use causeway_proto::clock::unix_ms;
+use causeway_proto::federation::v1::GossipFrame;
+use prost::Message;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::mpsc;
+
+use self::handle::{Link, LinkEvent};
+use self::message::{DRAIN, EXAMINE, FLOWS, FRAME, Probe, Question, RENEW, REPORT, Report, decoded, encoded, tagged};
+use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
+use super::{ConnId, State};
+use crate::transport::happy_eyeballs::race::nobody_listens;
+use crate::transport::{CloseCode, DisconnectReason, ReceivedFrame};
+
+/// Timeout for reading or writing a gossip frame.
+const FRAME_TIME: Duration = Duration::from_secs(5);
+/// Largest gossip frame, in bytes.
+const MAX_FRAME: usize = 4 << 20;
+/// Bytes from which on a frame takes long to parse.
+const LONG_FRAME: usize = 32 << 10;
+/// Interval at which the UDP port of a silent peer is probed, and timeout for an answer.
+const PORT_PROBE_EVERY: Duration = Duration::from_millis(500);
+
+/// Does work on gossip. If it may take long, calls get another thread meanwhile.
+pub(crate) fn beside_calls<T>(may_be_long: bool, work: impl FnOnce() -> T) -> T {
+    if may_be_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
+}
+
+/// Runs a connection until it is closed: receives gossip, answers probes. `calls` serves its calls, and ends with it.
+pub(crate) async fn run(
+    link: Arc<Link>,
+    budget: Arc<PeerBudget>,
+    calls: impl Future<Output = DisconnectReason>,
+    events: mpsc::Sender<LinkEvent>,
+) {
+    let error = tokio::select! {
+        error = calls => error,
+        error = receive_frames(&link, &budget, &events) => error,
+        error = receive_datagrams(&link, &events) => error,
+        error = port_closed(&link) => error,
+    };
+    // Fails when the gateway stops.
+    let _ = events.send(LinkEvent::Closed(link.id, error)).await;
+}
+
+/// Completes once the link is silent and the peer's host reports the port closed: the gateway's process is gone. Otherwise calls would wait
+/// as long as for a network outage. If gateways share the address, the port may be that of another one, to which a load balancer still leads.
+async fn port_closed(link: &Link) -> DisconnectReason {
+    let mut state = link.watch();
+    loop {
+        // An error means that the link is closed.
+        let _ = state.wait_for(|s| matches!(s, State::Suspected | State::Lost)).await;
+        let Some(port) = link.conn.dialled_port() else { return std::future::pending().await };
+        let is_closed = !link.shares_address() && nobody_listens(port, PORT_PROBE_EVERY).await;
+        if is_closed && matches!(*state.borrow(), State::Suspected | State::Lost) {
+            link.close(CloseCode::Silent);
+            return DisconnectReason::gone(format!("no answer to probes, and nobody listens at {port}"));
+        }
+        tokio::time::sleep(PORT_PROBE_EVERY).await;
+    }
+}
+
+async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<LinkEvent>) -> DisconnectReason {
+    let mut wait = Duration::ZERO;
+    loop {
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        let (event, cost) = match link.conn.receive_message(MAX_FRAME, FRAME_TIME).await {
+            Ok(ReceivedFrame::Whole(bytes)) => {
+                link.traffic.gossip.received(bytes.len());
+                let event = beside_calls(bytes.len() >= LONG_FRAME, || parse_message(link.id, &bytes));
+                let records = match &event {
+                    Some(LinkEvent::Frame(_, frame)) => frame.sites.len() + frame.signed.len(),
+                    _ => 0,
+                };
+                (event, cost_of_frame(bytes.len(), records))
+            }
+            Ok(ReceivedFrame::TooLong) => (Some(LinkEvent::Refused(link.id, Bound::Frame)), MAX_FRAME),
+            Ok(ReceivedFrame::Broken) => (None, 0),
+            Err(closed) => return closed,
+        };
+        wait = budget.gossip(Instant::now(), cost);
+        if let Some(event) = event {
+            let _ = events.send(event).await;
+        }
+    }
+}
+
+/// Parses a message from a one-way stream; `None`: unknown, as a newer peer may send.
+fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
+    let (tag, body) = bytes.split_first()?;
+    match *tag {
+        FRAME => decoded(body).map(|frame| LinkEvent::Frame(id, frame)),
+        DRAIN => Some(LinkEvent::Drain(id)),
+        RENEW => Some(LinkEvent::Renew(id)),
+        EXAMINE => Question::decode(body).ok().map(|question| LinkEvent::Examine(id, question)),
+        REPORT => Report::decode(body).ok().map(|report| LinkEvent::Report(id, report)),
+        FLOWS => Some(LinkEvent::Flows(id)),
+        _ => None,
+    }
+}
+
+async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> DisconnectReason {
+    loop {
+        let bytes = match link.conn.read_datagram().await {
+            Ok(bytes) => bytes,
+            Err(error) => return error,
+        };
+        if let Some((&FRAME, body)) = bytes.split_first() {
+            link.traffic.gossip.received(bytes.len());
+            if let Some(frame) = decoded(body) {
+                // Dropped while the control loop is busy, as it may be on the network: the digests will show it.
+                let _ = events.try_send(LinkEvent::Frame(link.id, frame));
+            }
+            continue;
+        }
+        let Ok(probe) = Probe::decode(bytes) else { continue };
+        let event = if probe.reply {
+            link.probe_answered();
+            LinkEvent::Answered(link.id)
+        } else {
+            let reply = Probe { reply: true, ..Probe::default() };
+            link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
+            LinkEvent::Probed {
+                conn: link.id,
+                digest: probe.digest,
+                their_ms: probe.unix_ms,
+                our_ms: unix_ms(SystemTime::now()),
+            }
+        };
+        // Dropped while the control loop is busy; the next probe repeats it.
+        let _ = events.try_send(event);
+    }
+}
+
+/// Sends a message on a one-way stream; `heard`: waits for the acknowledgement.
+async fn send_message(link: Arc<Link>, bytes: Vec<u8>, heard: bool) {
+    link.traffic.gossip.sent(bytes.len());
+    let sent = tokio::time::timeout(FRAME_TIME, link.conn.send_message(bytes, heard)).await;
+    if !matches!(sent, Ok(Ok(()))) {
+        tracing::debug!(link = link.id, datacenter = link.datacenter, "cannot send gossip on a link");
+    }
+}
+
+/// Sends gossip frames reliably, in order.
+pub(crate) async fn send_gossip(link: Arc<Link>, frames: Vec<GossipFrame>) {
+    for frame in frames {
+        send_message(Arc::clone(&link), encoded(&frame), false).await;
+    }
+}
+
+/// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next probes show a loss. Larger ones, and all
+/// over TCP, go on a stream.
+pub(crate) async fn send_update(link: Arc<Link>, frame: GossipFrame) {
+    let bytes = encoded(&frame);
+    if link.conn.fits_datagram(bytes.len()) {
+        link.traffic.gossip.sent(bytes.len());
+        link.conn.send_datagram(Bytes::from(bytes));
+        metrics::counter!("causeway_gateway_gossip_frames_total", "as" => "datagram").increment(1);
+    } else {
+        metrics::counter!("causeway_gateway_gossip_frames_total", "as" => "stream").increment(1);
+        send_message(link, bytes, false).await;
+    }
+}
+
+/// Announces that we stop, after a last gossip frame; completes when the peer has acknowledged it.
+pub(crate) async fn drain(link: Arc<Link>, last: Option<GossipFrame>) {
+    if let Some(frame) = last {
+        send_message(Arc::clone(&link), encoded(&frame), true).await;
+    }
+    send_message(link, vec![DRAIN], true).await;
+}
+
+/// Asks the peer for no new calls on this link, since another one replaced it.
+pub(crate) async fn send_drain(link: Arc<Link>) {
+    send_message(link, vec![DRAIN], false).await;
+}
+
+/// Asks the peer, which dialled this link, to replace it.
+pub(crate) async fn ask_renewal(link: Arc<Link>) {
+    send_message(link, vec![RENEW], false).await;
+}
+
+/// Asks the peer, which dialled this link, to dial a connection for flows too.
+pub(crate) async fn ask_flows(link: Arc<Link>) {
+    send_message(link, vec![FLOWS], false).await;
+}
+
+/// Requests a connectivity check from the peer.
+pub(crate) async fn send_question(link: Arc<Link>, question: Question) {
+    send_message(link, tagged(EXAMINE, &question), false).await;
+}
+
+/// Sends the result of a connectivity check.
+pub(crate) async fn send_report(link: Arc<Link>, report: Report) {
+    send_message(link, tagged(REPORT, &report), false).await;
+}

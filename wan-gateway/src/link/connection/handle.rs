@@ -1,0 +1,228 @@
+#![allow(clippy::disallowed_methods, reason = "measures round trips, sends probes")]
+//! The handle to a link, and the events that links and dials report.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use causeway_proto::clock::unix_ms;
+use causeway_proto::federation::v1::GossipFrame;
+use prost::Message;
+use tokio::sync::{Notify, mpsc, watch};
+
+use super::message::{Probe, Question, Report};
+use crate::link::peer_limits::Bound;
+use crate::link::{ConnId, State};
+use crate::transport::connection::Transport;
+use crate::transport::happy_eyeballs::race::DialledTransport;
+use crate::transport::traffic::Traffic;
+use crate::transport::{CloseCode, DisconnectReason};
+
+/// Initial limit of concurrent calls from the peer. quinn allocates a table entry of some 90 bytes for each in advance.
+pub(crate) const USUAL_STREAMS: u32 = 1024;
+/// Cost of a hedged call, where each call earns 1: at most a tenth of all calls are sent twice, so that a busy datacenter is not
+/// overloaded.
+const PRICE: u64 = 10;
+/// Limit of saved credit: ten hedged calls at once.
+const CREDIT: u64 = 100;
+
+/// An established connection to a gateway of another datacenter.
+#[derive(Debug)]
+pub(crate) struct Link {
+    pub(crate) id: ConnId,
+    pub(crate) datacenter: String,
+    pub(crate) conn: Transport,
+    /// Our calls in flight.
+    pub(crate) busy: AtomicUsize,
+    /// Our calls in total.
+    pub(crate) calls: AtomicU64,
+    /// The peer's calls in flight.
+    pub(crate) serving: AtomicUsize,
+    /// The peer's clock minus ours, in milliseconds; `i64::MIN`: unknown.
+    skew_ms: AtomicI64,
+    /// Progress of acknowledgements at the last look.
+    pub(crate) acks: AtomicU64,
+    /// When the unanswered probe was sent, in microseconds since `start`, or 0; and the last measured round trip.
+    asked_us: AtomicU64,
+    sample_us: AtomicU64,
+    start: Instant,
+    /// Bytes sent and received.
+    pub(crate) traffic: Arc<Traffic>,
+    /// Notified when the link becomes doubtful.
+    pub(crate) doubted: Notify,
+    /// Progress of acknowledgements when it became doubtful; `u64::MAX`: it is not.
+    doubt: AtomicU64,
+    /// Credit for hedged calls.
+    credit: AtomicU64,
+    /// Whether other gateways may answer at the peer's address.
+    shares_address: AtomicBool,
+    state: watch::Sender<State>,
+    events: mpsc::Sender<LinkEvent>,
+}
+
+impl Link {
+    pub(crate) fn new(id: ConnId, datacenter: String, conn: Transport, events: mpsc::Sender<LinkEvent>) -> Self {
+        Self {
+            events,
+            id,
+            datacenter,
+            conn,
+            busy: AtomicUsize::new(0),
+            calls: AtomicU64::new(0),
+            serving: AtomicUsize::new(0),
+            skew_ms: AtomicI64::new(i64::MIN),
+            acks: AtomicU64::new(0),
+            asked_us: AtomicU64::new(0),
+            sample_us: AtomicU64::new(0),
+            start: Instant::now(),
+            traffic: Arc::default(),
+            doubted: Notify::new(),
+            doubt: AtomicU64::new(u64::MAX),
+            credit: AtomicU64::new(CREDIT),
+            shares_address: AtomicBool::new(false),
+            state: watch::Sender::new(State::Greeting),
+        }
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<State> {
+        self.state.subscribe()
+    }
+
+    pub(crate) fn state(&self) -> State {
+        *self.state.borrow()
+    }
+
+    pub(crate) fn set_state(&self, state: State) {
+        self.state.send_replace(state);
+    }
+
+    pub(crate) fn shares_address(&self) -> bool {
+        self.shares_address.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_shares_address(&self, shares: bool) {
+        self.shares_address.store(shares, Ordering::Relaxed);
+    }
+
+    /// The peer's clock minus ours, in milliseconds, once a probe has shown it.
+    pub(crate) fn skew_ms(&self) -> Option<i64> {
+        Some(self.skew_ms.load(Ordering::Relaxed)).filter(|skew| *skew != i64::MIN)
+    }
+
+    pub(crate) fn set_skew_ms(&self, skew: i64) {
+        self.skew_ms.store(skew, Ordering::Relaxed);
+    }
+
+    pub(crate) fn close(&self, code: CloseCode) {
+        self.conn.close(code);
+    }
+
+    /// Whether the peer acknowledged data since the last call of this function, which proves that both directions work.
+    pub(crate) fn acknowledged(&self) -> bool {
+        let acks = self.conn.progress();
+        self.acks.swap(acks, Ordering::Relaxed) != acks
+    }
+
+    /// Raises the limit of concurrent calls from the peer, once it has sent its greeting.
+    pub(crate) fn allow_calls(&self) {
+        self.conn.allow_streams(USUAL_STREAMS);
+    }
+
+    /// Marks the link as doubtful: an acknowledgement is overdue, so calls prefer other links until one arrives.
+    pub(crate) fn doubt(&self, progress: u64) {
+        if self.doubt.swap(progress, Ordering::Relaxed) != progress {
+            self.doubted.notify_waiters();
+            // If the queue is full, the link is probed at its normal interval.
+            let _ = self.events.try_send(LinkEvent::Doubted(self.id));
+        }
+    }
+
+    /// Whether the link is still doubtful.
+    pub(crate) fn is_doubted(&self) -> bool {
+        let doubt = self.doubt.load(Ordering::Relaxed);
+        if doubt == u64::MAX || doubt == self.conn.progress() {
+            return doubt != u64::MAX;
+        }
+        // If it became doubtful again at this moment, that stays.
+        let _ = self.doubt.compare_exchange(doubt, u64::MAX, Ordering::Relaxed, Ordering::Relaxed);
+        false
+    }
+
+    /// Counts a call on this link.
+    pub(crate) fn count_call(&self) {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        let _ = self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| (c < CREDIT).then_some(c + 1));
+    }
+
+    /// Takes the credit for a hedged call; `false`: there is not enough.
+    pub(crate) fn take_hedge(&self) -> bool {
+        let taken = |credit: u64| credit.checked_sub(PRICE);
+        self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+    }
+
+    fn age_us(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1)
+    }
+
+    pub(super) fn probe_answered(&self) {
+        self.conn.probe_answered();
+        let asked = self.asked_us.swap(0, Ordering::Relaxed);
+        if asked > 0 {
+            self.sample_us.store(self.age_us().saturating_sub(asked), Ordering::Relaxed);
+        }
+    }
+
+    /// Round trip for the choice of paths: the smoothed one, or the last sample if that is longer. A path that became slow has to be left
+    /// within a second, but smoothing needs ten samples to show it, and a lost probe is no sample.
+    pub(crate) fn cost(&self) -> Duration {
+        self.conn.rtt().max(Duration::from_micros(self.sample_us.load(Ordering::Relaxed)))
+    }
+
+    /// Sends a probe.
+    pub(crate) fn probe(&self, digest: u64) {
+        let probe = Probe { reply: false, digest, unix_ms: unix_ms(SystemTime::now()) };
+        self.conn.probe_sent();
+        self.asked_us.store(self.age_us(), Ordering::Relaxed);
+        let bytes = probe.encode_to_vec();
+        self.traffic.gossip.sent(bytes.len());
+        self.conn.send_datagram(Bytes::from(bytes));
+    }
+}
+
+/// An event of a connection or a dial, for the control loop.
+#[derive(Debug)]
+pub(crate) enum LinkEvent {
+    Dialled {
+        key: String,
+        attempt: u64,
+        result: Result<DialledTransport, String>,
+    },
+    Accepted(Transport),
+    Relayed {
+        target: String,
+        attempt: u64,
+        result: Result<Transport, String>,
+    },
+    /// A call needs a link to this datacenter.
+    Wanted(String),
+    Frame(ConnId, GossipFrame),
+    Answered(ConnId),
+    /// A call on the link has waited for an answer longer than usual.
+    Doubted(ConnId),
+    Probed {
+        conn: ConnId,
+        digest: u64,
+        their_ms: u64,
+        our_ms: u64,
+    },
+    Drain(ConnId),
+    Renew(ConnId),
+    Examine(ConnId, Question),
+    Report(ConnId, Report),
+    /// The peer cannot dial, and asks for a connection for flows.
+    Flows(ConnId),
+    /// The peer exceeded a limit.
+    Refused(ConnId, Bound),
+    Closed(ConnId, DisconnectReason),
+}

@@ -1,0 +1,138 @@
+#![allow(clippy::disallowed_methods, reason = "opens the UDP socket, draws connection IDs")]
+//! Opens the QUIC endpoint, and configures its connections.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use quinn::congestion::CubicConfig;
+use quinn::crypto::rustls::{NoInitialCipherSuite, QuicServerConfig};
+use quinn::{Endpoint, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+
+use super::lan;
+use super::lan::forwarder::Lan;
+use super::server_id::{self, ServerId};
+use super::socket::io::Socket;
+use crate::transport::congestion::PathModel;
+use crate::transport::tls::Tls;
+use crate::transport::{Congestion, Settings};
+
+/// Interval of QUIC keepalives.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Idle timeout of a connection; must outlast a blackout of three seconds.
+const IDLE_MS: u32 = 6000;
+/// Assumed round trip before the first measurement; lost first packets are retransmitted after three times this.
+const FIRST_RTT: Duration = Duration::from_millis(100);
+/// Streams that the peer may open before its greeting.
+const FIRST_STREAMS: u32 = 128;
+/// Gossip messages from the peer in flight.
+const FRAMES: u32 = 16;
+/// Size of the UDP socket's buffers, in bytes; the kernel may limit it.
+const SOCKET_BUFFER: usize = 4 << 20;
+
+/// Settings of a connection; `trace`: output for qlog.
+pub(crate) fn connection(settings: &Settings, trace: Option<quinn::QlogStream>) -> Arc<TransportConfig> {
+    let mut config = TransportConfig::default();
+    config
+        .keep_alive_interval(Some(KEEP_ALIVE))
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_MS))))
+        .initial_rtt(FIRST_RTT)
+        .max_concurrent_bidi_streams(VarInt::from_u32(FIRST_STREAMS))
+        .max_concurrent_uni_streams(VarInt::from_u32(FRAMES))
+        .stream_receive_window(VarInt::from_u32(settings.stream_window))
+        .receive_window(VarInt::from_u32(settings.first_window()))
+        .send_window(u64::from(settings.receive_window))
+        .datagram_receive_buffer_size(Some(64 << 10))
+        .datagram_send_buffer_size(64 << 10);
+    match settings.congestion {
+        Congestion::Bbr => config.congestion_controller_factory(Arc::new(path_model())),
+        Congestion::Cubic => config.congestion_controller_factory(Arc::new(CubicConfig::default())),
+    };
+    config.qlog_stream(trace);
+    Arc::new(config)
+}
+
+fn path_model() -> PathModel {
+    // Where the clocks of gateways differ, only the connections of each one drain at the same time.
+    PathModel::new(Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+fn socket(listen: Option<SocketAddr>) -> io::Result<std::net::UdpSocket> {
+    // Not connected and bound to any address, so that links survive a change of our own address.
+    let open = |addr: SocketAddr| {
+        let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
+        if addr.is_ipv6() && addr.ip().is_unspecified() {
+            socket.set_only_v6(false)?;
+        }
+        // The kernel may limit it.
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+        socket.bind(&addr.into())?;
+        Ok(socket.into())
+    };
+    match listen {
+        Some(addr) => open(addr),
+        None => open(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
+            .or_else(|_: io::Error| open(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))),
+    }
+}
+
+/// Generates connection IDs that name the gateway. quinn's default generator recognises IDs of an earlier process and drops their packets
+/// silently, where a stateless reset is needed.
+#[derive(Debug)]
+struct ConnectionIds(ServerId);
+
+impl quinn::ConnectionIdGenerator for ConnectionIds {
+    fn generate_cid(&mut self) -> quinn::ConnectionId {
+        connection_id(self.0)
+    }
+
+    fn cid_len(&self) -> usize {
+        server_id::LENGTH
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+fn connection_id(of: ServerId) -> quinn::ConnectionId {
+    quinn::ConnectionId::new(&of.connection_id(rand::random()))
+}
+
+/// Puts the ID of this gateway into the first packet, so that another one behind the same address forwards it.
+pub(crate) fn address_gateway(client: &mut quinn::ClientConfig, gateway: &str) {
+    let id = ServerId::of(gateway);
+    client.initial_dst_cid_provider(Arc::new(move || connection_id(id)));
+}
+
+/// Settings for accepting connections.
+pub(crate) fn server(settings: &Settings, tls: &Tls) -> Result<quinn::ServerConfig, NoInitialCipherSuite> {
+    let crypto = QuicServerConfig::try_from(tls.quic_server())?;
+    let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
+    server
+        .transport_config(connection(settings, None))
+        .migration(true)
+        .max_incoming(1024)
+        .incoming_buffer_size(64 << 10)
+        .incoming_buffer_size_total(8 << 20);
+    Ok(server)
+}
+
+/// Opens the endpoint of the gateway `own`. `listen`: `None` for any port; `server`: `None` to accept no connections.
+pub(crate) fn endpoint(
+    own: &str,
+    listen: Option<SocketAddr>,
+    server: Option<quinn::ServerConfig>,
+    reset_key: &[u8; 32],
+) -> io::Result<(Endpoint, Lan, Arc<Socket>)> {
+    let own = ServerId::of(own);
+    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_key);
+    let mut config = EndpointConfig::new(Arc::new(key));
+    config.cid_generator(move || Box::new(ConnectionIds(own)));
+    let runtime = Arc::new(quinn::TokioRuntime);
+    let socket = Arc::new(Socket::new(socket(listen)?)?);
+    let (shared, lan) = lan::forwarder::share(socket.clone(), own);
+    Ok((Endpoint::new_with_abstract_socket(config, server, shared, runtime)?, lan, socket))
+}
