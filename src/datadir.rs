@@ -5,8 +5,7 @@ mod consul;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use causeway_certs::files;
-use causeway_proto::uuid;
+use causeway_util::{files, uuid};
 
 use crate::options::table as t;
 use crate::plan::Plan;

@@ -1,6 +1,6 @@
 //! Fuzz target for configuration files: HCL and address templates.
 
-use causeway_proto::hcl;
+use causeway_util::hcl;
 use serde_json::{Map, Value};
 
 use crate::plan::sockaddr::{self, Interface};

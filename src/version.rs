@@ -1,6 +1,6 @@
 //! Versions of Causeway and of the Consul that it is compatible with.
 
-use causeway_proto::time;
+use causeway_util::time;
 
 /// The version of Causeway.
 pub const OURS: &str = env!("CARGO_PKG_VERSION");

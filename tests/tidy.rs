@@ -636,8 +636,8 @@ fn formats_are_known_in_one_place_each() {
             "serde_json",
             &[
                 "client-agent/src/http",
-                "proto/src/filter.rs",
-                "proto/src/format/hcl.rs",
+                "proto/util/src/filter.rs",
+                "proto/util/src/hcl.rs",
                 "dc-server/src/access/login",
                 "dc-server/src/consensus/recovery",
             ][..],

@@ -6,15 +6,12 @@
 //! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
 //! issue certificates. [`dial`] makes doors to other processes, [`serve`] accepts their calls.
 
-pub mod clock;
 pub mod dial;
 mod error;
-pub mod files;
 mod issue;
 pub mod issue_time;
 pub mod serve;
 pub mod stream;
-pub mod tasks;
 pub mod tls_command;
 pub mod tls_config;
 mod trust;

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::bound::Bound;
 use causeway_proto::door::Door;
-use causeway_proto::quota::{QuotaGuard, Quotas};
+use causeway_util::bound::Bound;
+use causeway_util::quota::{QuotaGuard, Quotas};
 pub use listener::dropped::{OPEN_FILES, dropped_at_limit};
 pub use listener::{accept, serve};
 pub use prefixed::Prefixed;

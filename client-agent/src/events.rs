@@ -11,7 +11,7 @@ pub mod ring;
 pub(crate) mod tests;
 
 use causeway_proto::event::Event as Message;
-use causeway_proto::uuid;
+use causeway_util::uuid;
 pub use filter::{FilterError, Filters};
 use futures::future::BoxFuture;
 pub use receiver::Events;

@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 pub use event::{Event, FireError};
 pub use key::{Key, KeyError};
 pub use machine::{ForceLeaveError, Timing};

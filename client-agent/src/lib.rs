@@ -1,7 +1,6 @@
 //! The agent on every machine. It registers services, checks their health, keeps the catalog in sync, and answers HTTP and DNS.
 
 pub mod acl;
-pub mod base64;
 pub mod checks;
 pub mod coordinates;
 pub mod dns;

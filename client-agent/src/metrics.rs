@@ -213,7 +213,7 @@ struct SampleJson {
 
 /// Formats seconds since 1970 as `2026-11-21 19:32:00 +0000 UTC`.
 pub fn utc(seconds: u64) -> String {
-    let [year, month, day, h, m, s] = causeway_proto::time::date_time(seconds);
+    let [year, month, day, h, m, s] = causeway_util::time::date_time(seconds);
     format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02} +0000 UTC")
 }
 

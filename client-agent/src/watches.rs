@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::redact;
+use causeway_util::redact;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::task::{AbortHandle, JoinSet};

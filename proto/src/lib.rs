@@ -7,15 +7,10 @@
 //! never decode a body. A [`door`] is anything that takes a request for a method.
 
 pub mod access;
-pub mod backoff;
 mod call;
-pub mod clock;
-pub mod filter;
-mod format;
 pub mod imports;
 pub mod jobs;
 pub mod kinds;
-mod limits;
 pub mod member;
 pub mod name;
 pub mod registration;
@@ -23,8 +18,6 @@ pub mod tunnel;
 pub mod vivaldi;
 
 pub use call::{body_token, door, in_process, meta, method, peer, rejection, services, trace};
-pub use format::{boolean, duration, hcl, network, percent, redact, text, time, uuid};
-pub use limits::{bound, quota, rate, response_budget};
 
 macro_rules! package {
     ($name:ident, $path:literal, $doc:literal) => {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use serde_json::Value;
 
 use super::cli::{Command, Input, columns, flag, print_out};

@@ -10,7 +10,7 @@ mod unused_flags;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use causeway_proto::{boolean, duration};
+use causeway_util::{boolean, duration};
 
 pub use self::help::{beginning, family, help, overview};
 pub use self::output::{columns, is_terminal, name, names, pretty, print_out};

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use causeway_certs::dial::http1;
 use causeway_certs::material::{Files, Material};
-use causeway_proto::boolean;
 use causeway_proto::member::{MemberStatus, tag};
-pub use causeway_proto::percent::encode as escape;
+use causeway_util::boolean;
+pub use causeway_util::percent::encode as escape;
 use http_body_util::{BodyExt, Full};
 use serde_json::Value;
 

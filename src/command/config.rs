@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::process::ExitCode;
 
-use causeway_proto::text;
+use causeway_util::text;
 use serde_json::Value;
 
 use super::cli::{Command, Flag, Input, NAMESPACE, flag, is_terminal, name, print_out};
@@ -81,7 +81,7 @@ fn entry(text: &str) -> Result<Value, String> {
     match json {
         Ok(value) => Ok(value),
         Err(error) if text.trim_start().starts_with('{') => Err(error.to_string()),
-        Err(_) => causeway_proto::hcl::parse(text).map_err(|e| e.to_string()),
+        Err(_) => causeway_util::hcl::parse(text).map_err(|e| e.to_string()),
     }
 }
 

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use causeway_certs::files;
-use causeway_proto::duration::format as go;
+use causeway_util::duration::format as go;
+use causeway_util::files;
 use scrub::Scrub;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};

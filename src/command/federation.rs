@@ -12,9 +12,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use causeway_certs::files;
 use causeway_gateway::federation::join::JoinError;
-use causeway_proto::time;
+use causeway_util::{files, time};
 use serde_json::{Value, json};
 
 use self::access::TokenPlan;

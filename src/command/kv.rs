@@ -3,9 +3,8 @@
 use std::io::Read;
 use std::process::ExitCode;
 
-use causeway_agent::base64;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
-use causeway_proto::text;
+use causeway_util::{base64, text};
 use serde_json::{Value, json};
 
 use super::cli::{Command, Input, NAMESPACE, flag, is_terminal, name, names, pretty, print_out};

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use causeway_proto::{boolean, duration};
+use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::cli::printable::cell;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use causeway_agent::registry::definition::{
     CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort,
 };
-use causeway_proto::duration;
+use causeway_util::duration;
 use serde_json::{Map, Value, json};
 
 use super::cli::printable::printable;

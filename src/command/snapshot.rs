@@ -8,9 +8,9 @@ use bytes::Bytes;
 use causeway_agent::http::json::archive;
 use causeway_agent::http::json::archive::Meta;
 use causeway_agent::http::snapshot_document;
-use causeway_certs::files;
 use causeway_proto::command::SnapshotRecord;
 use causeway_proto::command::snapshot_record::Record;
+use causeway_util::files;
 use prost::Message;
 use serde_json::json;
 

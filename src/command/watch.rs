@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_agent::http::json::watch::progress::Progress;
 use causeway_agent::http::json::watch::{PlanError, Watch};
-use causeway_proto::boolean;
+use causeway_util::boolean;
 use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta, neighbour};
-use causeway_proto::percent::encode as escape;
-use causeway_proto::quota::{QuotaGuard, RequestBytes};
 use causeway_proto::rejection::Reason;
+use causeway_util::percent::encode as escape;
+use causeway_util::quota::{QuotaGuard, RequestBytes};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::Client;

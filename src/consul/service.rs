@@ -13,13 +13,13 @@ use causeway_proto::health::{
 use causeway_proto::journal::{ChangesReply, ChangesRequest};
 use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::meta::{AnswerMeta, Meta};
-use causeway_proto::percent::encode as escape;
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::Status as StatusMethods;
 use causeway_proto::view::views_server::Views;
 use causeway_proto::view::{SubscribeRequest, ViewEvent};
 use causeway_proto::{kv, query, status};
+use causeway_util::percent::encode as escape;
 use futures::stream::BoxStream;
 use serde::Deserialize;
 use tonic::{Request, Response, Status};

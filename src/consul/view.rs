@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
-use causeway_proto::percent::encode as escape;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
     Heartbeat, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent,
 };
+use causeway_util::percent::encode as escape;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prost::Message as _;

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use causeway_agent::http::json::consul_registration::consul_registration;
 use causeway_agent::registry::{self, Folder};
-use causeway_certs::files;
+use causeway_util::files;
 
 use super::DataDirError;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use causeway_proto::network::{self, Network};
-use causeway_proto::{hcl, text};
+use causeway_util::network::Network;
+use causeway_util::{hcl, network, text};
 use serde_json::Value;
 
 use super::def::{Def, Kind, Support, nearest};
@@ -56,7 +56,7 @@ pub struct ConfigError {
 impl ConfigError {
     /// An error in a file or flag. Secrets are removed from the URLs that it quotes.
     pub fn new(origin: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { origin: origin.into(), what: causeway_proto::redact::text(&what.into()) }
+        Self { origin: origin.into(), what: causeway_util::redact::text(&what.into()) }
     }
 }
 

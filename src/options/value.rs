@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use causeway_proto::{boolean, duration as go};
+use causeway_util::{boolean, duration as go};
 use serde_json::{Number, Value};
 
 use super::def::Kind;

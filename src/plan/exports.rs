@@ -2,11 +2,12 @@
 
 use causeway_proto::access::Secret;
 use causeway_proto::config::{Import, Imports};
+use causeway_proto::name;
 use causeway_proto::tunnel::CONNECT;
-use causeway_proto::{name, network};
 pub use causeway_server::access::exports::{Connect, Family, Policy, Rule};
 pub use causeway_server::replicate::keys::Job;
 use causeway_server::replicate::keys::loops::overlap;
+use causeway_util::network;
 
 use super::definitions::{Reader, each};
 use crate::options::{ConfigError, Def, Settings, nearest, table as t};

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use causeway_certs::material::Files;
 use causeway_proto::access::Secret;
 use causeway_proto::name;
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 
 use crate::consul::external::Remote;
 use crate::consul::{AddressError, Consul};

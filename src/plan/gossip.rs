@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use causeway_agent::base64;
 use causeway_agent::gossip::Timing;
+use causeway_util::base64;
 
 use super::address::expand;
 use crate::options::{ConfigError, Def, Settings, table as t};

@@ -4,7 +4,8 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use causeway_proto::{name, uuid};
+use causeway_proto::name;
+use causeway_util::uuid;
 
 use super::host_name;
 use crate::options::{ConfigError, Settings, table as t};

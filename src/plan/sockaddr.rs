@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 
 /// An address and its interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -402,7 +402,7 @@ fn pattern(text: &str) -> Result<regex::Regex, TemplateError> {
 /// A single address is a network of its own.
 fn network(text: &str) -> Result<Network, TemplateError> {
     let alone = text.parse::<IpAddr>().ok().map(Network::from);
-    let found = alone.or_else(|| causeway_proto::network::parse(text));
+    let found = alone.or_else(|| causeway_util::network::parse(text));
     found.ok_or_else(|| TemplateError::Wrong(format!("has {text:?}; write a network as \"10.0.0.0/8\"")))
 }
 

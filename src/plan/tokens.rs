@@ -1,9 +1,10 @@
 //! Tokens that servers create together with the first one (`acl.initial_tokens`).
 
 use causeway_proto::access::{Ruleset, Secret};
-use causeway_proto::{name, uuid};
+use causeway_proto::name;
 pub use causeway_server::access::acl::InitialToken;
 use causeway_server::access::names::is_name;
+use causeway_util::uuid;
 
 use super::definitions::{Reader, each};
 use crate::options::{ConfigError, Settings, table as t};

@@ -1,7 +1,7 @@
 //! Parses `watches` in configuration files.
 
 use causeway_agent::http::json::watch::{Plan, PlanError};
-use causeway_proto::redact;
+use causeway_util::redact;
 use serde_json::Value;
 
 use super::definitions::each;

@@ -9,11 +9,11 @@ use causeway_agent::acl as agent;
 use causeway_agent::http::call::backend::{Action, TokenBackend};
 use causeway_agent::sync::AntiEntropy;
 use causeway_agent::views::Views;
-use causeway_certs::files;
 use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens};
 use causeway_proto::door::{Door, Request};
 use causeway_proto::meta::TOKEN;
 use causeway_server::access::acl as server;
+use causeway_util::files;
 
 use crate::options::{ConfigError, Settings, table as t};
 use crate::plan::Plan;

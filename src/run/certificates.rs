@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use causeway_certs::material::{Files, LoadError, Material, StagedMaterial};
 use causeway_certs::serve::ClientAuth;
-use causeway_certs::tasks::Tasks;
 use causeway_certs::tls_config::Https;
 use causeway_proto::peer::Role;
+use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 
 use crate::options::table as t;

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_agent::servers::Servers;
-use causeway_proto::bound::Bound;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::method::{self, Kind};
-use causeway_proto::rate::{Bucket, Rate};
 use causeway_proto::rejection::Reason;
+use causeway_util::bound::Bound;
+use causeway_util::rate::{Bucket, Rate};
 
 use crate::options::{ConfigError, Def, table as t};
 use crate::plan::Plan;

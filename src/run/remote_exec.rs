@@ -2,8 +2,8 @@
 
 use causeway_agent::events::Events;
 use causeway_agent::exec::{Dependencies, serve};
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::Door;
+use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 
 use crate::options::table as t;

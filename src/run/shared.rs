@@ -8,8 +8,8 @@ use causeway_agent::servers::Servers;
 use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
 use causeway_certs::serve;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::Door;
+use causeway_util::tasks::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

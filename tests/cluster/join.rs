@@ -477,7 +477,7 @@ fn what_a_token_does_not_do() {
     let is_token = |key: &str| key.starts_with("causeway/federation/tokens/");
     let tokens = records.filter(|record| record["Data"]["Key"].as_str().is_some_and(is_token));
     let values = tokens.filter_map(|record| record["Data"]["Value"].as_str().map(str::to_owned));
-    let kept: Vec<Vec<u8>> = values.map(|value| causeway_agent::base64::decode(value).unwrap()).collect();
+    let kept: Vec<Vec<u8>> = values.map(|value| causeway_util::base64::decode(value).unwrap()).collect();
     assert!(kept.iter().any(|kept| kept.windows(3).any(|w| w == b"dc2")), "{kept:?}");
     assert!(!kept.iter().any(|kept| kept.windows(10).any(|w| text.as_bytes().windows(10).any(|t| t == w))));
 

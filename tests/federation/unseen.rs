@@ -50,7 +50,7 @@ const UNSEEN: &[(&str, &str)] = &[
     ("dc-server/src/replicate/", "replicated keys"),
     ("dc-server/src/route/", "limits of calls"),
     ("dc-server/src/rpc/", "requests that are refused"),
-    ("proto/src/filter.rs", "filters"),
+    ("proto/util/src/filter.rs", "filters"),
     ("proto/src/jobs.rs", "background jobs"),
     ("proto/src/limits/", "limits of calls"),
     ("src/", "the executable"),

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use causeway_certs::tls::{self, CaOptions, CertOptions, Kind};
+use causeway_certs::tls_command::{self, CaOptions, CertOptions, Kind};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
@@ -461,12 +461,13 @@ impl Federation {
         let certs = dir.0.join("certs");
         fs::create_dir_all(&certs).unwrap();
         // Does what `tls ca create` and `tls cert create` do, without starting processes.
-        tls::create_ca(&certs, &CaOptions::default()).unwrap();
+        tls_command::create_ca(&certs, &CaOptions::default()).unwrap();
         let mut nodes = Vec::new();
         for (i, count) in (1..).zip(servers) {
             let dc = format!("dc{i}");
             for kind in [Kind::Server, Kind::Gateway, Kind::Client] {
-                tls::create_cert(&certs, &CertOptions { datacenter: dc.clone(), ..CertOptions::new(kind) }).unwrap();
+                tls_command::create_cert(&certs, &CertOptions { datacenter: dc.clone(), ..CertOptions::new(kind) })
+                    .unwrap();
             }
             for s in 1..=*count {
                 nodes.push(Node::new(&format!("{dc}-server-{s}"), &dc, Part::Server, &dir.0));

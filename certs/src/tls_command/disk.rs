@@ -8,11 +8,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use causeway_util::files;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::{CaOptions, CertOptions, Kind, TlsError, ca_files, cert_files, check, check_label, permitted, warning};
-use crate::files;
 use crate::issue::authority::Authority;
 use crate::issue::certificates::Subject;
 use crate::trust::material::Files;

@@ -3,7 +3,7 @@
 use base64::Engine;
 use bytes::Bytes;
 use causeway_certs::dial::http1;
-use causeway_proto::redact;
+use causeway_util::redact;
 use http::{HeaderName, HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncRead, AsyncWrite};

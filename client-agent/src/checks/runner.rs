@@ -385,7 +385,7 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
             let run = docker::run(&context.docker, container, shell, script, limit);
             (
                 timeout(within, run).await,
-                format!("Timed out ({}) running check", causeway_proto::duration::format(within)),
+                format!("Timed out ({}) running check", causeway_util::duration::format(within)),
             )
         }
         CheckKind::Http(check) => (timeout(within, http::run(check, limit, &in_use)).await, http::timed_out(check)),

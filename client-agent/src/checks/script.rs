@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use causeway_proto::duration;
+use causeway_util::duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 

@@ -11,7 +11,7 @@ use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_certs::material::{LoadError, Material};
-use causeway_certs::tasks::Tasks;
+use causeway_util::tasks::Tasks;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 

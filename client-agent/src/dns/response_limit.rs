@@ -12,7 +12,8 @@ pub mod rate;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use causeway_proto::network::{self, Network};
+use causeway_util::network;
+use causeway_util::network::Network;
 use cookie::{CookieSigner, CookieStatus};
 use rate::Rates;
 

@@ -99,7 +99,7 @@ impl Events {
                     continue;
                 }
             }
-            tracing::debug!(name = event.name, id = causeway_proto::uuid::format(event.id), "user event received");
+            tracing::debug!(name = event.name, id = causeway_util::uuid::format(event.id), "user event received");
             metrics::counter!("causeway_events_received_total").increment(1);
             self.0.ring.send_modify(|ring| ring.push(event));
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::config::{Entry, Imports};
-use causeway_proto::duration;
 use causeway_proto::imports::takes;
+use causeway_util::duration;
 
 use super::Site;
 

@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::config::{Entry, Imports};
 use causeway_proto::door::Door;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
 use causeway_proto::meta::{AnswerMeta, Meta};
+use causeway_util::tasks::Tasks;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;

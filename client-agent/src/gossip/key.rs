@@ -34,7 +34,7 @@ pub enum KeyError {
 impl Key {
     /// Parses the option's value: base64 of 16 or 32 bytes.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let bytes = crate::base64::decode(text.trim()).map_err(|_| KeyError::Base64)?;
+        let bytes = causeway_util::base64::decode(text.trim()).map_err(|_| KeyError::Base64)?;
         Self::new(&bytes)
     }
 

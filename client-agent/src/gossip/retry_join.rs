@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use causeway_proto::backoff;
 use causeway_proto::member::Member;
+use causeway_util::backoff;
 
 /// Pause after the first attempt. It doubles with each further one.
 pub const FIRST_PAUSE: Duration = Duration::from_millis(250);

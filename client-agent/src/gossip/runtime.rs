@@ -18,12 +18,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use causeway_certs::files::SavedContent;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::{MemberStatus, Members, tag};
-use causeway_proto::network::Network;
-use causeway_proto::quota::Quotas;
+use causeway_util::files::SavedContent;
+use causeway_util::network::Network;
+use causeway_util::quota::Quotas;
+use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use owner::Owner;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -1,7 +1,7 @@
 //! Seals new secrets so that only holders of the old ones can read them.
 
 use causeway_proto::access::Secret;
-use causeway_proto::uuid;
+use causeway_util::uuid;
 use ring::aead::NONCE_LEN;
 
 use super::envelope::Envelope;

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use causeway_proto::duration;
+use causeway_util::duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::HeaderMap;

@@ -325,7 +325,7 @@ pub struct HttpCheck {
 impl fmt::Debug for HttpCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpCheck")
-            .field("url", &causeway_proto::redact::origin(&self.url))
+            .field("url", &causeway_util::redact::origin(&self.url))
             .field("method", &self.method)
             .field("header", &self.header.keys())
             .field("tls_skip_verify", &self.tls_skip_verify)

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::{ArcSwap, Guard};
-use causeway_certs::files;
+use causeway_util::files;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};

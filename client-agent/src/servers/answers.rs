@@ -5,8 +5,8 @@ use std::sync::Arc;
 use causeway_proto::door::{MAX_MESSAGE, Request, Response};
 use causeway_proto::meta::{DATACENTER, FROM};
 use causeway_proto::method::{Kind, find};
-use causeway_proto::quota::RequestBytes;
 use causeway_proto::rejection::limit_reached;
+use causeway_util::quota::RequestBytes;
 use http_body_util::{BodyExt, StreamBody};
 use tonic::body::Body;
 

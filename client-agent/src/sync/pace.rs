@@ -69,7 +69,7 @@ impl Retry {
     pub fn failed(&mut self, rng: &mut impl RngExt) -> Duration {
         self.failures = self.failures.saturating_add(1);
         let (first, last) = if self.joined { (RETRY_FIRST, RETRY_LAST) } else { (JOIN_FIRST, JOIN_LAST) };
-        causeway_proto::backoff::pause(first, last, self.failures, rng.random())
+        causeway_util::backoff::pause(first, last, self.failures, rng.random())
     }
 
     /// Updates the live servers. Returns whether there is a new one, which is worth an immediate attempt. The backoff starts over

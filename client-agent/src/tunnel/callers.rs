@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use causeway_proto::member::{Member, tag};
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 
 /// Why a machine may not open connections.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +67,7 @@ fn members_at(address: IpAddr, members: &[Member]) -> impl Iterator<Item = &Memb
 #[cfg(test)]
 mod tests {
     use causeway_proto::member::MemberStatus;
-    use causeway_proto::network;
+    use causeway_util::network;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use causeway_proto::catalog::{Service, ServiceHealth};
 use causeway_proto::member::Member;
-use causeway_proto::network::{Network, is_instance_service};
+use causeway_util::network::{Network, is_instance_service};
 
 use super::address;
 use super::instances::registered_ports;
@@ -127,7 +127,7 @@ fn is_same(registered: &Service, listed: &Service) -> bool {
 #[cfg(test)]
 mod tests {
     use causeway_proto::member::{MemberStatus, tag};
-    use causeway_proto::network;
+    use causeway_util::network;
 
     use super::DestinationError::{OwnPort, Reserved, Unconfirmed};
     use super::*;

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use causeway_proto::imports::names;
-use causeway_proto::network::{self, Network};
 use causeway_proto::status::{ExportRule, ExportsReply};
 use causeway_proto::tunnel::CONNECT;
+use causeway_util::network;
+use causeway_util::network::Network;
 
 /// Default limit of connections from one datacenter to a service, at each node that accepts them.
 const DEFAULT_FLOWS: usize = 10_000;

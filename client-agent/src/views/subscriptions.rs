@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use causeway_certs::clock;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::Door;
 use causeway_proto::jobs;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::trace::Trace;
+use causeway_util::boot_clock;
+use causeway_util::tasks::Tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
@@ -443,7 +443,7 @@ impl Views {
         }
         let now = Instant::now();
         let key = key(dc, name);
-        let suspended = || clock::now().saturating_duration_since(Instant::now());
+        let suspended = || boot_clock::now().saturating_duration_since(Instant::now());
         let new = || Slot::new(inner.started, suspended, inner.stop.child_token(), inner.saved.token_version());
         let (slot, new) = C::table(inner).get_or_new(&key, new)?;
         slot.view_version.touch(now);

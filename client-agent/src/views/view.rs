@@ -420,7 +420,7 @@ impl<C: Content> Machine<C> {
 
 /// Pause before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`chance` in 0..=1).
 pub fn backoff(attempt: u32, chance: f64) -> Duration {
-    causeway_proto::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, chance)
+    causeway_util::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, chance)
 }
 
 #[cfg(test)]

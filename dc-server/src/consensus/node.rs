@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
-use causeway_certs::clock::suspended_ms;
 use causeway_proto::command;
 use causeway_proto::rejection::{Interruption, NO_LEADER, Reason};
+use causeway_util::boot_clock::suspended_ms;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::metrics::RaftServerMetrics;

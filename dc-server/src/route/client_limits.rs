@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::peer::Peer;
-use causeway_proto::quota::{QuotaGuard, Quotas, RequestBytes};
 use causeway_proto::rejection::{Reason, limit_reached};
-use causeway_proto::response_budget::ResponseBudget;
+use causeway_util::quota::{QuotaGuard, Quotas, RequestBytes};
+use causeway_util::response_budget::ResponseBudget;
 use tonic::Status;
 
 use super::decide::Caller;

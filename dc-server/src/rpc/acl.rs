@@ -13,7 +13,7 @@ use causeway_proto::acl::{
 use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_disabled};
-use causeway_proto::uuid::random as uuid_v4;
+use causeway_util::uuid::random as uuid_v4;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, time_left};

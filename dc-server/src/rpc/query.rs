@@ -20,7 +20,7 @@ use causeway_proto::query::{
     ListRequest, PreparedQuery, QueriesReply, Verb,
 };
 use causeway_proto::rejection::Reason;
-use causeway_proto::uuid::random as uuid_v4;
+use causeway_util::uuid::random as uuid_v4;
 use failover::{candidates, time_for};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use causeway_proto::command::command::Command;
-use causeway_proto::duration;
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::sessions_server::Sessions;
 use causeway_proto::session::{
     CreateReply, CreateRequest, DestroyReply, DestroyRequest, GetRequest, ListRequest, RenewRequest, Session,
     SessionsReply,
 };
-use causeway_proto::uuid::random as uuid_v4;
+use causeway_util::duration;
+use causeway_util::uuid::random as uuid_v4;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::query::{PreparedQuery, Verb};
-use causeway_proto::uuid::is_valid as is_uuid;
+use causeway_util::uuid::is_valid as is_uuid;
 
 use super::state::{Name, Refusal, State, Writer, fold};
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::hcl::{self, HclError, Member, Node};
+use causeway_util::hcl;
+use causeway_util::hcl::{HclError, Member, Node};
 
 /// Access that a rule grants. Ordered by precedence between policies: the greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
-use causeway_certs::files;
+use causeway_util::files;
 use serde_json::{Map, Value, json};
 
 use super::{DESCRIPTION, FORMAT, META, NO_MERGE, misuse, shown, text};

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use causeway_proto::access::{RuleError, Ruleset};
-use causeway_proto::hcl;
+use causeway_util::hcl;
 
 use super::{misuse, read_rules};
 use crate::command::cli::{Command, Input, flag, print_out};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{fs, io};
 
-use causeway_certs::files;
+use causeway_util::files;
 
 use super::{Command, print_out};
 

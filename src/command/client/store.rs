@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use causeway_agent::base64;
 pub use causeway_agent::exec::join;
+use causeway_util::base64;
 use serde_json::{Value, json};
 
 use super::{Api, ApiError, escape, text};

@@ -1,6 +1,6 @@
 //! Removes secrets from recorded data. Causeway's agents already hide theirs; this covers all others. Pure.
 
-use causeway_proto::redact;
+use causeway_util::redact;
 use serde_json::Value;
 
 use crate::plan::watches;

@@ -146,7 +146,7 @@ impl Layout {
                 Ok(key) => key.trim().to_owned(),
                 Err(_) => {
                     let key = crate::command::keygen::key()?;
-                    causeway_certs::files::replace(&key_file, &key, causeway_certs::files::PRIVATE)
+                    causeway_util::files::replace(&key_file, &key, causeway_util::files::PRIVATE)
                         .map_err(|e| format!("{}: {e}", key_file.display()))?;
                     key
                 }
@@ -157,7 +157,7 @@ impl Layout {
                 let config = self.config(site, node, &key, &certs, files);
                 let text = serde_json::to_string_pretty(&config).map_err(|e| e.to_string())?;
                 let path = node.config_path();
-                causeway_certs::files::replace(&path, text, causeway_certs::files::PRIVATE)
+                causeway_util::files::replace(&path, text, causeway_util::files::PRIVATE)
                     .map_err(|e| format!("{}: {e}", path.display()))?;
             }
         }

@@ -4,10 +4,10 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use causeway_certs::files;
 use causeway_gateway::Access;
 use causeway_proto::access::GLOBAL_MANAGEMENT;
-use causeway_proto::{name, uuid};
+use causeway_proto::name;
+use causeway_util::{files, uuid};
 use serde_json::{Value, json};
 
 use super::{FederationError, disk, write};

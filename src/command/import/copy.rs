@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_proto::access::{ANONYMOUS, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
-use causeway_proto::uuid;
+use causeway_util::uuid;
 
 use super::decide::{Conflict, Decision, decide, obstacle};
 use super::end::End;

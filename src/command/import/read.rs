@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::access::{GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
 use causeway_proto::kinds::{SERVICE_RESOLVER, WITHOUT_EFFECT};
 use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
-use causeway_proto::time;
+use causeway_util::time;
 use serde_json::{Value, json};
 
 use super::end::End;

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
 
-use causeway_certs::files;
+use causeway_util::files;
 use serde_json::{Value, json};
 
 use super::PATH;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use causeway_agent::views::Views;
 use causeway_proto::catalog;
 use causeway_proto::meta::Meta;
-use causeway_proto::percent::encode as escape;
+use causeway_util::percent::encode as escape;
 use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};

@@ -2,7 +2,7 @@
 
 use causeway_agent::http::Setting;
 use causeway_agent::registry::definition::{CheckDefinition, ServiceDefinition};
-use causeway_proto::redact;
+use causeway_util::redact;
 use serde_json::Value;
 
 use crate::options::{Def, Kind, Settings, table as t};
@@ -171,7 +171,7 @@ fn value(settings: &Settings, def: &Def) -> Setting {
     match def.kind {
         Kind::Flag => Setting::Bool(settings.on(def)),
         Kind::Number => Setting::Int(settings.number(def)),
-        Kind::Duration => Setting::Text(causeway_proto::duration::format(settings.duration(def))),
+        Kind::Duration => Setting::Text(causeway_util::duration::format(settings.duration(def))),
         Kind::List => Setting::List(settings.list(def).iter().map(|item| text(redact::setting(item))).collect()),
         Kind::Map => Setting::Map(settings.map(def).into_iter().map(|(k, v)| (k, Setting::Text(v))).collect()),
         Kind::Text | Kind::Raw => text(redact::setting(&settings.text(def))),
@@ -191,7 +191,7 @@ fn texts<'a>(all: impl IntoIterator<Item = &'a String>) -> Setting {
 }
 
 fn go(duration: std::time::Duration) -> Setting {
-    Setting::Text(causeway_proto::duration::format(duration))
+    Setting::Text(causeway_util::duration::format(duration))
 }
 
 /// Converts a JSON value.

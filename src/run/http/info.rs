@@ -15,7 +15,7 @@ use crate::version;
 pub fn info(plan: &Plan, node_id: &str) -> Info {
     let s = &plan.settings;
     let text = |v: String| Setting::Text(v);
-    let go = |d: Duration| Setting::Text(causeway_proto::duration::format(d));
+    let go = |d: Duration| Setting::Text(causeway_util::duration::format(d));
     let listens = |list: &[SocketAddr], protos: &[&str]| {
         let all = protos.iter().flat_map(|proto| list.iter().map(move |a| Setting::Text(format!("{proto}://{a}"))));
         Setting::List(all.collect())

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::verify;
-use causeway_proto::duration;
 use causeway_proto::federation::v1::{LinkStatus, SiteState, SiteStatus};
+use causeway_util::duration;
 use rustls_pki_types::UnixTime;
 
 use crate::link::State;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use causeway_certs::files;
 use causeway_proto::federation::v1::GatewayRecord;
+use causeway_util::files;
 use prost::Message;
 
 /// File in the data directory: an encoded [`File`].

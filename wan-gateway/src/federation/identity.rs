@@ -20,7 +20,7 @@ pub(crate) mod persistence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use prost::Message;
 
 /// Names remembered; more than a federation has.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::GossipFrame;
+use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use causeway_proto::network::is_instance_service;
+use causeway_util::network::is_instance_service;
 
 pub(crate) use super::fault;
 use super::fault::{DialError, Fault};

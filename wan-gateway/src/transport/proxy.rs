@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use causeway_proto::{network, percent};
+use causeway_util::{network, percent};
 
 use super::fault::{DialError, Fault};
 

@@ -9,7 +9,7 @@ use causeway_certs::certificates::{Issued, Kind, Subject};
 use causeway_certs::material::{Files, Material};
 use causeway_gateway::Proxy;
 use causeway_gateway::diagnostics::doctor::CheckResult;
-use causeway_proto::clock::unix_ms;
+use causeway_util::clock::unix_ms;
 use prost::Message;
 use quinn::crypto::rustls::QuicServerConfig;
 use rustls_pki_types::pem::PemObject;

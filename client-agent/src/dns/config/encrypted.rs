@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 
 /// Encrypted listeners; none by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

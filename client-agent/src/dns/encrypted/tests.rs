@@ -295,7 +295,7 @@ async fn a_renewed_certificate_is_shown_without_a_restart() {
 #[test]
 fn networks_that_may_query() {
     let all = Encrypted::default();
-    let allow_from = causeway_proto::network::parse("10.0.0.0/8").into_iter().collect();
+    let allow_from = causeway_util::network::parse("10.0.0.0/8").into_iter().collect();
     let some = Encrypted { allow_from, ..Encrypted::default() };
     for (client, admitted) in [("10.1.2.3", true), ("::ffff:10.1.2.3", true), ("11.0.0.1", false), ("::1", false)] {
         let client = client.parse().unwrap();
@@ -305,9 +305,8 @@ fn networks_that_may_query() {
 
 #[tokio::test]
 async fn other_networks_are_turned_away() {
-    let s = stage(|config| {
-        config.encrypted.allow_from = causeway_proto::network::parse("10.0.0.0/8").into_iter().collect()
-    });
+    let s =
+        stage(|config| config.encrypted.allow_from = causeway_util::network::parse("10.0.0.0/8").into_iter().collect());
     let listeners = s.dns.encrypted();
     for addr in [listeners.tls[0], listeners.https[0]] {
         let mut stream = TcpStream::connect(addr).await.unwrap();

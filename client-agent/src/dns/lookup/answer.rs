@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
-use causeway_proto::duration;
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
+use causeway_util::duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};

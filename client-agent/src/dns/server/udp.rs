@@ -6,7 +6,7 @@ mod socket;
 use std::sync::Arc;
 use std::time::Instant;
 
-use causeway_certs::tasks::Tasks;
+use causeway_util::tasks::Tasks;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
-use causeway_certs::tasks::Tasks;
+use causeway_util::tasks::Tasks;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
+use causeway_util::backoff;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
-use causeway_certs::files;
+use causeway_util::files;
 
 const HEAD: &str = "causeway gossip members 1";
 /// Maximum size of the file, in bytes.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use futures::StreamExt;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_certs::files;
 use causeway_proto::access::Secret;
 use causeway_proto::door::Door;
 use causeway_proto::keyring::keyrings_server::{Keyrings, KeyringsServer};
 use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_util::files;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use causeway_certs::files::SavedContent;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::Members;
+use causeway_util::files::SavedContent;
+use causeway_util::tasks::Tasks;
 use futures::FutureExt as _;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, broadcast, mpsc, watch};

@@ -10,7 +10,7 @@ use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{ReplaceRequest, Replacement};
 use causeway_proto::member::{Member, MemberStatus};
 use causeway_proto::rejection::Reason;
-use causeway_proto::uuid;
+use causeway_util::uuid;
 use futures::future::join_all;
 use ring::rand::SecureRandom as _;
 use tokio::time::timeout;

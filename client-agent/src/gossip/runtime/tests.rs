@@ -350,7 +350,7 @@ fn what_callers_spawn_can_be_spawned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_outside_of_the_allowed_networks_is_not_heard() {
-    let network = |text: &str| causeway_proto::network::parse(text).unwrap();
+    let network = |text: &str| causeway_util::network::parse(text).unwrap();
     let closed = Node::start(Config { allowed: vec![network("10.0.0.0/8")], ..config("closed") }).await;
     let open =
         Node::start(Config { allowed: vec![network("10.0.0.0/8"), network("127.0.0.0/8")], ..config("open") }).await;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_proto::catalog::{Locality, ServiceAddress, ServicePort};
-use causeway_proto::{duration, text};
+use causeway_util::{base64, duration, text};
 use serde_json::{Map, Value};
 
 use self::registration::BESIDES;
@@ -17,7 +17,6 @@ pub(crate) use self::registration::{
     BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
     catalog_check, catalog_node, catalog_service, check, service,
 };
-use crate::base64;
 
 /// Maximum nesting depth that `serde_json` accepts.
 const MAX_DEPTH: usize = 127;

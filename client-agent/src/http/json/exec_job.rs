@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use causeway_util::base64;
 use serde::Deserialize;
-
-use crate::base64;
 
 /// Shortest and longest interval between heartbeats of a job without output.
 const HEARTBEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
@@ -20,7 +19,7 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn read(payload: &[u8]) -> Result<Self, String> {
         let call: Self = serde_json::from_slice(payload).map_err(|e| e.to_string())?;
-        if causeway_proto::uuid::parse(&call.session).is_none() {
+        if causeway_util::uuid::parse(&call.session).is_none() {
             return Err(format!("{:?} is no session", call.session));
         }
         Ok(call)

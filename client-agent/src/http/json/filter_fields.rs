@@ -1,7 +1,7 @@
 //! Fields that filters may use on each list, by Consul's names.
 
 use Shape::{Bool, Fields, Int, List, Map, Text};
-pub(crate) use causeway_proto::filter::Shape;
+pub(crate) use causeway_util::filter::Shape;
 
 const WEIGHTS: Shape = Fields(&[("Passing", Int), ("Warning", Int)]);
 const ADDRESSES: Shape = Map(&Fields(&[("Address", Text), ("Port", Int)]));

@@ -10,11 +10,11 @@ use base64::engine::general_purpose::STANDARD;
 use causeway_proto::catalog::{
     Check, CheckDefinition, Locality, Node, Service, ServiceAddress, ServiceHealth, ServiceNode, ServicePort,
 };
-use causeway_proto::duration;
 use causeway_proto::kv::Entry;
 use causeway_proto::member::{Member, MemberStatus, tag};
 use causeway_proto::session::Session;
-use causeway_proto::time::TimeText;
+use causeway_util::duration;
+use causeway_util::time::TimeText;
 use serde::ser::{Serialize, SerializeMap, SerializeStruct, Serializer};
 
 use crate::wan_address::{node_address, service_address};

@@ -5,8 +5,8 @@ pub mod progress;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use causeway_proto::duration;
-use causeway_proto::percent::encode;
+use causeway_util::duration;
+use causeway_util::percent::encode;
 use serde_json::Map;
 pub use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use causeway_proto::network::Network;
+use causeway_util::network::Network;
 use http::{HeaderName, Method, StatusCode};
 
 use super::browser::Browsers;
@@ -82,7 +82,7 @@ mod tests {
     fn blocked_paths_and_writers() {
         let access = Access {
             blocked: vec!["/v1/agent".into()],
-            writers: vec![causeway_proto::network::parse("10.0.0.0/8").unwrap()],
+            writers: vec![causeway_util::network::parse("10.0.0.0/8").unwrap()],
             ..Access::default()
         };
         let code = |method, path, from: Option<&str>| {

@@ -1,6 +1,6 @@
-//! Errors of the filter language ([`causeway_proto::filter`]) as responses.
+//! Errors of the filter language ([`causeway_util::filter`]) as responses.
 
-pub(crate) use causeway_proto::filter::{Filter, FilterError};
+pub(crate) use causeway_util::filter::{Filter, FilterError};
 
 use super::failure::Failure;
 
@@ -12,7 +12,7 @@ impl From<FilterError> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::filter::MAX_PATTERNS;
+    use causeway_util::filter::MAX_PATTERNS;
     use serde_json::{Value, json};
 
     use super::*;

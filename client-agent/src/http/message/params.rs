@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_proto::meta::{Consistency, DEFAULT_WAIT, MAX_WAIT, Meta};
-use causeway_proto::{boolean, duration, name, percent};
+use causeway_proto::name;
+use causeway_util::{boolean, duration, percent};
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use super::failure::Failure;

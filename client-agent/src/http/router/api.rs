@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use causeway_proto::response_budget::ResponseBudget;
 use causeway_proto::trace::Trace;
+use causeway_util::response_budget::ResponseBudget;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use metrics::{Counter, Histogram};
 use tracing::{Instrument, debug};

@@ -8,9 +8,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use causeway_proto::access::{Access, Kind, Permission};
 use causeway_proto::meta::AnswerMeta;
-use causeway_proto::quota::Quotas;
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
+use causeway_util::quota::Quotas;
 use http::request::Parts;
 use http::{Method, StatusCode};
 

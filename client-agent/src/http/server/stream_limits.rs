@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use causeway_certs::serve::OPEN_FILES;
-use causeway_proto::bound::Bound;
-use causeway_proto::quota::{QuotaGuard, Quotas};
+use causeway_util::bound::Bound;
+use causeway_util::quota::{QuotaGuard, Quotas};
 
 /// The setting from which the limits of a client follow.
 pub(super) const PER_CLIENT: &str = "limits.http_max_conns_per_client";

@@ -15,7 +15,8 @@ use causeway_proto::acl::{
     BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, MoveRequest, OwnRequest, Ref,
     ReplicationRequest, SetRequest, Token,
 };
-use causeway_proto::{duration, member, time};
+use causeway_proto::member;
+use causeway_util::{duration, time};
 use http::{Method, StatusCode};
 use serde::Serialize;
 use serde_json::Value;

@@ -9,7 +9,7 @@ pub(crate) mod monitor;
 pub(crate) mod node;
 pub(crate) mod services;
 
-use causeway_proto::boolean;
+use causeway_util::boolean;
 
 use crate::http::call::Call;
 use crate::http::call::backend::BackendError;

@@ -34,7 +34,7 @@ struct EventJson<'a> {
 impl<'a> From<&'a Event> for EventJson<'a> {
     fn from(event: &'a Event) -> Self {
         Self {
-            id: causeway_proto::uuid::format(event.id),
+            id: causeway_util::uuid::format(event.id),
             name: &event.name,
             payload: (!event.payload.is_empty()).then(|| STANDARD.encode(&event.payload)),
             node_filter: &event.node_filter,

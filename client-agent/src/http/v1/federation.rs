@@ -15,7 +15,7 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{Candidate, ExamineRequest, SiteState, SiteStatus, SitesReply, SitesRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
-use causeway_proto::{duration, uuid};
+use causeway_util::{duration, uuid};
 use http::Method;
 use serde::Serialize;
 use serde_json::Value;

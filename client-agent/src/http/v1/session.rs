@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use causeway_proto::duration;
 use causeway_proto::session::sessions_client::SessionsClient;
 use causeway_proto::session::{
     CreateRequest, DestroyRequest, GetRequest, ListRequest, RenewRequest, Session, SessionsReply,
 };
+use causeway_util::duration;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request, Response, TransportError};
 use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
-use causeway_proto::rate::{Bucket, Rate};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
+use causeway_util::rate::{Bucket, Rate};
+use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use http_body_util::{BodyStream, Full, StreamBody};
 use tokio::sync::watch;

@@ -10,12 +10,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Request, Response};
 use causeway_proto::member::Member;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
+use causeway_util::tasks::Tasks;
 use futures::future::join_all;
 use http::HeaderMap;
 use http_body_util::BodyExt;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use causeway_proto::catalog::{Service, ServiceHealth};
 use causeway_proto::member::Members;
-use causeway_proto::network::Network;
-use causeway_proto::quota::{QuotaGuard, Quotas};
-use causeway_proto::rate::{Bucket, Rate};
 use causeway_proto::tunnel;
+use causeway_util::network::Network;
+use causeway_util::quota::{QuotaGuard, Quotas};
+use causeway_util::rate::{Bucket, Rate};
 use rand::seq::SliceRandom;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};

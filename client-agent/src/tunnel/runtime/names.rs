@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use causeway_certs::files;
+use causeway_util::files;
 
 use super::MAX_HOSTS;
 use crate::tunnel::host::{Host, Kind};

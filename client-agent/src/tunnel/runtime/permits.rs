@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use causeway_certs::tasks::Tasks;
 use causeway_proto::access::Secret;
 use causeway_proto::door::Door;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_util::tasks::Tasks;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request, Response};
 use causeway_proto::member::Members;
 use causeway_proto::meta::{Meta, neighbour};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
+use causeway_util::tasks::Tasks;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval, sleep, timeout};

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_certs::clock;
-use causeway_certs::files::{self, SaveRetries};
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
+use causeway_util::files::SaveRetries;
+use causeway_util::{boot_clock, files};
 use prost::Message;
 
 use super::{MAX_BYTES, ViewCopies};
@@ -92,7 +92,7 @@ impl SavedFile {
         self.token_version.load(Ordering::Acquire)
     }
 
-    /// The saved content of a view, when it was last known to be current, by [`clock::now`], and the version of the permissions
+    /// The saved content of a view, when it was last known to be current, by [`boot_clock::now`], and the version of the permissions
     /// that allow it.
     pub(in crate::views) fn recall(
         &self,
@@ -102,7 +102,7 @@ impl SavedFile {
     ) -> Option<(ViewEvent, Instant, u64)> {
         let state = self.lock();
         let (event, age) = state.saved.recall(kind, key, unix_ms(), most)?;
-        Some((event, clock::now().checked_sub(age)?, state.saved.permissions(kind, key)))
+        Some((event, boot_clock::now().checked_sub(age)?, state.saved.permissions(kind, key)))
     }
 
     /// Discards the views that the token may no longer read, so that they are gone also after a start without servers.

@@ -1,17 +1,17 @@
 //! Follows the stream of one view: subscribes, applies changes, and subscribes again when it fails.
 //!
-//! Content is dated by [`clock::now`], so that it ages while the machine is suspended.
+//! Content is dated by [`boot_clock::now`], so that it ages while the machine is suspended.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use causeway_certs::clock;
 use causeway_proto::meta::{self, AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace::Trace;
 use causeway_proto::view::SubscribeRequest;
 use causeway_proto::view::views_client::ViewsClient;
+use causeway_util::boot_clock;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
@@ -96,7 +96,7 @@ pub(super) async fn keep<C: Topic>(
         let (id, own) = (trace.id(), trace.span());
         let span =
             tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
-        let began = clock::now();
+        let began = boot_clock::now();
         let age_then = |machine: &Machine<C>| machine.replaceable(began).unwrap_or_default();
         let age_before = age_then(&machine);
         let follow = follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut heard, &mut outage);
@@ -203,7 +203,10 @@ async fn follow<C: Topic>(
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
         // Content cached by the gateways is better than none, and than older content.
-        last_known: machine.replaceable(clock::now()).filter(|_| takes_copies).map(|age| age.min(inner.stale_limit())),
+        last_known: machine
+            .replaceable(boot_clock::now())
+            .filter(|_| takes_copies)
+            .map(|age| age.min(inner.stale_limit())),
         token: inner.token.load().as_deref().cloned(),
         consistency: Consistency::Stale,
         trace: Some(trace),
@@ -216,10 +219,10 @@ async fn follow<C: Topic>(
     };
     let mut client = ViewsClient::new(inner.door.clone()).max_decoding_message_size(MAX_MESSAGE);
     let ask = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
-    let asked = clock::now();
+    let asked = boot_clock::now();
     let mut stream = match timeout(OPEN_TIME, ask).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the request.
-        Ok(Ok(_)) if clock::now().saturating_duration_since(asked) >= SILENCE => {
+        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(asked) >= SILENCE => {
             return End::Broken(ViewError::Deadline);
         }
         Ok(Ok(response)) => {
@@ -228,7 +231,7 @@ async fn follow<C: Topic>(
             if let Some(outage) = outage.take_if(|_| age.is_zero()) {
                 outage.answered();
             }
-            machine.opened(clock::now(), age, AnswerMeta::of(&response).last_contact);
+            machine.opened(boot_clock::now(), age, AnswerMeta::of(&response).last_contact);
             response.into_inner()
         }
         Ok(Err(status)) => {
@@ -252,7 +255,7 @@ async fn follow<C: Topic>(
             Ok(Err(status)) => return End::Broken(ViewError::of(dc, &status)),
             Err(_) => return End::Broken(unusable(Violation::Late)),
         };
-        let now = clock::now();
+        let now = boot_clock::now();
         *heard = Instant::now();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,

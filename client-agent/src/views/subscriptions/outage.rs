@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 

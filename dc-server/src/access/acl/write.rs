@@ -10,8 +10,8 @@ use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
     AuthMethod, BindingRule, Item, Kind, Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token,
 };
-use causeway_proto::duration;
-use causeway_proto::uuid::is_valid as is_uuid;
+use causeway_util::duration;
+use causeway_util::uuid::is_valid as is_uuid;
 
 use super::InitialToken;
 use crate::access::login::bind;

@@ -1,8 +1,8 @@
 //! Export policy for other datacenters' calls. Pure.
 
-use causeway_proto::network::Network;
 use causeway_proto::status::{ExportRule, ExportsReply};
 use causeway_proto::tunnel::CONNECT;
+use causeway_util::network::Network;
 
 use crate::store::fold;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use causeway_proto::access::{Template, TemplateError as TemplatedError};
 use causeway_proto::acl::{AuthMethod, BindingRule, NodeIdentity, ServiceIdentity, TemplatedPolicy};
-use causeway_proto::filter::{Filter, FilterError};
+use causeway_util::filter::{Filter, FilterError};
 use serde_json::json;
 
 use super::claims::Claims;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use causeway_proto::access::Secret;
 use causeway_proto::acl::AuthMethod;
-use causeway_proto::duration;
-use causeway_proto::filter::Shape::{self, Fields, List, Map as Named, Text};
+use causeway_util::duration;
+use causeway_util::filter::Shape;
+use causeway_util::filter::Shape::{Fields, List, Map as Named, Text};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Map, Value};

@@ -12,7 +12,7 @@ use causeway_certs::dial::http1;
 use causeway_certs::material::Material;
 use causeway_certs::tls_config::https_client;
 use causeway_certs::tls_config::verifier::HostVerifier;
-use causeway_proto::redact;
+use causeway_util::redact;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};

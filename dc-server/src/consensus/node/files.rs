@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 
-use causeway_certs::files;
+use causeway_util::files;
 
 use super::super::OpenError;
 use super::super::log::{Log, Options};

@@ -124,7 +124,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             metrics::gauge!("causeway_config_replication_age_seconds").set(source.age_ms as f64 / 1000.0);
         }
         if failures > 0 {
-            pause = causeway_proto::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+            pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
         }
         tokio::time::sleep(pause).await;
     }

@@ -94,7 +94,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
 
 /// Pause after this many consecutive failures. `chance` (0 to 1): jitter.
 pub fn pause(failures: u32, chance: f64) -> Duration {
-    causeway_proto::backoff::pause(PAUSE, LONGEST, failures, chance)
+    causeway_util::backoff::pause(PAUSE, LONGEST, failures, chance)
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             }
         }
         if failures > 0 {
-            pause = causeway_proto::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+            pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
         }
         tokio::time::sleep(pause).await;
     }

@@ -1,7 +1,8 @@
 //! Validates config entries. Pure.
 
 use causeway_proto::config::Entry;
-use causeway_proto::{duration, kinds, name};
+use causeway_proto::{kinds, name};
+use causeway_util::duration;
 
 /// Upper bound on the datacenters in an entry.
 const MAX_DATACENTERS: usize = 64;

@@ -1,7 +1,7 @@
 //! Validates prepared queries. The texts are Consul's (measured on 1.8.7).
 
-use causeway_proto::duration;
 use causeway_proto::query::PreparedQuery;
+use causeway_util::duration;
 
 use super::template;
 use crate::store::query::is_template;

@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use causeway_certs::files;
 use causeway_gateway::Access;
 use causeway_gateway::federation::join::{JoinGrant, Kind};
+use causeway_util::files;
 use serde_json::{Value, json};
 
 use super::super::folder::{self, Site, beside};

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use causeway_certs::files;
 use causeway_gateway::federation::join::{JoinGrant, Kind};
+use causeway_util::files;
 
 use super::super::folder::Site;
 use super::super::{FederationError, disk, write};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::uuid;
+use causeway_util::uuid;
 use serde_json::{Value, json};
 
 use super::retries::{Retries, is_passing};

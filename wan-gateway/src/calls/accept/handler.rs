@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::method::Kind;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::trace;
+use causeway_util::tasks::Tasks;
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};

@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use causeway_certs::files;
 use causeway_proto::acl::ReplicationRequest;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::door::Door;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::is_acl_disabled;
+use causeway_util::files;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 

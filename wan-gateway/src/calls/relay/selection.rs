@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
+use causeway_util::backoff;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_certs::signed_statement::still_gateway;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request, Response, TransportError};
 use causeway_proto::meta::Meta;
-use causeway_proto::quota::Quotas;
 use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
 use causeway_proto::tunnel;
+use causeway_util::quota::Quotas;
+use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
 use quinn::crypto::rustls::QuicClientConfig;

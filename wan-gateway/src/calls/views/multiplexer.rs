@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_certs::tasks::Tasks;
 use causeway_proto::door::{Door, Request, Response};
 use causeway_proto::meta::{AnswerMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_proto::trace::TRACEPARENT;
+use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
@@ -183,7 +183,7 @@ impl ViewMultiplexer {
         tasks: Tasks,
         stop: CancellationToken,
     ) -> Self {
-        Self::with_clock(away, servers, bounds, tasks, stop, causeway_certs::clock::now)
+        Self::with_clock(away, servers, bounds, tasks, stop, causeway_util::boot_clock::now)
     }
 
     fn with_clock(

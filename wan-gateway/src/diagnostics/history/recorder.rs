@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_certs::files::{self, SaveRetries};
-use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::{SiteStatus, SitesReply};
+use causeway_util::clock::unix_ms;
+use causeway_util::files;
+use causeway_util::files::SaveRetries;
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -4,9 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use causeway_certs::files;
-use causeway_proto::backoff;
 use causeway_proto::federation::v1::{GatewayRecord, NameClaim};
+use causeway_util::{backoff, files};
 use prost::Message;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
-use causeway_certs::files;
 use causeway_certs::material::Material;
 use causeway_certs::signed_statement::{self, Signature};
-use causeway_proto::clock::unix_ms;
+use causeway_util::clock::unix_ms;
+use causeway_util::files;
 use prost::Message;
 use rand::RngExt;
 use rustls_pki_types::CertificateDer;

@@ -17,12 +17,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_certs::tasks::Tasks;
-use causeway_proto::clock::unix_ms;
 use causeway_proto::door::Door;
 use causeway_proto::federation::v1::{GatewayRecord, NameClaim, Server, SignedRecord, SiteStatus};
 use causeway_proto::member::Members;
 use causeway_proto::peer::Peer;
+use causeway_util::clock::unix_ms;
+use causeway_util::tasks::Tasks;
 use quinn::{Endpoint, VarInt};
 use rustls_pki_types::UnixTime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};

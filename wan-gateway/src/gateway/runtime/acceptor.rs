@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_certs::tls_config::join::JOIN_ALPN;
-use causeway_proto::quota::Quotas;
+use causeway_util::quota::Quotas;
 use quinn::Endpoint;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use causeway_proto::backoff;
 use causeway_proto::member::{Member, Members};
+use causeway_util::backoff;
 use quinn::Connection;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::sync::watch;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::GossipFrame;
+use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use causeway_certs::tasks::Tasks;
+use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quinn::crypto::rustls::QuicClientConfig;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Instant, SystemTime};
 
-use causeway_proto::clock::unix_ms;
+use causeway_util::clock::unix_ms;
 use quinn::{QlogConfig, QlogStream};
 use tokio::sync::watch;
 

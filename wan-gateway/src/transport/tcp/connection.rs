@@ -10,7 +10,7 @@ use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use causeway_certs::tasks::Tasks;
+use causeway_util::tasks::Tasks;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};

@@ -5,8 +5,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 
 use causeway_certs::material::Material;
-use causeway_certs::tasks::Tasks;
 use causeway_certs::tls_config::dns_server;
+use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quinn::crypto::rustls::QuicServerConfig;

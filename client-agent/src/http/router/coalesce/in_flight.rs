@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
 use causeway_proto::meta::Meta;
+use causeway_util::backoff;
 use tokio::sync::watch;
 
 use super::{QueryKey, SHARE_TIMEOUT};

@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_proto::access::HIDDEN;
 use causeway_proto::acl::{Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token};
-use causeway_proto::time;
+use causeway_util::time;
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;

@@ -2,8 +2,8 @@
 
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{AuthMethod, BindingRule, LoginRequest, LogoutRequest};
-use causeway_proto::duration;
 use causeway_proto::meta::Meta;
+use causeway_util::duration;
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
 use causeway_proto::meta::AnswerMeta;
-use causeway_proto::time::TimeText;
+use causeway_util::time::TimeText;
 use serde::{Serialize, Serializer};
 
 use crate::http::call::{Call, read};

@@ -8,7 +8,7 @@ use causeway_proto::operator::{
     Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest, ServerHealth,
     SetAutopilotRequest,
 };
-use causeway_proto::{duration, time};
+use causeway_util::{duration, time};
 use http::{Method, StatusCode, header};
 use serde::Serialize;
 

@@ -9,12 +9,12 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::boolean;
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{OperateReply, OperateRequest, Verb};
 use causeway_proto::meta::Meta;
+use causeway_util::boolean;
 use http::Method;
 use serde::Serialize;
 

@@ -5,12 +5,12 @@ use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{
     AuthorityChange, OperateReply, OperateRequest, ReplaceRequest, Replacement, RotateRequest, Verb,
 };
+use causeway_util::base64;
 use http::StatusCode;
 use prost::Message;
 use serde::Serialize;
 use tonic::{Code, Response, Status};
 
-use crate::base64;
 use crate::http::call::{Call, MAX_RESPONSE, once};
 use crate::http::json::decode;
 use crate::http::json::decode::{DecodeError, Fields};

@@ -11,7 +11,7 @@ use causeway_proto::jobs::Job;
 use causeway_proto::member::{know_level, take_derived};
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_proto::rejection::Reason;
-use causeway_proto::uuid::random as uuid_v4;
+use causeway_util::uuid::random as uuid_v4;
 use tonic::Status;
 
 use super::super::copies::{TokenCopy, are_as_before, changes};
@@ -145,7 +145,7 @@ impl Acls {
                 metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
             }
             if failures > 0 {
-                pause = causeway_proto::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+                pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
             }
             tokio::time::sleep(pause).await;
         }

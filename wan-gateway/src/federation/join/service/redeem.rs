@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_certs::requests::KeyRequest;
-use causeway_proto::clock::unix_ms;
+use causeway_util::clock::unix_ms;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;

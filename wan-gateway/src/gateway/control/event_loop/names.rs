@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, NameClaim, SignedRecord, SiteState, SiteStatus};
+use causeway_util::clock::unix_ms;
 use prost::Message;
 use rustls_pki_types::UnixTime;
 

@@ -5,7 +5,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use causeway_certs::files::SaveRetries;
+use causeway_util::files::SaveRetries;
 use futures::FutureExt as _;
 use tokio::task::JoinHandle;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::clock::unix_ms;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice, Server, SignedRecord};
 use causeway_proto::member::take_derived;
+use causeway_util::clock::unix_ms;
 use prost::Message;
 use rustls_pki_types::UnixTime;
 

@@ -5,7 +5,7 @@ use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
 use self::Shape::{Bool, Fields, Int, List, Map, Text};
-use crate::format::boolean;
+use crate::boolean;
 
 /// Maximum length of an expression, in bytes.
 const MAX_LENGTH: usize = 8 * 1024;

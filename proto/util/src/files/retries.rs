@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_proto::backoff;
+use crate::backoff;
 
 /// Pause after the first failure; it doubles with each further one.
 const FIRST: Duration = Duration::from_secs(5);
