@@ -4,14 +4,11 @@
 //!
 //! [`material`] holds the certificate, key and trusted authorities of a process, and reloads them; [`tls_config`] builds a TLS configuration
 //! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
-//! issue certificates. [`dial`] makes doors to other processes, [`serve`] accepts their calls.
+//! issue certificates. [`causeway_rpc::dial`] makes doors to other processes, [`causeway_rpc::serve`] accepts their calls.
 
-pub mod dial;
 mod error;
 mod issue;
 pub mod issue_time;
-pub mod serve;
-pub mod stream;
 pub mod tls_command;
 pub mod tls_config;
 mod trust;

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use causeway_certs::Role;
 use causeway_certs::certificates::Kind;
-use causeway_certs::dial::{Dialer, Timeouts};
 use causeway_certs::material::{Files, Material};
-use causeway_certs::serve::{Limits, Tls, serve};
 use causeway_proto::door::Door;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
+use causeway_rpc::dial::{Dialer, Timeouts};
+use causeway_rpc::serve::{Limits, Tls, serve};
 use common::{Dir, PATIENCE, authority, files, material, subject, until, who};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;

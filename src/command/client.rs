@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use causeway_certs::dial::http1;
 use causeway_certs::material::{Files, Material};
 use causeway_proto::member::{MemberStatus, tag};
+use causeway_rpc::dial::http1;
 use causeway_util::boolean;
 pub use causeway_util::percent::encode as escape;
 use http_body_util::{BodyExt, Full};

@@ -4,9 +4,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use causeway_certs::material::{Files, LoadError, Material, StagedMaterial};
-use causeway_certs::serve::ClientAuth;
 use causeway_certs::tls_config::Https;
 use causeway_proto::peer::Role;
+use causeway_rpc::serve::ClientAuth;
 use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 

@@ -10,7 +10,6 @@ use causeway_agent::http::call::backend::{
 };
 use causeway_agent::servers::Servers;
 use causeway_certs::authority::Authority;
-use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
 use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
@@ -23,6 +22,7 @@ use causeway_proto::federation::SitesReply;
 use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
+use causeway_rpc::dial::Dialer;
 use futures::future::BoxFuture;
 
 use super::error::StartError;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use causeway_agent::servers::Servers;
-use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
-use causeway_certs::serve;
 use causeway_proto::door::Door;
+use causeway_rpc::dial::Dialer;
+use causeway_rpc::serve;
 use causeway_util::tasks::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use causeway_agent::servers::Servers;
-use causeway_certs::dial::Dialer;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::tag;
+use causeway_rpc::dial::Dialer;
 use causeway_server::feature;
 use causeway_server::server::Server;
 use causeway_util::tasks::Tasks;

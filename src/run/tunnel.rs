@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use causeway_agent::registry::Registry;
 use causeway_agent::tunnel::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
-use causeway_certs::dial::Dialer;
 use causeway_proto::access::Tokens;
 use causeway_proto::door::Door;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::peer::Role;
+use causeway_rpc::dial::Dialer;
 use tokio::sync::watch;
 
 use super::acl::Acl;

@@ -9,10 +9,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
-use causeway_certs::dial::Dialer;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
-use causeway_certs::serve::{Limits, Tls, serve};
 use causeway_certs::{Identity, Role, tls_config};
 use causeway_proto::door::Door;
 use causeway_proto::kv::GetRequest;
@@ -24,6 +22,8 @@ use causeway_proto::signing::SignRequest;
 use causeway_proto::signing::signing_client::SigningClient;
 use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
+use causeway_rpc::dial::Dialer;
+use causeway_rpc::serve::{Limits, Tls, serve};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 

@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::Role;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
-use causeway_certs::dial::Dialer;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_proto::door::Door;
@@ -19,6 +18,7 @@ use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
+use causeway_rpc::dial::Dialer;
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, printed, succeeded};

@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use bytes::Bytes;
-use causeway_certs::dial::http1;
+use causeway_rpc::dial::http1;
 use causeway_util::redact;
 use http::{HeaderName, HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};

@@ -439,7 +439,7 @@ async fn bind(addr: SocketAddr) -> Result<(UdpSocket, TcpListener, u16), StartEr
 
 async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
     let seats: Arc<Quotas<IpAddr>> = Arc::default();
-    while let Some(accepted) = link.stop.run_until_cancelled(causeway_certs::serve::accept(&listener)).await {
+    while let Some(accepted) = link.stop.run_until_cancelled(causeway_rpc::serve::accept(&listener)).await {
         match accepted {
             Ok((_, from)) if !link.admits(from.ip()) => {
                 link.counters.refused_connections.fetch_add(1, Relaxed);
@@ -452,7 +452,7 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 let each = if own { CONNECTIONS } else { CONNECTIONS_EACH };
                 let Some(seat) = seats.take(from, 1, each, CONNECTIONS) else {
                     link.counters.refused_connections.fetch_add(1, Relaxed);
-                    causeway_certs::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
+                    causeway_rpc::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
                     continue;
                 };
                 let link = Arc::clone(&link);

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use causeway_certs::dial::{CONNECT_TIMEOUT, Dialer};
 use causeway_proto::door::{Door, Request, Response, TransportError};
 use causeway_proto::member::Members;
 use causeway_proto::meta::{self, IdempotencyKey};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::{Reason, limit_reached};
+use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer};
 use causeway_util::quota::{QuotaGuard, RequestBytes};
 use causeway_util::rate::{Bucket, Rate};
 use futures::StreamExt;

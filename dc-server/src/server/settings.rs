@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use causeway_certs::dial::Dialer;
 use causeway_proto::config::{Entry, Imports};
 use causeway_proto::door::Door;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
+use causeway_rpc::dial::Dialer;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

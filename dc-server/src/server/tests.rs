@@ -8,8 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_certs::dial::{CONNECT_TIMEOUT, Dialer, Timeouts};
-use causeway_certs::serve::{self, serve};
 use causeway_proto::access::{DefaultPolicy, Secret, Tokens};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -26,6 +24,9 @@ use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::sessions_client::SessionsClient;
 use causeway_proto::session::{CreateRequest, RenewRequest, Session};
+use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer, Timeouts};
+use causeway_rpc::serve;
+use causeway_rpc::serve::serve;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use tokio::net::TcpListener;

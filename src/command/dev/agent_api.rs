@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_certs::dial::http1;
+use causeway_rpc::dial::http1;
 use http_body_util::{BodyExt, Full};
 use serde_json::Value;
 

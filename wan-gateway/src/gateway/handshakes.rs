@@ -81,7 +81,7 @@ impl Handshakes {
         if own >= self.each || is_full {
             // Either this handshake is refused or it displaces another.
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
-            causeway_certs::serve::dropped_at_limit("gateway", "concurrent handshakes", Some(from));
+            causeway_rpc::serve::dropped_at_limit("gateway", "concurrent handshakes", Some(from));
         }
         if own >= self.each || (is_full && !under_way.make_room(now, own)) {
             return None;

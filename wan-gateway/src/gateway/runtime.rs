@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
-use causeway_certs::dial::Dialer;
 use causeway_certs::material::Material;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::federation::v1::directory_server::DirectoryServer;
@@ -25,6 +24,7 @@ use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::method::{self, EXAMINE, Kind, RENEW, SITES};
 use causeway_proto::rejection;
+use causeway_rpc::dial::Dialer;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use quinn::{Endpoint, VarInt};

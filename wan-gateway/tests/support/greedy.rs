@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_agent::servers::Servers;
-use causeway_certs::dial::Dialer;
 use causeway_gateway::calls::frame;
 use causeway_proto::door::Door;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice};
 use causeway_proto::member::Members;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, ViewEvent};
+use causeway_rpc::dial::Dialer;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::BodyExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};

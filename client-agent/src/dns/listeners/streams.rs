@@ -40,7 +40,7 @@ pub(super) async fn accept(
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = causeway_certs::serve::accept(&listener) => accepted,
+            accepted = causeway_rpc::serve::accept(&listener) => accepted,
         };
         match accepted {
             Ok((stream, from)) => {

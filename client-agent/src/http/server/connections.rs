@@ -14,9 +14,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use causeway_certs::material::Material;
-use causeway_certs::serve::{OPEN_FILES, Prefixed, dropped_at_limit};
-use causeway_certs::stream::AnyStream;
 use causeway_certs::tls_config::HTTP2_ALPN;
+use causeway_rpc::serve::{OPEN_FILES, Prefixed, dropped_at_limit};
+use causeway_rpc::stream::AnyStream;
 use causeway_util::bound::Bound;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use futures::future::BoxFuture;
@@ -394,7 +394,7 @@ async fn accept_one(listener: &Listener) -> io::Result<(Stream, Option<IpAddr>)>
 }
 
 async fn accept_tcp(listener: &TcpListener) -> io::Result<(TcpStream, IpAddr)> {
-    let (stream, addr) = causeway_certs::serve::accept(listener).await?;
+    let (stream, addr) = causeway_rpc::serve::accept(listener).await?;
     // Small responses are sent at once.
     let _ = stream.set_nodelay(true);
     Ok((stream, addr.ip().to_canonical()))

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use causeway_certs::serve::OPEN_FILES;
+use causeway_rpc::serve::OPEN_FILES;
 use causeway_util::bound::Bound;
 use causeway_util::quota::{QuotaGuard, Quotas};
 

@@ -29,7 +29,7 @@ impl AcceptLoop {
     pub(super) async fn run(self, listener: TcpListener) {
         let this = Arc::new(self);
         loop {
-            match causeway_certs::serve::accept(&listener).await {
+            match causeway_rpc::serve::accept(&listener).await {
                 Ok((socket, _)) => this.clone().take(socket),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection to another datacenter");

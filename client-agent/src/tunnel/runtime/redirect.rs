@@ -70,7 +70,7 @@ impl Inner {
         let mut tick = interval(PROBE_EVERY);
         loop {
             tokio::select! {
-                accepted = causeway_certs::serve::accept(&listener) => match accepted {
+                accepted = causeway_rpc::serve::accept(&listener) => match accepted {
                     Ok((socket, _)) => self.route(socket),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a redirected connection");

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_certs::dial::http1;
 use causeway_certs::material::Material;
 use causeway_certs::tls_config::https_client;
 use causeway_certs::tls_config::verifier::HostVerifier;
+use causeway_rpc::dial::http1;
 use causeway_util::redact;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};

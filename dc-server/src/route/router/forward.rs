@@ -1,10 +1,10 @@
 //! Forwards calls to the leader and to other datacenters.
 
-use causeway_certs::dial::CONNECT_TIMEOUT;
 use causeway_proto::door::{Door, Response};
 use causeway_proto::federation::SitesRequest;
 use causeway_proto::method::{Kind, SITES};
 use causeway_proto::rejection::{NO_PATH, Reason, UNREACHABLE};
+use causeway_rpc::dial::CONNECT_TIMEOUT;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 

@@ -150,7 +150,7 @@ impl Acceptor {
         loop {
             let accepted = tokio::select! {
                 () = listening.cancelled() => return,
-                accepted = causeway_certs::serve::accept(&listener) => accepted,
+                accepted = causeway_rpc::serve::accept(&listener) => accepted,
             };
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_certs::dial::Dialer;
 use causeway_proto::door::{Door, MAX_MESSAGE, Request};
 use causeway_proto::federation::v1::SitesRequest;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
@@ -14,6 +13,7 @@ use causeway_proto::member::Members;
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;
+use causeway_rpc::dial::Dialer;
 use causeway_util::backoff;
 use http::{HeaderValue, Method, Uri};
 use http_body_util::{BodyExt, Limited};

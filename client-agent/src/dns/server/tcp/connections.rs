@@ -58,7 +58,7 @@ impl ConnectionLimit {
         let mut table = self.table();
         if let Some(limit) = table.limit_reached(ip, &limits) {
             // Either this connection is refused, or an idle one is closed for it.
-            causeway_certs::serve::dropped_at_limit("dns", limit, Some(ip));
+            causeway_rpc::serve::dropped_at_limit("dns", limit, Some(ip));
         }
         let Some((id, gone)) = table.admit(Instant::now(), ip, &limits, end.clone()) else {
             self.refused.increment(1);

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use causeway_certs::serve::dropped_at_limit;
-use causeway_certs::stream::AnyStream;
+use causeway_rpc::serve::dropped_at_limit;
+use causeway_rpc::stream::AnyStream;
 use futures::FutureExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::{Body, Incoming};

@@ -8,15 +8,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_certs::material::Material;
+pub use causeway_certs::tls_config::verifier::ClientAuth;
 use causeway_proto::door::Door;
 use causeway_util::bound::Bound;
 use causeway_util::quota::{QuotaGuard, Quotas};
 pub use listener::dropped::{OPEN_FILES, dropped_at_limit};
 pub use listener::{accept, serve};
 pub use prefixed::Prefixed;
-
-pub use crate::tls_config::verifier::ClientAuth;
-use crate::trust::material::Material;
 
 /// Limits of a listener.
 #[derive(Debug, Clone)]
@@ -49,7 +48,7 @@ pub struct Tls {
     pub material: Arc<Material>,
     /// Whether clients must present a certificate of our authority (`verify_incoming`).
     pub verify_incoming: ClientAuth,
-    /// Signing service for agents without a certificate ([`crate::trust::agents::SIGN_ALPN`]), which can reach nothing else. `None`: not
+    /// Signing service for agents without a certificate ([`causeway_certs::agents::SIGN_ALPN`]), which can reach nothing else. `None`: not
     /// offered.
     pub signing: Option<Door>,
 }

@@ -9,14 +9,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use causeway_certs::material::Material;
+use causeway_certs::tls_config;
 use causeway_proto::door::Door;
 use causeway_proto::peer::{Identity, Role};
 use rustls_pki_types::ServerName;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
-
-use crate::tls_config;
-use crate::trust::material::Material;
 
 /// Timeout for a connect attempt, TLS included.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,7 +94,7 @@ impl Dialer {
         self.0.doors.lock().unwrap_or_else(PoisonError::into_inner).retain(|(addr, _), _| addrs.contains(addr));
     }
 
-    /// A door to a server's signing service for agents ([`crate::trust::agents`]), on its own connection; `None` without TLS.
+    /// A door to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
     pub fn signing_door(&self, addr: SocketAddr) -> Option<Door> {
         self.0.tls.is_some().then(|| self.make_with(addr, Role::Server, false, tls_config::sign_client))
     }

@@ -13,6 +13,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use causeway_certs::agents::SIGN_ALPN;
+use causeway_certs::tls_config;
 use causeway_proto::door::{Door, Response};
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
@@ -35,8 +37,6 @@ use self::dropped::{OPEN_FILES, dropped_at_limit};
 use super::prefixed::Prefixed;
 use super::{ConnectionCounts, Limits, PREFACE, SIGNING, Throttle, Tls, admit, is_tls, mismatch};
 use crate::stream::AnyStream;
-use crate::tls_config;
-use crate::trust::agents::SIGN_ALPN;
 
 /// Grace period for calls in flight after `stop`.
 const DRAIN: Duration = Duration::from_secs(2);
