@@ -55,5 +55,5 @@ fn interfaces() -> [Interface; 3] {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("hcl", 10, hcl);
+    causeway_testkit::corpus::run("hcl", 10, hcl);
 }

@@ -5,9 +5,6 @@
 
 mod command;
 mod consul;
-#[cfg(test)]
-#[path = "../fuzz/corpus.rs"]
-mod corpus;
 mod datadir;
 #[cfg(test)]
 mod fuzz;

@@ -773,9 +773,9 @@ fn tests_wait_for_conditions() {
     // channel, a watch.
     let allowed = [
         // The WAN emulator delays packets.
-        ("sleep_until(", ["tests/wan/mod.rs"].as_slice()),
+        ("sleep_until(", ["tests/kit/src/wan.rs"].as_slice()),
         // The interval between two checks of a condition, the rate of a load generator, and the delay of packets between threads.
-        ("park_timeout(", &["tests/harness/mod.rs", "tests/lab/mod.rs"]),
+        ("park_timeout(", &["tests/kit/src/harness.rs", "tests/kit/src/lab.rs"]),
         ("sleep(", &[]),
     ];
     for (path, text) in sources("tests") {

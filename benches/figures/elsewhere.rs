@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::table::Table;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-use crate::harness::{SOON, wait};
 use crate::subject::Subject;
-use crate::table::Table;
 
 pub fn rows(table: &mut Table, subject: &Subject, rounds: usize) {
     let here = subject.agent("dc1");

@@ -3,11 +3,10 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::floods::{self, during};
+use causeway_testkit::harness::target::Target;
+use causeway_testkit::table::Table;
 use serde_json::json;
-
-use crate::floods::{self, during};
-use crate::harness::target::Target;
-use crate::table::Table;
 
 fn p99(took: &[Duration]) -> f64 {
     took[took.len() * 99 / 100].as_secs_f64()

@@ -6,26 +6,19 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
-mod bare;
 mod elsewhere;
 mod flooded;
-#[path = "../../tests/floods/mod.rs"]
-mod floods;
-#[path = "../../tests/harness/mod.rs"]
-mod harness;
-mod load;
 mod names;
 mod reads;
 mod subject;
-mod table;
-mod usage;
 
 use std::time::{Duration, Instant};
 
-use harness::wait;
+use causeway_testkit::harness::wait;
+use causeway_testkit::table::{Table, median, quantile};
+use causeway_testkit::{bare, load, usage};
 use hickory_proto::rr::RecordType;
 use subject::Subject;
-use table::{Table, median, quantile};
 
 /// Leaders that are killed for row 15.
 const KILLS: usize = 20;

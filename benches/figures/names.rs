@@ -1,9 +1,10 @@
 //! Rows 1 and 2 of docs/benchmarks.md: DNS over UDP.
 
-use crate::load::{self, Knot};
+use causeway_testkit::load::{self, Knot};
+use causeway_testkit::table::Table;
+use causeway_testkit::usage;
+
 use crate::subject::Subject;
-use crate::table::Table;
-use crate::usage;
 
 const LOCAL: &str = "1 DNS UDP A, client agent, local";
 const REMOTE: &str = "2 DNS UDP A, client agent, remote dc2, warm";

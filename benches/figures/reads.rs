@@ -2,10 +2,11 @@
 
 use std::process::Command;
 
-use crate::bare::Bare;
+use causeway_testkit::bare::Bare;
+use causeway_testkit::table::Table;
+use causeway_testkit::usage;
+
 use crate::subject::Subject;
-use crate::table::Table;
-use crate::usage;
 
 const SECONDS: u32 = 4;
 const KEY: &str = "/v1/kv/bench";

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Dir, Federation, Node, Part, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, Federation, Node, Part, wait};
 
 /// Two datacenters with three servers and an agent each, and a gateway each with Causeway.
 pub struct Subject {

@@ -18,14 +18,14 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use causeway_testkit::harness::wait;
+use causeway_testkit::lab::Pair;
 use hickory_proto::rr::{RData, RecordType};
 use peers::Peers;
 use serde_json::{Value, json};
 use table::{Goal, Table};
 use usage::Usage;
 
-use crate::harness::wait;
-use crate::lab::Pair;
 use crate::reads::percentile;
 use crate::subject::Subject;
 

@@ -10,16 +10,7 @@
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
 #[cfg(target_os = "linux")]
-#[path = "../figures/bare.rs"]
-mod bare;
-#[cfg(target_os = "linux")]
 mod flows;
-#[cfg(target_os = "linux")]
-#[path = "../../tests/harness/mod.rs"]
-mod harness;
-#[cfg(target_os = "linux")]
-#[path = "../../tests/lab/mod.rs"]
-mod lab;
 #[cfg(target_os = "linux")]
 mod reads;
 #[cfg(target_os = "linux")]
@@ -28,9 +19,8 @@ mod rows;
 mod subject;
 #[cfg(target_os = "linux")]
 mod table;
-#[cfg(target_os = "linux")]
-#[path = "../figures/usage.rs"]
-mod usage;
+
+use causeway_testkit::{bare, lab};
 
 #[cfg(not(target_os = "linux"))]
 fn main() {

@@ -4,9 +4,8 @@ use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{dns, http};
 use hickory_proto::rr::RecordType;
-
-use crate::harness::{dns, http};
 
 /// Client timeout for DNS, the same as for HTTP in the test harness: long enough for Consul's own timeouts to expire first.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -4,13 +4,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, pause, wait};
+use causeway_testkit::usage;
 use serde_json::json;
 
-use crate::harness::{self, pause, wait};
 use crate::reads::{self, ReadResult, by_dns, by_http, pass, percentile};
 use crate::subject::{Kind, ONE_WAY, Subject};
 use crate::table::{Figure, Table};
-use crate::usage;
 
 /// The configured round trip time in ms.
 const RTT_MS: f64 = 2.0 * ONE_WAY.as_millis() as f64;
@@ -390,7 +390,7 @@ pub fn gateway(subject: &mut Subject, table: &mut Table) {
         let stop = AtomicBool::new(false);
         let seen = std::thread::scope(|scope| {
             let load = scope.spawn(|| {
-                crate::lab::enter(&space);
+                causeway_testkit::lab::enter(&space);
                 let path = current("any");
                 reads::steadily(Duration::from_millis(20), &stop, || by_http(http, &path))
             });

@@ -4,12 +4,13 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use causeway_testkit::bare::Bare;
+use causeway_testkit::harness::{Dir, Federation, Node, Part, causeway, signal, wait};
+use causeway_testkit::lab::{Pair, Space};
+use causeway_testkit::usage;
 use serde_json::{Value, json};
 
-use crate::bare::Bare;
-use crate::harness::{Dir, Federation, Node, Part, causeway, signal, wait};
-use crate::lab::{Pair, Space};
-use crate::{reads, usage};
+use crate::reads;
 
 /// The one-way latency of the link.
 pub const ONE_WAY: Duration = Duration::from_millis(40);

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use causeway_testkit::harness::wait;
+use causeway_testkit::table::Table;
+use causeway_testkit::usage;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::client::{Conn, put_all};
-use crate::harness::wait;
 use crate::subject::Site;
-use crate::table::Table;
-use crate::usage;
 
 /// Changes of a check's status for one figure.
 const CHANGES: usize = 500;

@@ -3,12 +3,12 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Dir, free_port};
+use causeway_testkit::load;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::client::at_once;
-use crate::harness::{Dir, free_port};
-use crate::load;
 
 /// `etcdserverpb.PutRequest`, with only the fields that are needed.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -71,7 +71,7 @@ impl Etcd {
                 assert!(began.elapsed() < Duration::from_secs(30), "etcd does not answer");
             }
             let times = runtime.block_on(load_of(port, 1, Duration::from_millis(500))).1;
-            let middle = crate::table::median(&times);
+            let middle = causeway_testkit::table::median(&times);
             if middle < best {
                 (best, etcd.leader) = (middle, port);
             }

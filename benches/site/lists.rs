@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use causeway_testkit::table::{Table, quantile};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::client::{Conn, at_once, put_all};
 use crate::setting;
 use crate::subject::Site;
-use crate::table::{Table, quantile};
 
 /// Concurrent clients.
 const CLIENTS: usize = 50;

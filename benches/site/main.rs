@@ -16,29 +16,20 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
-#[path = "../figures/bare.rs"]
-mod bare;
 mod checks;
 mod client;
 mod etcd;
-#[path = "../../tests/harness/mod.rs"]
-mod harness;
 mod lists;
-#[path = "../figures/load.rs"]
-mod load;
 mod names;
 mod paced;
 mod quorum;
 mod size;
 mod subject;
-#[path = "../figures/table.rs"]
-mod table;
-#[path = "../figures/usage.rs"]
-mod usage;
 mod writes;
 
+use causeway_testkit::table::Table;
+use causeway_testkit::{bare, load};
 use subject::Site;
-use table::Table;
 
 /// A number from an environment variable.
 fn setting(name: &str, otherwise: usize) -> usize {

@@ -6,16 +6,16 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::wait;
+use causeway_testkit::load::{self, DnsperfResult, Knot, dnsperf};
+use causeway_testkit::table::{Table, quantile};
+use causeway_testkit::usage;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::client::put_all;
-use crate::harness::wait;
-use crate::load::{self, DnsperfResult, Knot, dnsperf};
 use crate::paced::{self, Echo};
 use crate::subject::Site;
-use crate::table::{Table, quantile};
-use crate::usage;
 
 /// Instances of the large service.
 const LARGE: usize = 5_000;

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
-use crate::harness::{Dir, SOON};
-use crate::table::median;
+use causeway_testkit::harness::{Dir, SOON};
+use causeway_testkit::table::median;
 
 const WRITES: usize = 1000;
 const ENTRY: usize = 256;

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_testkit::bare::Bare;
+use causeway_testkit::harness::http::Answer;
+use causeway_testkit::harness::{Part, wait};
+use causeway_testkit::table::{Table, quantile};
+use causeway_testkit::usage::{self, rss_kb as kb};
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::bare::Bare;
 use crate::client::{Conn, put_all};
-use crate::harness::http::Answer;
-use crate::harness::{Part, wait};
 use crate::setting;
 use crate::subject::Site;
-use crate::table::{Table, quantile};
-use crate::usage::{self, rss_kb as kb};
 
 const LONER: &str = "14 memory of one who waits for a key of its own, at all servers";
 

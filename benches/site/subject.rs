@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use causeway_testkit::harness::{Dir, Federation, Node, Part, wait};
 use serde_json::json;
-
-use crate::harness::{Dir, Federation, Node, Part, wait};
 
 /// Timeout for starting all nodes.
 const SOON: Duration = Duration::from_secs(90);

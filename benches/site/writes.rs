@@ -3,14 +3,15 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::wait;
+use causeway_testkit::table::{Table, quantile};
+use causeway_testkit::usage;
 use tokio::runtime::Runtime;
 
 use crate::client::{Conn, put_all, puts};
 use crate::etcd::Etcd;
-use crate::harness::wait;
 use crate::subject::Site;
-use crate::table::{Table, quantile};
-use crate::{quorum, setting, usage};
+use crate::{quorum, setting};
 
 fn key(n: usize) -> (String, Vec<u8>) {
     (format!("/v1/kv/bench/{n}"), vec![b'v'; 256])

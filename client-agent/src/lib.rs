@@ -23,7 +23,3 @@ pub mod watches;
 /// Timeout of tests that wait for a condition. Generous, since it does not measure speed.
 #[cfg(test)]
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
-
-#[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
-mod corpus;

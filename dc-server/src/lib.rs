@@ -18,9 +18,5 @@ pub mod store;
 #[cfg(test)]
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 
-#[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
-mod corpus;
-
 pub use rpc::config::validate::check as check_config_entry;
 pub use server::{Dependencies, Server, ServerConfig, StartError};

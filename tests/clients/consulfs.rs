@@ -5,8 +5,9 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{SOON, wait};
-use crate::subject::Subject;
+use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::subject::Subject;
+
 use crate::tools::{Daemon, missing, need, output};
 
 /// Unmounts on drop.

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use causeway_testkit::harness::{Dir, Node, Part, SOON, causeway, free_port, wait};
 use serde_json::{Value, json};
 
-use crate::harness::{Dir, Node, Part, SOON, causeway, free_port, wait};
 use crate::tools::{Daemon, need, output};
 
 pub const PAGE: &str = include_str!("../../docs/dns.md");

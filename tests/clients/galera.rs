@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use causeway_testkit::harness::{Federation, Node, causeway, wait};
+use causeway_testkit::lab::{Space, Walled, require};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
 
-use crate::harness::{Federation, Node, causeway, wait};
-use crate::lab::{Space, Walled, require};
 use crate::tools::{Daemon, missing, need, run};
 
 /// For a start of MariaDB with a full state transfer, on a busy machine.

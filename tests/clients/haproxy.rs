@@ -9,10 +9,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use causeway_testkit::harness::{Node, SOON, free_port, http, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::json;
 
-use crate::harness::{Node, SOON, free_port, http, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, need};
 
 /// HTTP server that answers with its own port.

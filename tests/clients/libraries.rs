@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::subject::Subject;
+use causeway_testkit::subject::Subject;
+
 use crate::tools;
 
 const PATIENCE: Duration = Duration::from_secs(240);

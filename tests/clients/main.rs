@@ -7,17 +7,6 @@
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[path = "../harness/mod.rs"]
-mod harness;
-#[cfg(target_os = "linux")]
-#[path = "../lab/mod.rs"]
-mod lab;
-#[path = "../conformance/recursor.rs"]
-mod recursor;
-#[allow(dead_code, reason = "the suite of conformance uses more of it")]
-#[path = "../conformance/subject.rs"]
-mod subject;
-
 mod consulfs;
 mod encrypted_dns;
 #[cfg(target_os = "linux")]

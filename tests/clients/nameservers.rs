@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use causeway_testkit::harness::{Node, SOON, free_port, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::harness::{Node, SOON, free_port, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, need};
 
 /// More instances than fit a UDP response.

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Node, SOON, free_port, wait};
+use causeway_testkit::subject::Subject;
 use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::harness::{Node, SOON, free_port, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, missing, need, output};
 
 /// A machine with Patroni and its PostgreSQL.

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use causeway_testkit::harness::{Dir, SOON, causeway, wait};
+use causeway_testkit::recursor;
+
 use crate::encrypted_dns::{PAGE, certificate_command};
-use crate::harness::{Dir, SOON, causeway, wait};
 use crate::machine::Machine;
 use crate::nameservers::DigOutput;
-use crate::recursor;
 use crate::tools::{Daemon, find, missing, need, output};
 
 /// One section of the page.

@@ -3,10 +3,10 @@
 use std::fs;
 use std::process::Command;
 
+use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::harness::{SOON, free_port, http, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, need};
 
 /// The active targets of a job.

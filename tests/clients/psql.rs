@@ -7,10 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use causeway_testkit::harness::{Federation, Part, SOON, causeway, free_port, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
-use crate::harness::{Federation, Part, SOON, causeway, free_port, wait};
 use crate::patroni::user;
 use crate::tools::{Daemon, missing, need, output, run};
 

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use causeway_testkit::harness::{Node, SOON, wait};
+use causeway_testkit::subject::Subject;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Node, SOON, wait};
-use crate::subject::Subject;
 
 /// A container with a published port.
 struct Container {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use causeway_testkit::harness::{Node, SOON, free_port, http, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::harness::{Node, SOON, free_port, http, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, need};
 
 fn register(agent: &Node, id: &str, port: u16, tags: &[&str]) {

@@ -3,10 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
+use causeway_testkit::harness::{SOON, free_port, http, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::harness::{SOON, free_port, http, wait};
-use crate::subject::Subject;
 use crate::tools::{self, Daemon, need};
 
 /// Timeout of the application's start.

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use causeway_testkit::harness::{Node, SOON, http, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::harness::{Node, SOON, http, wait};
-use crate::subject::Subject;
 use crate::tools::{Daemon, need};
 
 fn register(agent: &Node, id: &str, port: u16, tags: &[&str]) {

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use causeway_testkit::harness::wait;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-
-use crate::harness::wait;
 
 /// Fails a test that was asked for, since something that it needs is missing.
 pub fn missing(client: &str, what: &str) -> ! {

@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, http, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, http, wait};
 
 const UNKNOWN: &str = "9f2b7c1e-0000-4000-8000-000000000001";
 

@@ -24,10 +24,9 @@ use causeway_proto::status::LeaderRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve::{Limits, Tls, serve};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 
 fn prepare(name: &str, life: &str) -> Federation {
     let federation = Federation::prepare(name, 1, 2);
@@ -165,7 +164,7 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         assert!(refused.message().contains("UnknownIssuer"), "{refused:?}");
     }
     standing.abort();
-    let dir = crate::harness::Dir::new("auto-encrypt-server");
+    let dir = causeway_testkit::harness::Dir::new("auto-encrypt-server");
     let mut config: Value =
         serde_json::from_slice(&fs::read(federation.node("dc1-server-2").config_path()).unwrap()).unwrap();
     config["data_dir"] = json!(dir.0);

@@ -6,9 +6,8 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway};
 use serde_json::json;
-
-use crate::harness::{Dir, Federation, Node, SOON, causeway};
 
 #[derive(Debug, PartialEq, Eq)]
 struct CommandOutput {
@@ -43,7 +42,7 @@ fn commands_say_what_consuls_say() {
 #[test]
 #[ignore = "needs Consul"]
 fn consuls_commands_say_what_ours_say() {
-    commands_say(Some(crate::harness::consul().into()));
+    commands_say(Some(causeway_testkit::harness::consul().into()));
 }
 
 /// Each row: arguments, exit code, and a part of the output (stdout and stderr together).
@@ -148,10 +147,10 @@ fn commands_say(real: Option<PathBuf>) {
     }
     // Its name sorts first and its distance is unknown. All other nodes are on this machine, equally near.
     let far = r#"{"Node": "a-far", "Address": "192.0.2.1"}"#;
-    crate::harness::wait("a node to be registered", SOON, || {
+    causeway_testkit::harness::wait("a node to be registered", SOON, || {
         federation.agent("dc1").put("/v1/catalog/register", far).ok().map(|_| ())
     });
-    crate::harness::wait("nodes to come by their distance", SOON, || {
+    causeway_testkit::harness::wait("nodes to come by their distance", SOON, || {
         let said = run(&ours, http, &["catalog", "nodes", "-near=dc1-server-1"]);
         let first = said.out.lines().nth(1).unwrap_or("a-far ");
         if said.code != 0 || first.starts_with("a-far ") { Err(format!("{said:?}")) } else { Ok(()) }
@@ -162,10 +161,12 @@ fn commands_say(real: Option<PathBuf>) {
         wrong.push(format!("leave: {said:?}"));
     }
     let agent = federation.node_mut("dc1-agent");
-    crate::harness::wait("the agent to end", SOON, || match agent.child.as_mut().unwrap().try_wait().unwrap() {
-        Some(status) if status.success() => Ok(()),
-        Some(status) => panic!("{status}"),
-        None => Err("still running".to_owned()),
+    causeway_testkit::harness::wait("the agent to end", SOON, || {
+        match agent.child.as_mut().unwrap().try_wait().unwrap() {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => panic!("{status}"),
+            None => Err("still running".to_owned()),
+        }
     });
     let said = run(&ours, http, &["members"]);
     if said.code != 1 || !said.err.contains("Error retrieving members") {
@@ -212,7 +213,7 @@ fn links_that_are_refused_at_first_are_followed() {
     });
     let follow = format!("causeway changes -follow -http-addr={addr}");
     let follows = crate::switched_on::Running::start(&dir.0, &dir.0, &follow);
-    crate::harness::wait("the link to be shown", SOON, || match follows.log() {
+    causeway_testkit::harness::wait("the link to be shown", SOON, || match follows.log() {
         log if log.contains("link of g to dc2") => Ok(()),
         log => Err(log),
     });

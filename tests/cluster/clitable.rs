@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::harness::causeway;
+use causeway_testkit::harness::causeway;
 
 /// All commands of Consul, then all groups of commands.
 const COMMANDS: &str = "acl auth-method create|acl auth-method delete|acl auth-method list|acl auth-method read|acl auth-method update|\
@@ -54,7 +54,7 @@ fn flags(out: &Output) -> BTreeSet<String> {
 #[test]
 #[ignore = "needs Consul"]
 fn no_flag_of_consuls_is_missing() {
-    let real = PathBuf::from(crate::harness::consul());
+    let real = PathBuf::from(causeway_testkit::harness::consul());
     let ours = Path::new(causeway());
     let mut wrong = Vec::new();
     for command in COMMANDS.split('|') {

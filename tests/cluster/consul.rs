@@ -1,10 +1,9 @@
 //! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of our servers stands in for Consul; if
 //! `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
 
+use causeway_testkit::harness::{Federation, Node, SOON, http, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, SOON, http, wait};
 
 fn srv(at: &Node, name: &str, answers: usize) {
     wait(&format!("{answers} answers for {name}"), SOON, || {
@@ -108,5 +107,5 @@ fn datacenter_behind_its_http_api_is_a_member() {
 #[test]
 #[ignore = "needs Consul"]
 fn datacenter_of_consul_is_a_member() {
-    is_a_member("consul-member-real", Some(&crate::harness::consul()));
+    is_a_member("consul-member-real", Some(&causeway_testkit::harness::consul()));
 }

@@ -4,9 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
+use causeway_testkit::harness::{Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait};
 use hickory_proto::rr::{RData, RecordType};
-
-use crate::harness::{Dir, SOON, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait};
 
 struct Dev {
     child: Child,

@@ -5,12 +5,11 @@ use std::net::{IpAddr, UdpSocket};
 use std::process::Command;
 use std::str::FromStr;
 
+use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RData, RecordType};
 use serde_json::{Value, json};
-
-use crate::harness::{self, Federation, Node, Part, SOON, wait};
 
 fn cli(node: &Node, args: &str) -> (Option<i32>, String) {
     let addr = format!("-http-addr=127.0.0.1:{}", node.http);

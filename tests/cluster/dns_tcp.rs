@@ -4,11 +4,10 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, Node, Part, SOON, wait};
 
 fn open(node: &Node) -> TcpStream {
     let stream = TcpStream::connect(SocketAddr::from(([127, 0, 0, 1], node.dns))).unwrap();
@@ -94,7 +93,7 @@ fn idle_connections_keep_nobody_from_being_answered() {
     // The connection still works, also for a query in two pieces.
     let asked = question(399);
     idle[399].write_all(&asked[..9]).unwrap();
-    crate::harness::pause();
+    causeway_testkit::harness::pause();
     idle[399].write_all(&asked[9..]).unwrap();
     assert_eq!(answer(&mut idle[399]), Ok(399));
     drop(idle);

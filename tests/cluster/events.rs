@@ -4,9 +4,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn heard(node: &Node, name: &str) -> Vec<Value> {
     let list = node.get(&format!("/v1/event/list?name={name}")).json().unwrap();
@@ -41,7 +40,7 @@ fn fire(node: &Node, path: &str, payload: &str) -> Value {
 
 fn cli(node: &Node, args: &[&str]) -> (Option<i32>, String) {
     let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(crate::harness::causeway()).args(args).arg(addr).output().unwrap();
+    let out = Command::new(causeway_testkit::harness::causeway()).args(args).arg(addr).output().unwrap();
     (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
 }
 
@@ -94,7 +93,8 @@ fn events_are_heard_where_they_are_fired() {
     let list = here.get("/v1/event/list?name=deploy");
     let port = here.http;
     let path = format!("/v1/event/list?name=deploy&index={}&wait=10m", list.index());
-    let waiter = std::thread::spawn(move || (crate::harness::http::request(port, "GET", &path, b""), Instant::now()));
+    let waiter =
+        std::thread::spawn(move || (causeway_testkit::harness::http::request(port, "GET", &path, b""), Instant::now()));
     let other = fire(here, "other", "");
     all_hear(std::iter::once(here), "other", &other["ID"]);
     let began = Instant::now();

@@ -4,11 +4,10 @@
 use std::process::Command;
 use std::time::Instant;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
     for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
@@ -31,7 +30,7 @@ fn register(node: &Node, name: &str, port: u16) {
 
 fn cli(node: &Node, args: &[&str]) -> (bool, String) {
     let addr = format!("-http-addr=127.0.0.1:{}", node.http);
-    let out = Command::new(crate::harness::causeway()).args(args).arg(addr).output().unwrap();
+    let out = Command::new(causeway_testkit::harness::causeway()).args(args).arg(addr).output().unwrap();
     (out.status.success(), String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr))
 }
 
@@ -146,14 +145,19 @@ fn a_site_sees_what_is_exported_to_it_and_no_more() {
     assert_eq!(child.get("/v1/kv/x?dc=dc3").code, 403);
     // A prepared query executed by the hub does not bypass this: dc3 checks the original caller.
     let query = r#"{"Name":"far","Service":{"Service":"nowhere","Failover":{"Datacenters":["dc3"]}}}"#;
-    crate::harness::http::request(hub.http, "POST", "/v1/query", query.as_bytes()).json().unwrap();
+    causeway_testkit::harness::http::request(hub.http, "POST", "/v1/query", query.as_bytes()).json().unwrap();
     assert_eq!(child.get("/v1/query/far/execute?dc=dc1").code, 404, "its service is not exported");
 
     // A blocking query returns when access is granted, and the rules are shown.
     let port = child.http;
     let index = child.get("/v1/health/service/db?dc=dc1").index();
     let waiter = std::thread::spawn(move || {
-        crate::harness::http::request(port, "GET", &format!("/v1/health/service/db?dc=dc1&index={index}&wait=10m"), b"")
+        causeway_testkit::harness::http::request(
+            port,
+            "GET",
+            &format!("/v1/health/service/db?dc=dc1&index={index}&wait=10m"),
+            b"",
+        )
     });
     set(
         &federation,
@@ -183,7 +187,7 @@ fn a_site_sees_what_is_exported_to_it_and_no_more() {
     reload(&federation, "dc1");
     let burst = |node: &Node| {
         let port = node.http;
-        let ask = move || crate::harness::http::request(port, "GET", "/v1/kv/shared/a?raw&dc=dc1", b"");
+        let ask = move || causeway_testkit::harness::http::request(port, "GET", "/v1/kv/shared/a?raw&dc=dc1", b"");
         let asked: Vec<_> = (0..30).map(|_| std::thread::spawn(ask)).collect();
         asked.into_iter().map(|asked| asked.join().unwrap()).map(|a| (a.code, a.text())).collect::<Vec<_>>()
     };
@@ -221,8 +225,9 @@ fn ruling_is_refused_to_other_sites() {
     };
     let key = r#"{"Key": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="}"#;
     let rexec = r#"{"Prefix":"_rexec","Session":"7a5b51e4-5a35-fae9-8af2-3f4f27475140"}"#;
-    let install =
-        |node: &Node| crate::harness::http::request(node.http, "POST", "/v1/operator/keyring", key.as_bytes());
+    let install = |node: &Node| {
+        causeway_testkit::harness::http::request(node.http, "POST", "/v1/operator/keyring", key.as_bytes())
+    };
 
     assert_eq!(one.put("/v1/kv/a?dc=dc2", "data goes on").text(), "true");
     assert_eq!((keys(one, "dc1"), keys(one, "dc2")), (Some(1), None));
@@ -234,7 +239,7 @@ fn ruling_is_refused_to_other_sites() {
     let remove = format!("/v1/operator/raft/peer?dc=dc2&address={address}");
     let autopilot = r#"{"CleanupDeadServers":false}"#;
     let asked = |method: &str, path: &str, body: &str| {
-        let answer = crate::harness::http::request(one.http, method, path, body.as_bytes());
+        let answer = causeway_testkit::harness::http::request(one.http, method, path, body.as_bytes());
         (answer.code, answer.text())
     };
     for (method, path, body) in [
@@ -247,7 +252,7 @@ fn ruling_is_refused_to_other_sites() {
         assert!(code == 403 && text.contains("Permission denied"), "{method} {path}: {code} {text}");
     }
     let own = one.get("/v1/snapshot").ok().unwrap().body;
-    let refused = crate::harness::http::request(one.http, "PUT", "/v1/snapshot?dc=dc2", &own);
+    let refused = causeway_testkit::harness::http::request(one.http, "PUT", "/v1/snapshot?dc=dc2", &own);
     assert!(refused.code == 403 && refused.text().contains("Permission denied"), "{} {}", refused.code, refused.text());
     assert_eq!(asked("PUT", "/v1/event/fire/deploy?dc=dc2", "").0, 200, "other events are data");
     let listed = cli(two, &["federation", "exports"]).1;

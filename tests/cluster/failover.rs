@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, http, wait};
+use causeway_testkit::wan::Wan;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-use crate::harness::{Federation, Node, Part, SOON, http, wait};
 use crate::relay::hub_and_spokes;
-use crate::wan::Wan;
 
 #[test]
 fn a_prepared_query_goes_to_the_other_site() {
@@ -65,7 +65,7 @@ fn a_prepared_query_goes_to_the_other_site() {
 }
 
 /// Registers `web` with a passing TTL check.
-fn register(agent: &crate::harness::Node, port: u16) {
+fn register(agent: &causeway_testkit::harness::Node, port: u16) {
     let body = format!(
         r#"{{"Name":"web","Address":"127.0.0.{}","Port":{port},"Tags":["v1"],"Check":{{"TTL":"600s","Status":"passing"}}}}"#,
         port - 70
@@ -73,20 +73,20 @@ fn register(agent: &crate::harness::Node, port: u16) {
     agent.put("/v1/agent/service/register", &body).ok().unwrap();
 }
 
-fn set(agent: &crate::harness::Node, verb: &str) {
+fn set(agent: &causeway_testkit::harness::Node, verb: &str) {
     agent.put(&format!("/v1/agent/check/{verb}/service:web"), "").ok().unwrap();
 }
 
 /// Waits until a name resolves to these ports.
-fn answers(agent: &crate::harness::Node, name: &str, ports: &[u16]) {
+fn answers(agent: &causeway_testkit::harness::Node, name: &str, ports: &[u16]) {
     wait(&format!("{name} to answer {ports:?}"), SOON, || {
         let reply = agent.dig(name, RecordType::SRV)?;
         if reply.ports() == ports { Ok(()) } else { Err(format!("{:?} {:?}", reply.code, reply.ports())) }
     });
 }
 
-fn command(agent: &crate::harness::Node, args: &[&str]) -> (bool, String) {
-    let out = std::process::Command::new(crate::harness::causeway())
+fn command(agent: &causeway_testkit::harness::Node, args: &[&str]) -> (bool, String) {
+    let out = std::process::Command::new(causeway_testkit::harness::causeway())
         .args(args)
         .arg(format!("-http-addr=127.0.0.1:{}", agent.http))
         .output()
@@ -250,8 +250,8 @@ fn a_site_that_is_cut_off_is_left_and_taken_up_again() {
 
 #[test]
 fn any_is_no_datacenter() {
-    let dir = crate::harness::Dir::new("any");
-    let out = std::process::Command::new(crate::harness::causeway())
+    let dir = causeway_testkit::harness::Dir::new("any");
+    let out = std::process::Command::new(causeway_testkit::harness::causeway())
         .args(["agent", "-datacenter", "any", "-data-dir"])
         .arg(&dir.0)
         .output()

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, wait};
 
 /// HTTP server for health checks: 200, or 503 while unhealthy.
 struct Backend {
@@ -37,7 +36,7 @@ impl Backend {
         Self { port, healthy }
     }
 
-    fn register(&self, agent: &crate::harness::Node, id: &str, name: &str) {
+    fn register(&self, agent: &causeway_testkit::harness::Node, id: &str, name: &str) {
         let body = format!(
             r#"{{"ID":"{id}","Name":"{name}","Tags":["t-{id}"],"Address":"127.0.0.1","Port":{},"Check":{{"HTTP":"http://127.0.0.1:{}/","Interval":"1s","Timeout":"60s"}}}}"#,
             self.port, self.port
@@ -46,11 +45,11 @@ impl Backend {
     }
 }
 
-fn srv_ports(agent: &crate::harness::Node, name: &str) -> Result<Vec<u16>, String> {
+fn srv_ports(agent: &causeway_testkit::harness::Node, name: &str) -> Result<Vec<u16>, String> {
     Ok(agent.dig(name, RecordType::SRV)?.ports())
 }
 
-fn wait_ports(what: &str, agent: &crate::harness::Node, name: &str, wanted: &[u16], within: Duration) {
+fn wait_ports(what: &str, agent: &causeway_testkit::harness::Node, name: &str, wanted: &[u16], within: Duration) {
     let mut wanted = wanted.to_vec();
     wanted.sort_unstable();
     wait(what, within, || match srv_ports(agent, name)? {

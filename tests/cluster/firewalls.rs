@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
+use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-
-use crate::harness::{Federation, Node, Part, SOON, beat, causeway, http, is_borrowed, signal, wait};
-use crate::wan::Wan;
 
 const RTT: Duration = Duration::from_millis(80);
 

@@ -5,14 +5,13 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
+use causeway_testkit::floods::*;
+use causeway_testkit::harness::target::{Target, resident_kib};
+use causeway_testkit::harness::{Federation, SOON, wait};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use serde_json::{Value, json};
-
-use crate::floods::*;
-use crate::harness::target::{Target, resident_kib};
-use crate::harness::{Federation, SOON, wait};
 
 /// Allowed growth of the process's memory during a flood.
 const MORE_KIB: u64 = 64 << 10;

@@ -21,6 +21,7 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
 use causeway_rpc::dial::Dialer;
 use causeway_server::access::acl::authorize::{Need, TABLE};
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, http, wait};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use rand::rngs::SmallRng;
@@ -31,7 +32,6 @@ use tonic::body::Body;
 
 use super::acl::{ask, bootstrap, get, lacks, said, text, token};
 use super::tls_reload::TlsClient;
-use crate::harness::{Federation, Node, Part, SOON, causeway, http, wait};
 
 /// An existing key.
 const KEY: &str = "top/secret";

@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, free_port, wait};
 use serde_json::{Value, json};
 
 use super::operator::run;
-use crate::harness::{Federation, Node, Part, SOON, free_port, wait};
 
 /// Port and status of a member, as this node lists it.
 fn member(at: &Node, name: &str) -> Result<Option<(u64, u64)>, String> {

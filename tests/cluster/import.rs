@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, causeway, wait};
 use serde_json::{Value, json};
 
 use super::acl::{ask, bootstrap, text};
-use crate::harness::{Dir, Federation, Node, Part, SOON, causeway, wait};
 
 const SECRET: &str = "3d8a1f0e-7c52-4b6a-9a0e-5f1c2b3d4e5f";
 /// Secret of a token that both sides already have, each with its own accessor ID.
@@ -227,7 +227,7 @@ fn datacenter_is_copied_until_the_switch_and_back() {
 #[test]
 #[ignore = "needs Consul"]
 fn consul_is_copied_until_the_switch_and_back() {
-    there_and_back("import-consul", Some(&crate::harness::consul()));
+    there_and_back("import-consul", Some(&causeway_testkit::harness::consul()));
 }
 
 /// Config entries and ACL objects belong to the whole federation. A datacenter that replaces Consul must not delete those of the others,

@@ -2,9 +2,8 @@
 
 use std::process::Command;
 
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, SOON, causeway, wait};
 
 fn job(node: &Node, name: &str) -> Result<Value, String> {
     let all = node.get("/v1/operator/jobs").json()?;

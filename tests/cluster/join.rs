@@ -12,12 +12,12 @@ use std::{
     sync::mpsc::{self, Receiver, Sender},
 };
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 use crate::acl;
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 
 fn run(args: &[&str]) -> Output {
     Command::new(causeway()).args(args).env_remove("CONSUL_HTTP_ADDR").output().unwrap()

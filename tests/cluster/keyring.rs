@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{self, Federation, Node, Part, SOON, http, wait};
 
 const PATH: &str = "/v1/operator/keyring";
 

@@ -2,11 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use causeway_testkit::harness::http::Answer;
+use causeway_testkit::harness::{Federation, Node, SOON, StopOnDrop, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::http::Answer;
-use crate::harness::{Federation, Node, SOON, StopOnDrop, wait};
 
 const NODES: usize = 60;
 /// Instances on each node, each with one check.
@@ -81,7 +80,7 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
                 let named = server.dig("service-1.service.consul.", RecordType::A).unwrap();
                 assert_eq!(named.answers.len(), 3, "DNS beside the lists");
                 rounds += 1;
-                crate::harness::pause();
+                causeway_testkit::harness::pause();
             }
         });
         let ends = StopOnDrop(&over);

@@ -3,9 +3,8 @@
 
 use std::fs;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn voters(at: &Node) -> Result<Vec<String>, String> {
     let servers = at.get("/v1/operator/raft/configuration?stale").json()?;

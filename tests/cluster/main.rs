@@ -2,17 +2,6 @@
 //! once and runs tests that mostly wait in parallel.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[path = "../floods/mod.rs"]
-mod floods;
-#[path = "../harness/mod.rs"]
-mod harness;
-#[path = "../../wan-gateway/tests/support/peer.rs"]
-mod peer;
-#[path = "../upgrade/mod.rs"]
-mod upgrade;
-#[path = "../wan/mod.rs"]
-mod wan;
-
 mod acl;
 mod auto_encrypt;
 mod cli;
@@ -59,5 +48,6 @@ mod thirty;
 mod tls_reload;
 mod tools;
 mod turns;
+mod upgrade;
 mod views;
 mod watches;

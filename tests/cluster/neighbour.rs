@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_certs::material::{Files, Material};
+use causeway_gateway_testkit::peer::{Peer, answer, answer_as_of, record, refusal};
 use causeway_proto::access::DerivedToken;
 use causeway_proto::federation::v1::{GatewayRecord, Server};
 use causeway_proto::meta::{FROM, TOKEN};
 use causeway_proto::{acl, catalog, config, health, kv, query, snapshot, view};
+use causeway_testkit::harness::target::resident_kib;
+use causeway_testkit::harness::{Federation, Node, Part, SOON, StopOnDrop, beat, causeway, http, pause, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -19,9 +22,6 @@ use tokio::task::JoinSet;
 use super::acl::{ask, text, token};
 use super::login::{self, Authority};
 use super::tls_reload::TlsClient;
-use crate::harness::target::resident_kib;
-use crate::harness::{Federation, Node, Part, SOON, StopOnDrop, beat, causeway, http, pause, wait};
-use crate::peer::{Peer, answer, answer_as_of, record, refusal};
 
 const ROOT: &str = "9f2b7c1e-0000-4000-8000-000000000001";
 const REPLICATION: &str = "9f2b7c1e-0000-4000-8000-000000000002";

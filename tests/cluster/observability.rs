@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
-
-use crate::harness::{Federation, Node, SOON, causeway, wait};
 
 /// Log lines of a node with this trace ID.
 fn lines(node: &Node, trace: &str) -> Vec<String> {
@@ -40,7 +39,8 @@ fn one_trace_id_goes_through_both_sites() {
     for (i, path) in ["/v1/kv/a?dc=dc2", "/v1/health/service/consul?dc=dc2"].iter().enumerate() {
         let trace = format!("0af7651916cd43dd8448eb211c8031{i:02x}");
         let parent = format!("00-{trace}-b7ad6b7169203331-01");
-        let answer = crate::harness::http::request_with(agent.http, "GET", path, &[("traceparent", &parent)], b"");
+        let answer =
+            causeway_testkit::harness::http::request_with(agent.http, "GET", path, &[("traceparent", &parent)], b"");
         assert!(matches!(answer.code, 200 | 404), "{path}: {} {}", answer.code, answer.text());
         let method = if i == 0 { "Kv" } else { "Health" };
         seen(

@@ -5,9 +5,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 
 /// Runs a command against a node. Returns whether it succeeded, and its output.
 pub(crate) fn run(node: &Node, arguments: &str) -> (bool, String) {
@@ -66,7 +65,7 @@ fn health(at: &Node, code: u16, tolerance: u64) -> Value {
 fn servers_come_go_and_hand_over() {
     let mut federation = Federation::prepare("operator", 1, 4);
     federation.configure(|node| {
-        if node.part != crate::harness::Part::Server {
+        if node.part != causeway_testkit::harness::Part::Server {
             return json!({});
         }
         json!({

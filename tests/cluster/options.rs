@@ -5,14 +5,13 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
-
 /// A single server without TLS.
-fn alone(name: &str, more: &Value) -> (crate::harness::Dir, Node) {
-    let dir = crate::harness::Dir::new(name);
+fn alone(name: &str, more: &Value) -> (causeway_testkit::harness::Dir, Node) {
+    let dir = causeway_testkit::harness::Dir::new(name);
     let node = Node::new("one", "dc1", Part::Server, &dir.0);
     node.write_config(&config(&node, more));
     (dir, node)
@@ -48,7 +47,7 @@ fn touched(path: &Path) -> usize {
 
 #[test]
 fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
-    let dir = crate::harness::Dir::new("reload");
+    let dir = causeway_testkit::harness::Dir::new("reload");
     let (first, second) = (dir.0.join("first"), dir.0.join("second"));
     let watch =
         |path: &Path| json!([{"type": "key", "key": "k", "args": ["sh", "-c", format!("echo >> {}", path.display())]}]);
@@ -111,7 +110,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     assert_eq!(touched(&second), 0);
     // Invalid JSON, reloaded by signal: the log has the reason.
     fs::write(node.config_path(), "{").unwrap();
-    crate::harness::signal(node.child.as_ref().unwrap(), "HUP");
+    causeway_testkit::harness::signal(node.child.as_ref().unwrap(), "HUP");
     wait("the word on SIGHUP", SOON, || match node.log().contains("cannot reload the configuration") {
         true => Ok(()),
         false => Err("not said".into()),
@@ -210,7 +209,7 @@ fn the_level_of_the_log_follows_a_reload() {
 fn the_logs_files_and_metrics_for_collectors() {
     let collector = UdpSocket::bind("127.0.0.1:0").unwrap();
     collector.set_read_timeout(Some(SOON)).unwrap();
-    let logs = crate::harness::Dir::new("options-logs");
+    let logs = causeway_testkit::harness::Dir::new("options-logs");
     let (_held, mut node) = alone(
         "options-collect",
         &json!({
@@ -238,7 +237,8 @@ fn the_logs_files_and_metrics_for_collectors() {
     // Headers below and above the limit.
     let head = |bytes: usize| {
         let filler = "x".repeat(bytes);
-        crate::harness::http::request_with(node.http, "GET", "/v1/agent/self", &[("X-Filler", &filler)], b"").code
+        causeway_testkit::harness::http::request_with(node.http, "GET", "/v1/agent/self", &[("X-Filler", &filler)], b"")
+            .code
     };
     assert_eq!((head(4000), head(20_000)), (200, 431));
     // `discovery_max_stale` makes discovery reads stale by default.

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::harness::{Federation, SOON, wait};
+use causeway_testkit::harness::{Federation, SOON, wait};
 
 /// Connections of the greedy client: most of the 200 that an agent accepts from one address.
 const GREEDY: u64 = 120;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use causeway_testkit::harness::{Node, SOON, StopOnDrop, causeway, http, pause, wait};
 use serde_json::{Value, json};
 
 use super::acl::{ask, get, text, token, two_sites};
-use crate::harness::{Node, SOON, StopOnDrop, causeway, http, pause, wait};
 
 /// The primary datacenter as a node reports it, with the whole response.
 fn primary(node: &Node, root: &str) -> Result<(String, Value), String> {

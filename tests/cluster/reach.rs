@@ -5,10 +5,9 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::mpsc;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, causeway, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, causeway, wait};
 
 /// Starts an echo service that sends "bye" after the client's end, and reports how each connection ended.
 fn service() -> (u16, mpsc::Receiver<Result<(), ErrorKind>>) {

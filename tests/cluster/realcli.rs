@@ -4,10 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use causeway_testkit::harness::{Dir, SOON, causeway, free_port, http, wait};
 use regex::Regex;
 use serde_json::json;
-
-use crate::harness::{Dir, SOON, causeway, free_port, http, wait};
 
 /// What a row must have in common.
 #[allow(dead_code, reason = "the reasons are for who reads them")]
@@ -198,7 +197,7 @@ impl Agent {
 #[test]
 #[ignore = "needs Consul"]
 fn consuls_command_line_says_the_same_of_both_agents() {
-    let real = PathBuf::from(crate::harness::consul());
+    let real = PathBuf::from(causeway_testkit::harness::consul());
     let dir = Dir::new("realcli");
     let ours = PathBuf::from(causeway());
     let on_ours = Agent::start(&ours, dir.0.join("ours"), &json!({}));

@@ -1,9 +1,8 @@
 //! Read-your-writes: an agent's HTTP and DNS interfaces show a registration as soon as it has been acknowledged.
 
+use causeway_testkit::harness::{Federation, Node};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node};
 
 /// Number of passing instances by catalog, health endpoint and DNS.
 fn seen(agent: &Node, service: &str) -> [usize; 3] {

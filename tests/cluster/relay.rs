@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
+use causeway_testkit::wan::Wan;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, SOON, causeway, wait};
-use crate::wan::Wan;
 
 /// Starts dc1 as the hub, and dc2 and dc3 with one address of the hub each. The spokes have no address that could be dialled.
 pub(crate) fn hub_and_spokes(name: &str, ways: impl FnOnce(SocketAddr) -> [SocketAddr; 2]) -> Federation {

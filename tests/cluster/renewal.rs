@@ -8,9 +8,8 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, wait};
 use serde_json::json;
-
-use crate::harness::{Federation, Node, SOON, causeway, wait};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

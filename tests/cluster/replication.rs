@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn set(federation: &Federation, dc: &str, key: &str, value: &Value) {
     for node in federation.nodes.iter().filter(|n| n.dc == dc && n.part == Part::Server) {
@@ -73,7 +72,7 @@ fn a_prefix_is_copied_one_way() {
     println!("a change arrived after {:?}", arrives(&federation, "from-dc2/007", Some("new")));
     federation.agent("dc2").put("/v1/kv/shared/x", "1").ok().unwrap();
     arrives(&federation, "from-dc2/x", Some("1"));
-    let gone = crate::harness::http::request(federation.agent("dc2").http, "DELETE", "/v1/kv/shared/x", b"");
+    let gone = causeway_testkit::harness::http::request(federation.agent("dc2").http, "DELETE", "/v1/kv/shared/x", b"");
     assert_eq!(gone.code, 200);
     arrives(&federation, "from-dc2/x", None);
 
@@ -87,7 +86,7 @@ fn a_prefix_is_copied_one_way() {
         refused.text()
     );
     for path in ["/v1/kv/from-dc2/007", "/v1/kv/from?recurse", "/v1/kv/?recurse"] {
-        assert_eq!(crate::harness::http::request(dc1.http, "DELETE", path, b"").code, 500, "{path}");
+        assert_eq!(causeway_testkit::harness::http::request(dc1.http, "DELETE", path, b"").code, 500, "{path}");
     }
     let txn = r#"[{"KV":{"Verb":"set","Key":"from-dc2/007","Value":"eA=="}}]"#;
     assert!(dc1.put("/v1/txn", txn).text().contains("is copied from dc2"));
@@ -178,7 +177,8 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
     federation.settle();
     let (primary, copy) = (federation.agent("dc1"), federation.agent("dc2"));
     let post = |node: &Node, body: &Value| {
-        let made = crate::harness::http::request(node.http, "POST", "/v1/query", body.to_string().as_bytes());
+        let made =
+            causeway_testkit::harness::http::request(node.http, "POST", "/v1/query", body.to_string().as_bytes());
         made.json().unwrap()["ID"].as_str().unwrap().to_owned()
     };
     let query = |ttl: &str| json!({"Name": "geo", "Service": {"Service": "consul"}, "DNS": {"TTL": ttl}});
@@ -210,16 +210,19 @@ fn prepared_queries_of_the_primary_are_known_elsewhere() {
     let refused = copy.put(&path, &query("8s").to_string());
     assert_eq!(refused.code, 500);
     assert!(refused.text().contains("is copied from dc1"), "{}", refused.text());
-    assert_eq!(crate::harness::http::request(copy.http, "DELETE", &path, b"").code, 500);
+    assert_eq!(causeway_testkit::harness::http::request(copy.http, "DELETE", &path, b"").code, 500);
     copy.put(&format!("{path}?dc=dc1"), &query("8s").to_string()).ok().unwrap();
     known("8s", &json!("dc1"));
 
     // A query created at dc2 takes precedence until it is deleted.
     let own = post(copy, &query("9s"));
     known("9s", &Value::Null);
-    assert_eq!(crate::harness::http::request(copy.http, "DELETE", &format!("/v1/query/{own}"), b"").code, 200);
+    assert_eq!(
+        causeway_testkit::harness::http::request(copy.http, "DELETE", &format!("/v1/query/{own}"), b"").code,
+        200
+    );
     known("8s", &json!("dc1"));
-    assert_eq!(crate::harness::http::request(primary.http, "DELETE", &path, b"").code, 200);
+    assert_eq!(causeway_testkit::harness::http::request(primary.http, "DELETE", &path, b"").code, 200);
     wait("the copy to go", SOON, || match copy.get("/v1/query").json()? {
         Value::Array(all) if all.is_empty() => Ok(()),
         other => Err(other.to_string()),

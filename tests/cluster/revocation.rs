@@ -4,11 +4,11 @@
 use std::io::{ErrorKind, Read};
 use std::net::{TcpListener, TcpStream};
 
+use causeway_testkit::harness::{Federation, Node, SOON, http, pause, wait};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
 use super::tls_reload::{TlsClient, make};
-use crate::harness::{Federation, Node, SOON, http, pause, wait};
 
 /// Connects a program of another datacenter to a service beside this node's agent, with the agent as the end of the flow. Returns both ends.
 fn connected(service: &Node, program: &Node) -> (TcpStream, TcpStream) {

@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{self, Federation, Node, Part, SOON, http, wait};
 
 /// Outcome of the writes.
 #[derive(Default)]

@@ -5,11 +5,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use causeway_testkit::harness::dns::query_at;
+use causeway_testkit::harness::{Dir, SOON, causeway, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
-use crate::harness::dns::query_at;
-use crate::harness::{Dir, SOON, causeway, wait};
 use crate::switched_on::{Running, agent, ip, said, shell, told};
 
 /// All configuration files below a folder, with their text.

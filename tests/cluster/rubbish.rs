@@ -5,14 +5,13 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::LazyLock;
 
+use causeway_testkit::harness::target::{Target, resident_kib};
+use causeway_testkit::harness::{SOON, StopOnDrop, http};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hickory_proto::rr::RecordType;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
-
-use crate::harness::target::{Target, resident_kib};
-use crate::harness::{SOON, StopOnDrop, http};
 
 /// Method, path, body, expected status, and part of the response.
 const REQUESTS: &[(&str, &str, &str, u16, &str)] = &[
@@ -345,7 +344,7 @@ fn archives_that_lie_about_their_sizes_take_no_memory() {
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 peak.fetch_max(resident_kib(node), std::sync::atomic::Ordering::Relaxed);
-                crate::harness::pause();
+                causeway_testkit::harness::pause();
             }
         });
         for (what, archive) in [

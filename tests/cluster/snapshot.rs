@@ -2,9 +2,8 @@
 
 use std::process::{Command, Output};
 
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
 use serde_json::json;
-
-use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 
 fn run(node: &Node, arguments: &[&str]) -> Output {
     Command::new(causeway())
@@ -21,8 +20,10 @@ fn said(output: &Output) -> (bool, String) {
 
 /// Waits until every server has this value in its own store.
 fn everywhere(federation: &Federation, dc: &str, key: &str, value: Option<&str>) {
-    for node in
-        federation.nodes.iter().filter(|n| n.dc == dc && n.part == crate::harness::Part::Server && n.child.is_some())
+    for node in federation
+        .nodes
+        .iter()
+        .filter(|n| n.dc == dc && n.part == causeway_testkit::harness::Part::Server && n.child.is_some())
     {
         wait(&format!("{key} to be {value:?} at {}", node.name), SOON, || {
             let found = node.get(&format!("/v1/kv/{key}?raw&stale"));
@@ -43,7 +44,7 @@ fn what_was_saved_comes_back() {
     federation.wait_for_servers();
     federation.nodes.iter_mut().for_each(Node::start_quietly);
     federation.settle();
-    let dir = crate::harness::Dir::new("snapshot-files");
+    let dir = causeway_testkit::harness::Dir::new("snapshot-files");
     let file = |name: &str| dir.0.join(name).to_str().expect("a path of ours").to_owned();
     let put = |path: &str, body: &str| federation.agent("dc1").put(path, body).ok().map(|_| ()).unwrap();
     // Larger than one chunk, and incompressible.
@@ -102,7 +103,11 @@ fn what_was_saved_comes_back() {
     assert_eq!(db[0]["Node"], "outside");
 
     // A server that was down during the restore receives the restored data.
-    let victim = federation.nodes.iter().position(|n| n.dc == "dc1" && n.part == crate::harness::Part::Server).unwrap();
+    let victim = federation
+        .nodes
+        .iter()
+        .position(|n| n.dc == "dc1" && n.part == causeway_testkit::harness::Part::Server)
+        .unwrap();
     federation.nodes[victim].kill();
     wait("a leader without it", SOON, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
     let restored = said(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
@@ -115,7 +120,7 @@ fn what_was_saved_comes_back() {
     let agent = federation.agent("dc1");
     let exports = serde_json::json!({"to": "dc1", "services": ["*"], "kv": ["*"]});
     let snapshots = serde_json::json!({"to": "dc1", "methods": ["snapshot"], "operations": ["write"]});
-    for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == crate::harness::Part::Server) {
+    for node in federation.nodes.iter().filter(|n| n.dc == "dc2" && n.part == causeway_testkit::harness::Part::Server) {
         let mut config: serde_json::Value =
             serde_json::from_slice(&std::fs::read(node.config_path()).unwrap()).unwrap();
         config["exports"] = serde_json::json!([exports, snapshots]);

@@ -7,9 +7,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
+use causeway_testkit::harness::{Dir, Federation, Part, SOON, causeway, free_port, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, Federation, Part, SOON, causeway, free_port, wait};
 
 fn agent(config: &Path) -> Output {
     let began = Instant::now();
@@ -23,7 +22,7 @@ fn agent(config: &Path) -> Output {
         .unwrap();
     // Kill an agent that does start, so that the test fails instead of hanging.
     while child.try_wait().unwrap().is_none() && began.elapsed() < SOON {
-        crate::harness::pause();
+        causeway_testkit::harness::pause();
     }
     let _ = child.kill();
     child.wait_with_output().unwrap()
@@ -238,7 +237,7 @@ fn configurations_from_the_field_work() {
     }
     let out = Command::new(causeway()).arg("validate").arg(&config).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let mut node = crate::harness::Node::new("field", "foo", Part::Agent, &dir.0);
+    let mut node = causeway_testkit::harness::Node::new("field", "foo", Part::Agent, &dir.0);
     let (http, dns, serf) = (node.http.to_string(), node.dns.to_string(), node.serf.to_string());
     let child = Command::new(causeway())
         .args([
@@ -281,8 +280,8 @@ fn scripts_run_only_where_the_configuration_says_so() {
     let dir = Dir::new("scripts");
     let ran = dir.0.join("ran");
     let touch = json!(["touch", ran]);
-    let mut node = crate::harness::Node::new("one", "dc1", Part::Agent, &dir.0);
-    let of = |node: &crate::harness::Node, more: Value| {
+    let mut node = causeway_testkit::harness::Node::new("one", "dc1", Part::Agent, &dir.0);
+    let of = |node: &causeway_testkit::harness::Node, more: Value| {
         let mut config = json!({
             "node_name": "one", "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1",
             "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns},
@@ -355,7 +354,7 @@ fn a_directory_of_consul_starts_without_an_edit() {
 #[test]
 #[ignore = "needs Consul"]
 fn consul_accepts_the_directory_that_we_start_on() {
-    start_on_consuls_directory(Some(crate::harness::consul()));
+    start_on_consuls_directory(Some(causeway_testkit::harness::consul()));
 }
 
 fn start_on_consuls_directory(consul: Option<String>) {
@@ -426,7 +425,7 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
         .stderr(Stdio::inherit())
         .spawn()
         .unwrap();
-    let get = |path: &str| crate::harness::http::request(http, "GET", path, b"");
+    let get = |path: &str| causeway_testkit::harness::http::request(http, "GET", path, b"");
     let outcome = std::panic::catch_unwind(|| {
         wait("the services are in the catalog", SOON, || {
             let services = get("/v1/catalog/services").ok()?.json()?;
@@ -445,13 +444,13 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
         assert_eq!(get("/v1/catalog/service/db").json().unwrap()[0]["ServicePort"], 5432);
         // The default configuration refuses so short a TTL. Sessions also need a node that is known to be healthy.
         wait("a session of 2 s", SOON, || {
-            crate::harness::http::request(http, "PUT", "/v1/session/create", br#"{"TTL":"2s"}"#).ok()
+            causeway_testkit::harness::http::request(http, "PUT", "/v1/session/create", br#"{"TTL":"2s"}"#).ok()
         });
         let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&socket).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o703);
         let main = fs::read_to_string(etc.join("consul.hcl")).unwrap();
         fs::write(etc.join("consul.hcl"), main.replace("\"r1\"", "\"r2\"")).unwrap();
-        crate::harness::http::request(http, "PUT", "/v1/agent/reload", b"").ok().unwrap();
+        causeway_testkit::harness::http::request(http, "PUT", "/v1/agent/reload", b"").ok().unwrap();
         assert_eq!(get("/v1/agent/self").json().unwrap()["Meta"]["rack"], "r2");
         wait("the catalog has the new metadata", SOON, || {
             let node = get("/v1/catalog/node/old").ok()?.json()?;

@@ -9,9 +9,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 
+use causeway_testkit::harness::{Dir, SOON, causeway, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, SOON, causeway, wait};
 
 /// Port of the gateways; 443 needs root.
 const GATEWAY: u16 = 8443;

@@ -7,10 +7,9 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, Federation, Node, Part, SOON, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-
-use crate::harness::{self, Federation, Node, Part, SOON, wait};
 
 const NODES: usize = 30;
 const VICTIMS: usize = 3;

@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, causeway, free_port, signal, wait};
 use hickory_proto::rr::RecordType;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, Federation, Node, Part, SOON, causeway, free_port, signal, wait};
 
 const ANY: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 const ONLY_12: &[&SupportedProtocolVersion] = &[&TLS12];
@@ -166,7 +165,7 @@ fn a_reload_takes_up_tls_and_drops_no_connection() {
     let index = agent.get("/v1/kv/waits").index();
     let port = agent.http;
     let waiting = std::thread::spawn(move || {
-        crate::harness::http::request(port, "GET", &format!("/v1/kv/waits?raw&wait=10m&index={index}"), b"")
+        causeway_testkit::harness::http::request(port, "GET", &format!("/v1/kv/waits?raw&wait=10m&index={index}"), b"")
     });
 
     // Versions and cipher suites, reloaded by HTTP, by signal and by command.

@@ -6,9 +6,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use causeway_testkit::harness::{Dir, Federation, Node, SOON, causeway, consul, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Dir, Federation, Node, SOON, causeway, consul, wait};
 
 fn command(binary: &Path, http: u16, args: &[&str]) -> Command {
     let mut command = Command::new(binary);

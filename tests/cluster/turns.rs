@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, beat, http, is_borrowed, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, beat, http, is_borrowed, wait};
 
 /// Interval between the reads of one client.
 const EVERY: Duration = Duration::from_millis(200);

@@ -5,14 +5,13 @@ use std::net::{SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use causeway_testkit::harness::target::resident_kib;
+use causeway_testkit::harness::{Federation, Node, SOON, StopOnDrop, http, wait};
+use causeway_testkit::wan::{Wan, Way};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
-
-use crate::harness::target::resident_kib;
-use crate::harness::{Federation, Node, SOON, StopOnDrop, http, wait};
-use crate::wan::{Wan, Way};
 
 const WEB: &str = "/v1/health/service/web?dc=dc2";
 const CUT: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
@@ -145,7 +144,7 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
             while !over.load(Ordering::SeqCst) {
                 let told = dig(here, "web.service.dc2.consul.").unwrap();
                 assert_eq!(told.ede.map(|(code, _)| code), Some(3));
-                crate::harness::pause();
+                causeway_testkit::harness::pause();
             }
         });
         wait("the cut to be known", SOON, || {
@@ -252,7 +251,7 @@ fn a_frozen_site_costs_the_others_nothing() {
                 .collect();
             while calls.iter().any(|c| !c.is_finished()) {
                 assert_eq!(dig(here, "consul.service.consul.").unwrap().ttls.len(), 1);
-                crate::harness::pause();
+                causeway_testkit::harness::pause();
             }
             calls.into_iter().map(|c| c.join().unwrap()).collect()
         })
@@ -262,7 +261,7 @@ fn a_frozen_site_costs_the_others_nothing() {
     assert!(answers.iter().all(|(code, _)| *code == 404), "{answers:?}");
     let before: Vec<u64> = near.iter().map(|n| resident_kib(n)).collect();
     let child = frozen.child.as_ref().unwrap();
-    crate::harness::signal(child, "STOP");
+    causeway_testkit::harness::signal(child, "STOP");
     // A thread stops when it is next scheduled.
     wait("every thread to stand still", SOON, || {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", child.id())) else { return Ok(()) };
@@ -277,7 +276,7 @@ fn a_frozen_site_costs_the_others_nothing() {
     // The remote view is still served, although the server went silent.
     let far = dig(here, "consul.service.dc2.consul.").unwrap();
     assert_eq!((far.code, far.ttls.len()), (ResponseCode::NoError, 1));
-    crate::harness::signal(frozen.child.as_ref().unwrap(), "CONT");
+    causeway_testkit::harness::signal(frozen.child.as_ref().unwrap(), "CONT");
     for (code, text) in &answers {
         assert_eq!(*code, 500, "{text}");
     }

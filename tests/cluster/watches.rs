@@ -8,9 +8,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
+use causeway_testkit::harness::{Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
-
-use crate::harness::{Federation, Node, Part, SOON, wait};
 
 fn lines(path: &Path) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap_or_default();
@@ -172,7 +171,7 @@ fn a_bad_watch_ends_the_start() {
     let federation = Federation::prepare("badwatch", 1, 1);
     let agent = federation.agent("dc1");
     watches(agent, &[json!({"type": "nodes"})]);
-    let out = Command::new(crate::harness::causeway())
+    let out = Command::new(causeway_testkit::harness::causeway())
         .args(["agent", "-config-file"])
         .arg(agent.config_path())
         .output()
@@ -188,7 +187,7 @@ fn the_command() {
     let agent = federation.agent("dc1");
     let addr = format!("-http-addr=127.0.0.1:{}", agent.http);
     let watch = |args: &[&str]| {
-        let mut command = Command::new(crate::harness::causeway());
+        let mut command = Command::new(causeway_testkit::harness::causeway());
         command.args(["watch", &addr]).args(args);
         command
     };
@@ -228,7 +227,7 @@ fn the_command() {
     agent.put("/v1/kv/a", "z");
     last("the next", &out, |v| v["Value"] == "eg==");
     assert_eq!(lines(&out).len(), 2);
-    crate::harness::signal(&running, "TERM");
+    causeway_testkit::harness::signal(&running, "TERM");
     let status = wait("its end", SOON, || running.try_wait().unwrap().ok_or_else(|| "runs".to_owned()));
     assert_eq!(status.code(), Some(0));
 }

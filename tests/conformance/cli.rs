@@ -5,12 +5,12 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
+use causeway_testkit::harness::{self, Node, SOON, wait};
+use causeway_testkit::subject::{self, Subject};
 use regex::Regex;
 
 use crate::client::{TIMES, VERSION, refusal};
-use crate::harness::{self, Node, SOON, wait};
 use crate::script;
-use crate::subject::{self, Subject};
 
 /// Splits a command line into arguments, as a shell does: a quoted string is a single argument.
 fn words(line: &str) -> Vec<String> {

@@ -5,13 +5,12 @@ use std::net::{TcpStream, UdpSocket};
 use std::str::FromStr;
 use std::sync::LazyLock;
 
+use causeway_testkit::harness::SOON;
+use causeway_testkit::harness::http::Answer;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use regex::Regex;
 use serde_json::Value;
-
-use crate::harness::SOON;
-use crate::harness::http::Answer;
 
 /// A DNS query and its options.
 pub struct Dig<'a> {

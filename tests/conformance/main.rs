@@ -6,21 +6,17 @@
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[path = "../harness/mod.rs"]
-mod harness;
-
 mod cli;
 mod client;
 mod differences;
-mod recursor;
 mod rows;
 mod script;
 mod snapshot;
-mod subject;
 mod target;
 mod timing;
 
-use subject::Subject;
+use causeway_testkit::subject::Subject;
+use causeway_testkit::{harness, recursor};
 
 #[test]
 fn key_value() {

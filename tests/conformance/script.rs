@@ -5,10 +5,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use causeway_testkit::harness::{self, SOON, http};
+use causeway_testkit::subject::Subject;
+
 use crate::client::{self, Dig};
 use crate::differences::{self, DIFFERENCES};
-use crate::harness::{self, SOON, http};
-use crate::subject::Subject;
 use crate::{cli, target};
 
 /// A request with its expected responses.

@@ -1,8 +1,8 @@
 //! Snapshots: save, restore, and reject damaged ones. The products have different snapshot contents, so only the behavior is compared.
 
-use crate::harness::http::{Answer, request};
-use crate::harness::{SOON, wait};
-use crate::subject::Subject;
+use causeway_testkit::harness::http::{Answer, request};
+use causeway_testkit::harness::{SOON, wait};
+use causeway_testkit::subject::Subject;
 
 pub fn run(subject: &Subject) {
     let agent = subject.node("agent");

@@ -3,11 +3,10 @@
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::http::{self, Answer};
+use causeway_testkit::harness::{Node, SOON, wait};
+use causeway_testkit::subject::Subject;
 use serde_json::{Value, json};
-
-use crate::harness::http::{self, Answer};
-use crate::harness::{Node, SOON, wait};
-use crate::subject::Subject;
 
 /// A blocking query in progress: the response, and when it arrived.
 struct Waiting(JoinHandle<(Answer, Instant)>);

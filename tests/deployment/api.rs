@@ -6,10 +6,10 @@ mod self_signed;
 
 use std::fs;
 
+use causeway_testkit::harness::{SOON, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, printed, succeeded};
-use crate::harness::{SOON, wait};
 
 #[test]
 fn writes_without_effect_say_so_in_the_response_the_output_and_the_log() {

@@ -19,10 +19,10 @@ use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_rpc::dial::Dialer;
+use causeway_testkit::harness::{Federation, Node, SOON, causeway, http, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
-use crate::harness::{Federation, Node, SOON, causeway, http, wait};
 
 const IDENTITY: &str = "causeway/federation/identity";
 

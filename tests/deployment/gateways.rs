@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use causeway_testkit::harness::{SOON, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, succeeded};
-use crate::harness::{SOON, wait};
 use crate::manual::{private, virtual_address};
 
 /// The row of a datacenter in `federation status`.

@@ -3,11 +3,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[path = "../harness/mod.rs"]
-mod harness;
-#[path = "../lab/mod.rs"]
-mod lab;
-
 mod fixture;
 
 mod api;

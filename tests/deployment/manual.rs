@@ -4,10 +4,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 
+use causeway_testkit::harness::{SOON, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, section};
-use crate::harness::{SOON, wait};
 
 /// The situation and the instruction of each row.
 fn rows() -> Vec<(String, String)> {

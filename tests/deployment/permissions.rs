@@ -6,10 +6,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
+use causeway_testkit::harness::{SOON, free_port, http, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, Options};
-use crate::harness::{SOON, free_port, http, wait};
 
 /// Waits until the caller's agent listens for a name, and returns the address.
 fn virtual_address(caller: &Machine, name: &str) -> SocketAddr {

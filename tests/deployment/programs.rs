@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use causeway_testkit::harness::{SOON, http, signal, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
 use crate::fixture::{Deployment, Machine, succeeded};
-use crate::harness::{SOON, http, signal, wait};
 
 fn installed(program: &str) -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
@@ -33,7 +33,7 @@ impl Drop for Daemon {
         signal(&self.0, "INT");
         let began = std::time::Instant::now();
         while self.0.try_wait().unwrap().is_none() && began.elapsed() < SOON {
-            crate::harness::pause();
+            causeway_testkit::harness::pause();
         }
         let _ = self.0.kill();
         let _ = self.0.wait();

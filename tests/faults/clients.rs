@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use causeway_testkit::harness;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value as Json, json};
@@ -16,7 +17,6 @@ use crate::check::registers::{self, Answer, Call, Slot, Value};
 use crate::check::search::{OPEN, Op, Time};
 use crate::check::stale::{Index, Sighting};
 use crate::check::watch::WatchResponse;
-use crate::harness;
 use crate::http::{self, Client, NoResponse};
 use crate::site::Way;
 

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use causeway_testkit::harness::{self, SOON, wait};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::harness::{self, SOON, wait};
 use crate::site::{FULL, Knob, READ_ONLY, Site, Way};
 
 /// Autopilot removes a replaced server after 10 s.

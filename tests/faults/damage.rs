@@ -4,11 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use causeway_testkit::harness::{SOON, wait};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::crash::{files, prepare, start, used, verify, write_for_a_while};
-use crate::harness::{SOON, wait};
 
 fn change(path: &Path, how: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();

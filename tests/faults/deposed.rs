@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, SOON, beat, wait};
 use rand::RngExt as _;
 use serde_json::json;
 
-use crate::harness::{self, SOON, beat, wait};
 use crate::site::{Site, Way};
 
 /// Clients at the old leader, for each mode.
@@ -131,7 +131,7 @@ fn round(site: &Site, fault: Fault, number: usize) -> (usize, Vec<String>) {
 #[test]
 #[ignore = "needs root"]
 fn deposed() {
-    crate::lab::require();
+    causeway_testkit::lab::require();
     let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text)).unwrap_or_default();
     let wanted = std::env::var("FAULTS").ok();
     let mut site = Site::prepare("deposed", 3, &json!({}));

@@ -6,9 +6,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, Federation, Node, SOON, wait};
 use hickory_proto::rr::RecordType;
 
-use crate::harness::{self, Federation, Node, SOON, wait};
 use crate::site::{Knob, shim};
 
 const DAYS: i64 = 400 * 24 * 3600 * 1_000_000_000;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, SOON, wait};
 use serde_json::json;
 
-use crate::harness::{self, SOON, wait};
 use crate::site::Site;
 
 fn term(site: &Site, i: usize) -> u64 {
@@ -80,7 +80,7 @@ fn run(length: Duration) {
 #[test]
 #[ignore = "needs root"]
 fn half_cut() {
-    crate::lab::require();
+    causeway_testkit::lab::require();
     let length = std::env::var("LENGTH").ok().and_then(|text| crate::linear::length(&text));
     run(length.unwrap_or(Duration::from_secs(10)));
 }

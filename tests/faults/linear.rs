@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use causeway_testkit::harness::{self, SOON, wait};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
@@ -17,7 +18,6 @@ use crate::check::{locks, registers, stale, watch};
 use crate::clients::{
     DELAY, KeyClient, LOCKS, Last, LockId, PAIRS, PairId, Registers, TTL, World, is_own, locker, shown, watcher,
 };
-use crate::harness::{self, SOON, wait};
 use crate::site::{FULL, Knob, Site};
 
 /// Tolerance for stale reads: a server has to apply what it knows to be committed, and may wait for a processor.
@@ -448,7 +448,7 @@ pub fn length(text: &str) -> Option<Duration> {
 #[test]
 #[ignore = "needs root"]
 fn linear() {
-    crate::lab::require();
+    causeway_testkit::lab::require();
     let var = |name: &str| std::env::var(name).ok();
     let seed = var("SEED").and_then(|s| s.parse().ok()).unwrap_or_else(|| rand::random::<u32>().into());
     let servers = var("SERVERS").and_then(|s| s.parse().ok()).unwrap_or(3);

@@ -27,13 +27,7 @@ mod expiry;
 #[cfg(target_os = "linux")]
 mod halfcut;
 #[cfg(target_os = "linux")]
-#[path = "../harness/mod.rs"]
-mod harness;
-#[cfg(target_os = "linux")]
 mod http;
-#[cfg(target_os = "linux")]
-#[path = "../lab/mod.rs"]
-mod lab;
 #[cfg(target_os = "linux")]
 mod linear;
 #[cfg(target_os = "linux")]

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use causeway_testkit::harness::{self, Federation, Node, Part, wait};
+use causeway_testkit::lab::{self, Space};
 use serde_json::{Value, json};
 
-use crate::harness::{self, Federation, Node, Part, wait};
 use crate::http::{Answer, Client};
-use crate::lab::{self, Space};
 
 /// Drops packets between pairs of source and destination.
 const FIREWALL: &str = "

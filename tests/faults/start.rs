@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{SOON, blink, wait};
 use serde_json::json;
 
 use crate::crash::files;
-use crate::harness::{SOON, blink, wait};
 use crate::site::Site;
 
 /// Clients that write the log.

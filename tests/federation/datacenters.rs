@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use causeway_gateway_testkit::station::Plan;
+use causeway_gateway_testkit::world::World;
+use causeway_testkit::raft_model::Flaw;
 use rand::RngExt;
 
 use crate::failover::Failover;
 use crate::faults::{Fault, FaultKind, Way};
 use crate::follower::{Follower, STEP};
 use crate::newcomer::Newcomer;
-use crate::raft::Flaw;
 use crate::site::{GATEWAYS, HOSTS, SERVERS, Site};
-use crate::station::Plan;
 use crate::tokens::PRIMARY;
 use crate::trace::Trace;
 use crate::tunnel::Tunnel;
-use crate::world::World;
 
 /// After the last fault, everything must have recovered within this time. Gossip retries failed members every ten seconds.
 const BOUND: Duration = Duration::from_secs(60);

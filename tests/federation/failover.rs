@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use causeway_agent::failover::machine::{Availability, Candidate, Machine};
 use causeway_agent::failover::{self, Definitions, is_suitable};
+use causeway_gateway_testkit::world::World;
 use causeway_proto::config::{Entry, Failover as Rule, Import, Imports, ServiceResolver};
 
 use crate::follower::Follower;
 use crate::route::Route;
 use crate::site::{AGENT, SERVICE, Site};
 use crate::trace::Trace;
-use crate::world::World;
 
 const HYSTERESIS: Duration = Duration::from_secs(1);
 

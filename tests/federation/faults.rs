@@ -3,12 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use causeway_gateway_testkit::world::CLOCKS;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::datacenters::{START, sites};
 use crate::site::{GATEWAY, GATEWAYS, HOSTS, SERVERS};
-use crate::world::CLOCKS;
 
 /// Direction that is blocked.
 #[derive(Debug, Clone, Copy, PartialEq)]

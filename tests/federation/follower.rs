@@ -10,6 +10,7 @@ use causeway_agent::views::State;
 use causeway_agent::views::view::{BEHIND, Effect, Machine, SILENCE, ServiceContent, ServiceView, Violation, backoff};
 use causeway_gateway::calls::views::topic::{Next, Position, Topic};
 use causeway_gateway::calls::views::wire::{PREFIX, Splitter, with_complete};
+use causeway_gateway_testkit::world::World;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::ViewEvent;
 use causeway_server::rpc::view::{Subject, SubjectState, heartbeat};
@@ -19,7 +20,6 @@ use prost::Message;
 
 use crate::route::Route;
 use crate::site::{AGENT, SERVERS, SERVICE, Site};
-use crate::world::World;
 
 /// Interval between steps.
 pub(crate) const STEP: Duration = Duration::from_millis(100);

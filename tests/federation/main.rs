@@ -22,7 +22,7 @@
 //! - Tokens are known everywhere, new datacenters have joined, views are current, healthy services answer, and connections go on.
 //!
 //! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60` injects faults for that long in each, `FLAW=Lease` puts a
-//! bug into the model of Raft ([`raft::Flaw`]). For the first failing seed, the test prints the fewest faults that still make it fail; with
+//! bug into the model of Raft ([`Flaw`]). For the first failing seed, the test prints the fewest faults that still make it fail; with
 //! `KEEP_GOING=1` it lists all failing seeds instead. `unseen` lists the product's faults that the simulation cannot detect.
 #![allow(
     clippy::disallowed_methods,
@@ -36,23 +36,14 @@ mod faults;
 mod follower;
 mod joining;
 mod newcomer;
-#[path = "../../dc-server/src/consensus/simulation/model.rs"]
-#[allow(dead_code, reason = "some of it is for the comparison with openraft alone")]
-mod raft;
 mod raft_tests;
 mod route;
 mod shrink;
 mod site;
-#[path = "../../wan-gateway/src/simulation/station.rs"]
-#[allow(dead_code, reason = "some of it is for the tests of gateways alone")]
-mod station;
 mod tokens;
 mod trace;
 mod tunnel;
 mod unseen;
-#[path = "../../wan-gateway/src/simulation/world.rs"]
-#[allow(dead_code, reason = "some of it is for the tests of gateways alone")]
-mod world;
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -63,11 +54,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use caught::caught;
-// The simulated gateways import these as modules of their own crate.
-use causeway_gateway::{directory, federation, gateway, link, transport};
+use causeway_testkit::raft_model::Flaw;
 use datacenters::Federation;
 use faults::{Fault, plan};
-use raft::Flaw;
 use shrink::shortest;
 use trace::Trace;
 

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use causeway_testkit::raft_model::{Effect, Envelope, Flaw, Image, Raft};
+
 use crate::caught::caught;
-use crate::raft::{Effect, Envelope, Flaw, Image, Raft};
 
 /// Sender, receiver, message.
 type Sent = (usize, usize, Envelope<u64>);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use causeway_gateway_testkit::world::World;
+
 use crate::datacenters::gateways;
 use crate::site::{AGENT, GATEWAYS, Site};
-use crate::world::World;
 
 /// The path of one connection.
 pub(crate) struct Route {

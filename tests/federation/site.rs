@@ -27,6 +27,7 @@ use causeway_server::consensus::staleness::{Call, Staleness};
 use causeway_server::feature;
 use causeway_server::leader::expiry::Expiry;
 use causeway_server::store::{Event, State, Store, Topic, Watch};
+use causeway_testkit::raft_model::{Effect, Entry, Envelope, Flaw, Image, Raft, Snapshot};
 use futures::FutureExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -34,7 +35,6 @@ use rand::{RngExt, SeedableRng};
 use self::locks::{DELAY, LOCK, Lock};
 use self::servers::Turn;
 use crate::joining::Request;
-use crate::raft::{Effect, Entry, Envelope, Flaw, Image, Raft, Snapshot};
 use crate::tokens;
 use crate::trace::Trace;
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use causeway_agent::tunnel::flow::{FIRST_WINDOW, Flow};
 use causeway_agent::tunnel::frame::{Decoder, Frame};
+use causeway_gateway_testkit::world::World;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::route::Route;
 use crate::site::{AGENT, Site};
 use crate::trace::Trace;
-use crate::world::World;
 
 /// Most bytes that a program writes: usually, and at times, so that windows fill.
 const LENGTH: u64 = 1500;

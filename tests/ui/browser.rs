@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use causeway_testkit::harness::{SOON, free_port, http, wait};
 use serde_json::{Value, json};
-
-use super::harness::{SOON, free_port, http, wait};
 
 /// What chromedriver calls an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";

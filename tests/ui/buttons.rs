@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use causeway_testkit::harness::{Federation, Node, SOON, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use super::harness::{Federation, Node, SOON, wait};
 use super::{address, register};
 
 #[test]

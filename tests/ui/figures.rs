@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use causeway_testkit::harness::{Dir, Federation, Node, Part, SOON, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use super::harness::{Dir, Federation, Node, Part, SOON, wait};
 use super::{address, behind_a_network, reached, register};
 
 const NODES: usize = 100;

@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::fs;
 
+use causeway_testkit::harness::{Node, SOON, wait};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use super::harness::{Node, SOON, wait};
 use super::{PAGES, TAB, address};
 
 pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {

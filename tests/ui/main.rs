@@ -4,11 +4,6 @@
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
-#[path = "../harness/mod.rs"]
-mod harness;
-#[path = "../wan/mod.rs"]
-mod wan;
-
 mod browser;
 mod buttons;
 mod figures;
@@ -18,9 +13,9 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use browser::Browser;
-use harness::{Federation, Node, SOON, http, wait};
+use causeway_testkit::harness::{Federation, Node, SOON, http, wait};
+use causeway_testkit::wan::Wan;
 use serde_json::{Value, json};
-use wan::Wan;
 
 /// Keys without a character, as WebDriver writes them.
 const TAB: char = '\u{e004}';

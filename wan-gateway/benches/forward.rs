@@ -6,11 +6,6 @@
 //! and the medians are printed. All run in one process, so its CPU time covers both ends and the load generator, which is the same for all.
 #![allow(clippy::disallowed_methods, dead_code, missing_docs, reason = "a benchmark touches the world")]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-#[path = "../tests/support/usage.rs"]
-mod usage;
-
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,6 +15,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_certs::tls_config;
 use causeway_gateway::{Dependencies, Gateway};
+use causeway_gateway_testkit::support;
+use causeway_gateway_testkit::support::{Federation, GET};
+use causeway_gateway_testkit::usage::cpu;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::member::Members;
 use http::{HeaderMap, HeaderValue, Response};
@@ -28,12 +26,10 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use quinn::congestion::BbrConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use support::{Federation, GET};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
-use usage::cpu;
 
 /// Concurrent calls.
 const CONCURRENT: usize = 64;

@@ -6,30 +6,17 @@
 //! uninvolved gateway is flooded: what they lose then is the machine's part. The greedy datacenter has threads of the lowest priority.
 #![allow(clippy::disallowed_methods, dead_code, missing_docs, reason = "a benchmark touches the world")]
 
-#[path = "../tests/support/greedy.rs"]
-mod greedy;
-#[path = "../tests/support/load.rs"]
-mod load;
-#[path = "../tests/support/peer.rs"]
-mod peer;
-#[path = "../tests/support/rogue.rs"]
-mod rogue;
-#[path = "../tests/support/mod.rs"]
-mod support;
-#[path = "../tests/support/wan.rs"]
-mod wan;
-
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use greedy::{Greedy, LIMITS, LimitTarget, is_counted, limited, metrics};
-use load::{Figures, Load, both, ms};
-use rogue::{Rogue, Silent, eventually};
-use support::{Federation, Plan, Site};
+use causeway_gateway_testkit::greedy::{Greedy, LIMITS, LimitTarget, is_counted, limited, metrics};
+use causeway_gateway_testkit::load::{Figures, Load, both, ms};
+use causeway_gateway_testkit::rogue::{Rogue, Silent, eventually};
+use causeway_gateway_testkit::support::{Federation, Plan, Site};
+use causeway_gateway_testkit::wan::Wan;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
-use wan::Wan;
 
 /// Round trip between dc1 and dc2, as between two towns.
 const ROUND_TRIP: Duration = Duration::from_millis(10);

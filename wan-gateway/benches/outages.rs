@@ -7,29 +7,19 @@
 #![allow(clippy::disallowed_methods, dead_code, missing_docs, reason = "a benchmark touches the world")]
 #![allow(clippy::large_futures, reason = "one after the other, and once")]
 
-#[path = "../tests/support/load.rs"]
-mod load;
-#[path = "../tests/support/scenes.rs"]
-mod scenes;
-#[path = "../tests/support/mod.rs"]
-mod support;
-#[path = "../tests/support/usage.rs"]
-mod usage;
-#[path = "../tests/support/wan.rs"]
-mod wan;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_certs::authority::Authority;
 use causeway_gateway::{Dependencies, Extras, Gateway, Proxy, SharedState};
+use causeway_gateway_testkit::load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
+use causeway_gateway_testkit::scenes::pass;
+use causeway_gateway_testkit::support::{Dir, Federation, GET, Plan, SOON, Site, all_linked, answered, ask, until};
+use causeway_gateway_testkit::wan::{ConnectProxy, Wan};
+use causeway_gateway_testkit::{scenes, support, usage};
 use causeway_proto::federation::v1::SiteState;
 use causeway_proto::member::Members;
-use load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
-use scenes::pass;
-use support::{Dir, Federation, GET, Plan, SOON, Site, all_linked, answered, ask, until};
 use tokio_util::sync::CancellationToken;
-use wan::{ConnectProxy, Wan};
 
 /// Prints a measurement and its goal.
 fn row(what: &str, measured: Duration, goal: Duration) {

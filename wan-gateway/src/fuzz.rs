@@ -159,11 +159,11 @@ fn removed(data: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus_of_tokens() {
-    crate::corpus::run("token", 3, token);
+    causeway_testkit::corpus::run("token", 3, token);
 }
 
 #[cfg(test)]
 #[test]
 fn corpus_of_frames() {
-    crate::corpus::run("frames", 5, frames);
+    causeway_testkit::corpus::run("frames", 5, frames);
 }

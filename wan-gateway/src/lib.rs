@@ -27,13 +27,7 @@ pub mod federation;
 pub mod fuzz;
 pub mod gateway;
 pub mod link;
-#[cfg(test)]
-mod simulation;
 pub mod transport;
-
-#[cfg(test)]
-#[path = "../../fuzz/corpus.rs"]
-mod corpus;
 
 pub use config::{Access, Config, Limits};
 pub use federation::shared_state::SharedState;

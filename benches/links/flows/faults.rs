@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, blink};
+
 use super::load::{self, ask, connect};
 use super::table::{Goal, Table};
 use super::{FLOWS, SOON, Way, number};
-use crate::harness::{self, blink};
 use crate::reads::percentile;
 use crate::subject::Subject;
 

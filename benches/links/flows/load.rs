@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use causeway_testkit::harness::{self, dns, http};
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
 
 use super::{PORT, SOON};
-use crate::harness::{self, dns, http};
 
 /// New connections per round, in sequence.
 const FIRST: usize = 20;

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
+use causeway_testkit::harness::{Dir, causeway, pause};
+use causeway_testkit::lab::Pair;
+
 use super::{PORT, SOON, Way, is_selected};
-use crate::harness::{Dir, causeway, pause};
-use crate::lab::Pair;
 use crate::subject::Subject;
 
 /// The ports in dc1 on which the tunnels listen.

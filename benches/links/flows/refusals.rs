@@ -6,12 +6,12 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use causeway_testkit::harness::{self, blink, wait};
 use serde_json::json;
 
 use super::load::{RESET, ask, connect};
 use super::table::{Goal, Table};
 use super::{PORT, SOON, Way, exports, number, virtual_address};
-use crate::harness::{self, blink, wait};
 use crate::subject::Subject;
 
 /// Concurrent lookups.

@@ -154,5 +154,5 @@ fn foreign(stage: &mut Stage, data: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("dns", 10, packet);
+    causeway_testkit::corpus::run("dns", 10, packet);
 }

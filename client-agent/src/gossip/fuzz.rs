@@ -142,5 +142,5 @@ fn drain(machine: &mut Machine, given: usize) {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("gossip", 10, packets);
+    causeway_testkit::corpus::run("gossip", 10, packets);
 }

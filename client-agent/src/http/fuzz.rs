@@ -209,17 +209,17 @@ fn unpacked(archive: &[u8], given: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus_of_bodies() {
-    crate::corpus::run("body", 10, body);
+    causeway_testkit::corpus::run("body", 10, body);
 }
 
 #[cfg(test)]
 #[test]
 fn corpus_of_filters() {
-    crate::corpus::run("filter", 10, filter);
+    causeway_testkit::corpus::run("filter", 10, filter);
 }
 
 #[cfg(test)]
 #[test]
 fn corpus_of_archives() {
-    crate::corpus::run("archive", 5, archive);
+    causeway_testkit::corpus::run("archive", 5, archive);
 }

@@ -98,5 +98,5 @@ pub fn log(data: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("log", 5, log);
+    causeway_testkit::corpus::run("log", 5, log);
 }

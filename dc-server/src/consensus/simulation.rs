@@ -26,8 +26,6 @@ mod faults;
 mod history;
 mod lan;
 mod membership;
-#[allow(dead_code, reason = "most of it is for tests/federation")]
-mod model;
 pub(super) mod runtime;
 mod steps;
 

@@ -125,5 +125,5 @@ async fn one(door: &Door, path: &str, message: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("call", 10, call);
+    causeway_testkit::corpus::run("call", 10, call);
 }

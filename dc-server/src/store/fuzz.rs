@@ -84,5 +84,5 @@ fn restored(mut input: &[u8], commands: &[u8]) {
 #[cfg(test)]
 #[test]
 fn corpus() {
-    crate::corpus::run("state", 5, state);
+    causeway_testkit::corpus::run("state", 5, state);
 }

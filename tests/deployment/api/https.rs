@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use causeway_testkit::harness::{SOON, wait};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{self, SendRequest};
@@ -15,7 +16,6 @@ use serde_json::json;
 use tokio_rustls::TlsConnector;
 
 use crate::fixture::{Deployment, Machine, Options};
-use crate::harness::{SOON, wait};
 
 /// `limits.http_max_conns_per_client` of the server under test.
 const CONNECTIONS: usize = 20;

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 
+use causeway_testkit::harness::{SOON, wait};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 use super::key;
 use super::mock_consul::MockConsul;
 use crate::fixture::{Deployment, Machine};
-use crate::harness::{SOON, wait};
 
 /// Starts the gateway of the Consul datacenter `old`. Its file sets nothing about access control, as those for release 0.2.0 did not.
 fn start_gateway(deployment: &Deployment, machine: &Machine, consul: &MockConsul) {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
 use serde_json::{Value, json};
 
 use crate::fixture::Deployment;
-use crate::harness::{Dir, Node, Part, SOON, wait};
 
 /// The contents of all files below a directory, except for Causeway's own subdirectory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -69,7 +69,7 @@ pub(super) fn registrations_are_taken_over_with_their_tokens(deployment: &Deploy
 #[test]
 #[ignore = "needs Consul"]
 fn the_files_of_a_real_consul_agent_are_read_and_kept() {
-    let consul = crate::harness::consul();
+    let consul = causeway_testkit::harness::consul();
     let dir = Dir::new("takeover");
     let mut node = Node::new("agent", "dc1", Part::Agent, &dir.0);
     let data = node.dir.join("data");

@@ -16,10 +16,10 @@ use causeway_server::leader::peers::{self, Bootstrap, Candidate, Change, Configu
 use causeway_server::leader::reconcile::{self, CatalogNode, SERF_HEALTH};
 use causeway_server::store::State;
 use causeway_server::store::autopilot::defaults;
+use causeway_testkit::raft_model::{LEASE, Members};
 use rand::RngExt;
 
 use super::{HOSTS, SERVERS, Server, Site, SiteEvent};
-use crate::raft::{LEASE, Members};
 
 /// What a leader remembers of the servers during its term.
 pub(super) struct Turn {

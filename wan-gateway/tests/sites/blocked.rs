@@ -4,11 +4,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use causeway_gateway::Proxy;
+use causeway_gateway_testkit::load::{STILL, standby, through};
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
 use http_body_util::BodyExt;
-
-use crate::load::{STILL, standby, through};
-use crate::support::*;
-use crate::wan::{ConnectProxy, ProxyBehaviour, Wan};
 
 async fn on(site: &Site, datacenter: &str, wanted: &str) {
     until(&format!("{datacenter} by {wanted}"), || site.path(datacenter) == wanted).await;

@@ -5,6 +5,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use causeway_gateway::link::DRAIN;
+use causeway_gateway_testkit::load::{one_link, standby};
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::access::DerivedToken;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::rejection::Reason;
@@ -13,10 +16,6 @@ use http::HeaderValue;
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use tonic::body::Body;
-
-use crate::load::{one_link, standby};
-use crate::support::*;
-use crate::wan::Wan;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_both_ways_over_one_connection() {

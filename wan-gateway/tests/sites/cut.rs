@@ -1,11 +1,10 @@
 //! The only path between two datacenters is cut for good.
 
+use causeway_gateway_testkit::load::{pair, standby};
+use causeway_gateway_testkit::support::{GET, SOON, Site, ask};
 use causeway_proto::federation::v1::SiteState;
 use causeway_proto::rejection::Reason;
 use tokio::task::JoinSet;
-
-use crate::load::{pair, standby};
-use crate::support::{GET, SOON, Site, ask};
 
 /// Starts ten calls at once, which all return their refusal.
 fn ask_all(calls: &mut JoinSet<(Reason, String)>, site: &Site) {

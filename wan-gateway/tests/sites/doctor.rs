@@ -9,6 +9,9 @@ use causeway_certs::certificates::{Issued, Kind, Subject};
 use causeway_certs::material::{Files, Material};
 use causeway_gateway::Proxy;
 use causeway_gateway::diagnostics::doctor::CheckResult;
+use causeway_gateway_testkit::rogue::{Rogue, both_transports};
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_util::clock::unix_ms;
 use prost::Message;
 use quinn::crypto::rustls::QuicServerConfig;
@@ -16,10 +19,6 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
-
-use crate::rogue::{Rogue, both_transports};
-use crate::support::*;
-use crate::wan::Wan;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::load::one_link;
+use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::SiteState;
 use causeway_proto::rejection::Reason;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::io::AsyncReadExt;
-
-use crate::load::one_link;
-use crate::support::*;
 
 const UNREACHABLE: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
 

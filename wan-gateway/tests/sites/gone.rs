@@ -1,9 +1,8 @@
 //! Gateways that were removed for good.
 
 use causeway_gateway::federation::membership::GatewayError;
-
-use crate::rogue::eventually;
-use crate::support::*;
+use causeway_gateway_testkit::rogue::eventually;
+use causeway_gateway_testkit::support::*;
 
 /// The record of the removed gateway would remain valid for days, and other gateways could send it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::greedy::{is_counted, metrics};
+use causeway_gateway_testkit::rogue::{EXAMINE, FLOWS, FRAME, REPORT, Rogue, Silent, eventually, record};
+use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Server, SiteState, SiteStatus};
 use prost::Message;
 
-use crate::greedy::{is_counted, metrics};
 use crate::limits::CallingPair;
-use crate::rogue::{EXAMINE, FLOWS, FRAME, REPORT, Rogue, Silent, eventually, record};
-use crate::support::*;
 
 /// Whether a gateway lists this datacenter.
 fn knows(site: &Site, datacenter: &str) -> bool {

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use causeway_certs::signed_statement::sign_as_self;
 use causeway_gateway::SharedState;
+use causeway_gateway_testkit::rogue::{FRAME, Rogue, Silent, eventually, record};
+use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{
     CertificateChain, GatewayRecord, GossipFrame, NameClaim, Server, SignedRecord, SiteStatus,
 };
 use causeway_proto::member::{Member, MemberStatus, tag};
 use prost::Message;
-
-use crate::rogue::{FRAME, Rogue, Silent, eventually, record};
-use crate::support::*;
 
 /// A separate cluster that is called dc2, too, and dials one gateway.
 async fn cluster(federation: &Federation, name: &str, dials: &Site) -> Site {

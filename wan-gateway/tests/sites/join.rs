@@ -14,6 +14,7 @@ use causeway_gateway::federation::join::{
 };
 use causeway_gateway::federation::membership::RemoveError;
 use causeway_gateway::{Access, Config, Dependencies, Extras, Gateway, Proxy, SharedState};
+use causeway_gateway_testkit::support::{Federation, Plan, SOON, free_port, unary, until};
 use causeway_proto::acl::{ItemReply, LogoutReply, ReplicationReply};
 use causeway_proto::door::{Door, TransportError};
 use causeway_proto::member::Members;
@@ -22,8 +23,6 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, Endpoint};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::support::{Federation, Plan, SOON, free_port, unary, until};
 
 const LIFE: Duration = Duration::from_secs(600);
 
@@ -272,7 +271,7 @@ async fn a_stranger_gets_nowhere() {
 async fn joining_over_tcp_where_udp_is_blocked() {
     let federation = Federation::new(&["a"]);
     let issuer = issuer(&federation).await;
-    let wan = crate::wan::Wan::to(issuer.gateway.local_addr()).await;
+    let wan = causeway_gateway_testkit::wan::Wan::to(issuer.gateway.local_addr()).await;
     wan.delay(Duration::from_millis(40), Duration::ZERO);
     let keys = Keys::new(None).unwrap();
     for (blocked, path) in [(false, "quic"), (true, "tcp")] {
@@ -295,7 +294,7 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
     let nowhere = "127.0.0.1:9";
     let keys = Keys::new(None).unwrap();
     for (wanted, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
-        let proxy = crate::wan::ConnectProxy::start(wanted, issuer.gateway.local_addr()).await;
+        let proxy = causeway_gateway_testkit::wan::ConnectProxy::start(wanted, issuer.gateway.local_addr()).await;
         let token = issuer.token_at("b", nowhere).await;
         let through = Proxy::parse(&format!("http://{user}{}", proxy.addr), "").unwrap();
         let granted = redeem_through(&token, "b", &keys, Some(&through)).await.unwrap();

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use causeway_gateway_testkit::greedy::*;
+use causeway_gateway_testkit::load::both;
+use causeway_gateway_testkit::rogue::*;
+use causeway_gateway_testkit::support::*;
 use tokio::task::JoinSet;
-
-use crate::greedy::*;
-use crate::load::both;
-use crate::rogue::*;
-use crate::support::*;
 
 /// Two datacenters that call each other all the time.
 pub(super) struct CallingPair {

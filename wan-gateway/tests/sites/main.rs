@@ -2,21 +2,6 @@
 //! Gateways on real sockets, in one process and over the WAN emulator. A single target links once, and its tests, which mostly wait, run in
 //! parallel.
 
-#[path = "../support/greedy.rs"]
-mod greedy;
-#[path = "../support/load.rs"]
-mod load;
-#[path = "../support/peer.rs"]
-mod peer;
-#[path = "../support/rogue.rs"]
-mod rogue;
-#[path = "../support/scenes.rs"]
-mod scenes;
-#[path = "../support/mod.rs"]
-mod support;
-#[path = "../support/wan.rs"]
-mod wan;
-
 mod blocked;
 mod calls;
 mod cut;

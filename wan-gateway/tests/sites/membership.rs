@@ -12,12 +12,11 @@ use causeway_certs::material::{Files, Material};
 use causeway_gateway::diagnostics::doctor::CheckResult;
 use causeway_gateway::federation::membership::{Readmission, RemoveError};
 use causeway_gateway::{Dependencies, Extras, Gateway, SharedState};
+use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{SiteState, SiteStatus};
 use causeway_proto::member::Members;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::support::*;
 
 /// A gateway with all optional parts.
 struct Full {
@@ -301,7 +300,7 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     // The emulator is the only path of b, so that it counts all connections.
     let a = Plan::new("a", Arc::clone(&papers[0].material)).with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let a = a.start().await;
-    let wan = crate::wan::Wan::to(a.addr()).await;
+    let wan = causeway_gateway_testkit::wan::Wan::to(a.addr()).await;
     let b = Plan::new("b", Arc::clone(&papers[1].material)).outbound_only().dials(&[wan.addr]).start().await;
     b.linked("a").await;
     let made = || (wan.handshakes() as u64, wan.tcp_connections());

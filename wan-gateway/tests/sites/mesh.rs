@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::support::*;
 use causeway_proto::catalog::SummaryReply;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::federation::v1::{SiteState, SiteStatus, SitesRequest};
 use causeway_proto::member::{Member, MemberStatus};
-
-use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_learns_of_another_through_a_third_and_dials_it() {

@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use causeway_gateway_testkit::load::ms;
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
-
-use crate::load::ms;
-use crate::support::*;
-use crate::wan::Wan;
 
 fn status(site: &Site, datacenter: &str) -> SiteStatus {
     let sites = site.gateway().sites().borrow().clone();

@@ -1,8 +1,8 @@
 //! Permanently bad networks: loss, high latency, little bandwidth, flapping neighbours. No call fails. `benches/outages` measures
 //! latencies.
 
-use crate::load::{ms, watch_time};
-use crate::scenes;
+use causeway_gateway_testkit::load::{ms, watch_time};
+use causeway_gateway_testkit::scenes;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s6_a_satellite_link_holds() {

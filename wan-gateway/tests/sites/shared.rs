@@ -7,9 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::support::*;
 use causeway_proto::member::{Member, MemberStatus, tag};
-
-use crate::support::*;
 
 /// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises another one.
 fn member(name: &str, at: SocketAddr, advertised: SocketAddr) -> Member {

@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::load::through;
+use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
-
-use crate::load::through;
-use crate::support::*;
 
 fn links(site: &Site, datacenter: &str) -> Vec<LinkStatus> {
     let sites = site.gateway().sites();

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_gateway::{Dependencies, Gateway};
+use causeway_gateway_testkit::support::{Federation, Plan, SOON, StallMonitor, until};
+use causeway_gateway_testkit::wan::{Wan, Way};
 use causeway_proto::door::Door;
 use causeway_proto::federation::v1::SiteState;
 use causeway_proto::member::Members;
@@ -19,9 +21,6 @@ use futures::stream::BoxStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-
-use crate::support::{Federation, Plan, SOON, StallMonitor, until};
-use crate::wan::{Wan, Way};
 
 /// A server whose only topic is a growing list of names.
 #[derive(Clone)]

@@ -3,13 +3,12 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::load::*;
+use causeway_gateway_testkit::scenes::{self, pass};
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::rejection::Reason;
 use http_body_util::BodyExt;
-
-use crate::load::*;
-use crate::scenes::{self, pass};
-use crate::support::*;
-use crate::wan::Wan;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_a_blackout_of_three_seconds_fails_nothing_and_ends_no_view() {

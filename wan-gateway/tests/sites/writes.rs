@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use causeway_gateway_testkit::load::*;
+use causeway_gateway_testkit::support::*;
+use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::door::Door;
 use causeway_proto::meta::{CALL, GRPC_TIMEOUT, IdempotencyKey};
 use causeway_proto::rejection::Reason;
@@ -13,10 +16,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-
-use crate::load::*;
-use crate::support::*;
-use crate::wan::Wan;
 
 const WRITERS: u32 = 16;
 

@@ -1,4 +1,4 @@
-//! Holds the [model](super::model) to what openraft does: each recorded [step](super::steps) of the real servers must be one that the
+//! Holds the [model](causeway_testkit::raft_model) to what openraft does: each recorded [step](super::steps) of the real servers must be one that the
 //! model takes from the same state: granted votes, elections, appends, and commits of a leader's own term.
 //!
 //! Not compared, and left to the simulation of the real servers: time, with pre-votes and leases; pipelined appends; snapshots; reads;
@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use causeway_proto::raft::append_reply::Outcome;
+use causeway_testkit::raft_model::{Effect, Entry, Flaw, Image, Message, Raft};
 
 use super::faults::plan;
-use super::model::{Effect, Entry, Flaw, Image, Message, Raft};
 use super::steps::{Exchange, Recorder, State, Step};
 use super::{number, run};
 

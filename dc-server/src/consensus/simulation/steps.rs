@@ -1,4 +1,4 @@
-//! Records what the real servers do, step by step, in the terms of the [model](super::model).
+//! Records what the real servers do, step by step, in the terms of the [model](causeway_testkit::raft_model).
 //!
 //! A step has a server's state before and after one request, so each server gets one request at a time, and none on a stream. openraft
 //! orders leaders by term and then by ID, and may have several in a term: each is a term of the model. Its first index is 0, the model's 1.

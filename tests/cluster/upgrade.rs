@@ -1,0 +1,384 @@
+//! Upgrades from release 0.1.0 to this one, and back. `0.1.0.tar.gz` has data stored by that release: the data directories of a server, a
+//! gateway and an agent, and a snapshot. The rolling upgrade needs its executable: `CAUSEWAY_OLD=/path/to/it`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use causeway_testkit::harness::{self, Federation, Node, Part, SOON, http, wait};
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use serde_json::{Value, json};
+
+/// A management token.
+const ROOT: &str = "e95b599e-166e-7d80-08ad-aee76e7ddf19";
+const SECRET: &str = "7a1c0f7e-52d5-4b0c-8f0b-6a3e9d2c1b40";
+
+/// Prepares two datacenters with ACLs that allow by default, so that there are tokens to keep.
+fn prepare(name: &str, servers: usize) -> Federation {
+    let federation = Federation::prepare(name, 2, servers);
+    federation.configure(|node| {
+        let mut more = json!({
+            "primary_datacenter": "dc1",
+            "acl": {
+                "enabled": true, "default_policy": "allow", "enable_token_persistence": true, "tokens": {"master": ROOT},
+            },
+        });
+        if node.part == Part::Server {
+            more["raft_snapshot_threshold"] = 30.into();
+            more["raft_snapshot_interval"] = "0s".into();
+            more["autopilot"] = json!({"server_stabilization_time": "1s"});
+        }
+        more
+    });
+    federation
+}
+
+fn ask(node: &Node, method: &str, path: &str, token: &str, body: &str) -> http::Answer {
+    http::request_with(
+        node.http,
+        method,
+        path,
+        &[("X-Consul-Token", token)][..usize::from(!token.is_empty())],
+        body.as_bytes(),
+    )
+}
+
+/// Stores something of every kind that nodes persist.
+fn fill(federation: &Federation) {
+    let agent = federation.agent("dc1");
+    let write = |method: &str, path: &str, body: Value| {
+        let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
+        wait(path, SOON, || ask(agent, method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
+    };
+    for n in 0..50 {
+        write("PUT", &format!("/v1/kv/app/{n:02}?flags={n}"), json!(format!("value {n}")));
+    }
+    write("DELETE", "/v1/kv/app/49", json!(""));
+    let session = write("PUT", "/v1/session/create", json!({"Name": "holder", "Checks": []}));
+    let session = session["ID"].as_str().unwrap();
+    write("PUT", &format!("/v1/kv/lock?acquire={session}"), json!("held"));
+    write("PUT", "/v1/acl/policy", json!({"Name": "ops", "Rules": "key_prefix \"\" { policy = \"read\" }"}));
+    write("PUT", "/v1/acl/token", json!({"SecretID": SECRET, "Policies": [{"Name": "ops"}]}));
+    write("POST", "/v1/query", json!({"Name": "nearest", "Service": {"Service": "web", "Failover": {"NearestN": 2}}}));
+    write(
+        "PUT",
+        "/v1/config",
+        json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Datacenters": ["dc2"]}}}),
+    );
+    write("PUT", "/v1/agent/token/agent", json!({"Token": SECRET}));
+    let check = json!({"CheckID": "up", "TTL": "240h"});
+    write("PUT", "/v1/agent/service/register", json!({"Name": "web", "Port": 80, "Tags": ["v1"], "Check": check}));
+    write("PUT", "/v1/agent/check/pass/up", json!(""));
+    web(agent, "dc1");
+}
+
+/// Waits until DNS reports `web` as healthy.
+fn web(at: &Node, dc: &str) {
+    wait(&format!("web in {dc}"), SOON, || {
+        let reply = at.dig(&format!("web.service.{dc}.consul"), RecordType::SRV)?;
+        if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{:?}", reply.answers)) }
+    });
+}
+
+/// Asserts that everything stored by [`fill`] is there.
+fn is_whole(agent: &Node) {
+    let read = |path: &str| wait(path, SOON, || ask(agent, "GET", path, "", "").json());
+    assert_eq!(read("/v1/kv/app/?keys").as_array().map(Vec::len), Some(49));
+    let key = &read("/v1/kv/app/42")[0];
+    assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
+    let holder = read("/v1/kv/lock")[0]["Session"].clone();
+    assert_eq!(read(&format!("/v1/session/info/{}", holder.as_str().unwrap()))[0]["Name"], "holder");
+    let own = ask(agent, "GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
+    assert_eq!(own["Policies"][0]["Name"], "ops");
+    assert_eq!(ask(agent, "PUT", "/v1/kv/app/new", SECRET, "1").code, 403, "its rules hold");
+    let found = read("/v1/query/nearest/execute");
+    assert_eq!((found["Service"].as_str(), found["Nodes"].as_array().map(Vec::len)), (Some("web"), Some(1)));
+    assert_eq!(read("/v1/config/service-resolver/web")["Failover"]["*"]["Datacenters"][0], "dc2");
+}
+
+/// Nodes whose data is archived.
+const KEPT: [&str; 3] = ["dc1-server-1", "dc1-gateway", "dc1-agent"];
+
+fn archive() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/0.1.0.tar.gz")
+}
+
+fn tar(arguments: &[&str], archive: &Path, dir: &Path) {
+    // Paths to pack; unpacking takes everything.
+    let kept = if arguments.contains(&"-c") { KEPT.map(|name| format!("{name}/data")).to_vec() } else { Vec::new() };
+    let mut command = Command::new("tar");
+    command.args(arguments).arg("-f").arg(archive).arg("-C").arg(dir).args(kept);
+    assert!(command.status().unwrap().success());
+}
+
+#[test]
+fn data_of_the_first_release_opens_whole() {
+    let mut federation = prepare("old-data", 1);
+    federation.nodes.retain(|node| KEPT.contains(&node.name.as_str()));
+    tar(&["-x", "-z"], &archive(), &federation.dir.0);
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    let agent = federation.agent("dc1");
+    web(agent, "dc1");
+    is_whole(agent);
+    // The agent's and the gateway's own data.
+    let service = agent.get("/v1/agent/service/web").json().unwrap();
+    assert_eq!((service["Port"].as_u64(), service["Tags"][0].as_str()), (Some(80), Some("v1")));
+    wait("the gateway to tell of the datacenter that is not there", SOON, || {
+        let known = agent.get("/v1/catalog/datacenters").json()?;
+        if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
+    });
+
+    let saved = std::fs::read(federation.dir.0.join("dc1-server-1/data/saved.snap")).unwrap();
+    assert_eq!(agent.put("/v1/kv/app/42", "later").code, 200);
+    let restored = http::request_with(agent.http, "PUT", "/v1/snapshot", &[("X-Consul-Token", ROOT)], &saved);
+    assert_eq!(restored.code, 200, "{}", restored.text());
+    is_whole(agent);
+}
+
+/// Writes the archive of a release to the file that `CAUSEWAY_OLD_DATA` names. Only a new release needs this, since the data of a release never changes.
+#[test]
+#[ignore = "on request: writes the archive of a release"]
+fn data_of_a_release_is_kept() {
+    let program = harness::earlier_release();
+    let to = std::env::var_os("CAUSEWAY_OLD_DATA").expect("CAUSEWAY_OLD_DATA must name the archive to write");
+    let mut federation = prepare("make-old-data", 1);
+    federation.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    fill(&federation);
+    is_whole(federation.agent("dc1"));
+    let saved = ask(federation.agent("dc1"), "GET", "/v1/snapshot", ROOT, "");
+    assert_eq!(saved.code, 200);
+    let directory = federation.node("dc1-gateway").dir.join("data/wan-sites.pb");
+    wait("what the gateway keeps", SOON, || directory.exists().then_some(()).ok_or_else(String::new));
+    federation.nodes.iter_mut().for_each(Node::terminate);
+    std::fs::write(federation.dir.0.join("dc1-server-1/data/saved.snap"), &saved.body).unwrap();
+    tar(&["-c", "-z", "--exclude=LOCK", "--exclude=spare.tmp"], Path::new(&to), &federation.dir.0);
+}
+
+/// What clients of an agent observed.
+#[derive(Default)]
+struct LoadResult {
+    written: usize,
+    read: usize,
+    failed: Vec<String>,
+}
+
+/// Clients that write keys, read them back, and resolve names of both datacenters.
+struct Load {
+    stop: Arc<AtomicBool>,
+    seen: Arc<Mutex<LoadResult>>,
+    threads: Vec<std::thread::JoinHandle<()>>,
+}
+
+impl Load {
+    fn start(name: &str, home: &Node, abroad: &Node) -> Self {
+        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(LoadResult::default())));
+        let (here, there, dns) = (home.http, abroad.http, home.dns);
+        let clients = (0..3).map(|client| {
+            let (stop, seen, name) = (Arc::clone(&stop), Arc::clone(&seen), name.to_owned());
+            std::thread::spawn(move || {
+                for n in 0.. {
+                    if stop.load(Ordering::SeqCst) {
+                        return;
+                    }
+                    let began = Instant::now();
+                    let key = format!("/v1/kv/load/{name}/{client}/{n}");
+                    let put = || http::request(here, "PUT", &key, b"x");
+                    let mut failed = Vec::new();
+                    // A write whose response is lost may be retried once. Reads must not fail.
+                    if put().code != 200 {
+                        let again = put();
+                        failed.extend((again.code != 200).then(|| format!("PUT {key}: {}", again.text())));
+                    }
+                    for (port, path) in [(here, format!("{key}?raw")), (there, format!("{key}?raw&dc=dc1"))] {
+                        let got = http::request(port, "GET", &path, b"");
+                        failed.extend((got.text() != "x").then(|| format!("GET {path}: {} {}", got.code, got.text())));
+                    }
+                    for dc in ["dc1", "dc2"] {
+                        let reply = harness::dns::query(dns, &format!("web.service.{dc}.consul"), RecordType::SRV);
+                        let good =
+                            reply.as_ref().is_ok_and(|r| r.code == ResponseCode::NoError && r.answers.len() == 1);
+                        failed.extend((!good).then(|| format!("web in {dc}: {reply:?}")));
+                    }
+                    let mut seen = seen.lock().unwrap();
+                    (seen.written, seen.read) = (seen.written + 1, seen.read + 4);
+                    seen.failed.extend(failed);
+                    drop(seen);
+                    harness::beat(began + Duration::from_millis(50));
+                }
+            })
+        });
+        let threads = clients.collect();
+        Self { stop, seen, threads }
+    }
+
+    fn goes_on(&self) {
+        let wanted = self.seen.lock().unwrap().written + 30;
+        wait("the load to go on", SOON, || match self.seen.lock().unwrap().written {
+            n if n >= wanted => Ok(()),
+            n => Err(format!("{n} of {wanted}")),
+        });
+    }
+
+    /// Stops the load, and asserts that no read failed and no acknowledged write is lost.
+    fn end(self, name: &str, at: &Node) {
+        self.stop.store(true, Ordering::SeqCst);
+        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        let seen = self.seen.lock().unwrap();
+        println!("{name}: {} writes, {} reads, {} failed", seen.written, seen.read, seen.failed.len());
+        assert!(
+            seen.failed.is_empty(),
+            "{} failed: {:#?}",
+            seen.failed.len(),
+            &seen.failed[..seen.failed.len().min(5)]
+        );
+        let keys = at.get(&format!("/v1/kv/load/{name}/?keys&consistent")).json().unwrap();
+        assert_eq!(keys.as_array().map(Vec::len), Some(seen.written), "an acknowledged write is lost");
+    }
+}
+
+/// Waits until the datacenter has this many healthy voters that have caught up.
+fn well(at: &Node, servers: usize) {
+    wait("healthy voters", SOON, || {
+        let answer = at.get("/v1/operator/autopilot/health");
+        let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
+        let all = health["Servers"].as_array().into_iter().flatten();
+        let count = all.filter(|server| server["Voter"] == true && server["Healthy"] == true).count();
+        if count == servers { Ok(()) } else { Err(health.to_string()) }
+    });
+}
+
+/// Waits until a gateway has a link of its own, so that the other one may stop.
+fn linked(gateway: &Node) {
+    wait("a link", SOON, || {
+        let links = gateway.get("/v1/internal/federation").json()?;
+        let borrows = links["Sites"].as_array().into_iter().flatten().any(harness::is_borrowed);
+        if links.to_string().contains("\"up\"") && !borrows { Ok(()) } else { Err(links.to_string()) }
+    });
+}
+
+/// A server of an earlier release drops newer fields of a service. Agents register them again once the last server is upgraded.
+/// Registrations without an agent are stored reduced until then, with a notice. Afterwards a server of the earlier release can no longer
+/// join.
+#[test]
+#[ignore = "needs release 0.1.0"]
+fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
+    let program = harness::earlier_release();
+    let mut federation = Federation::prepare("mixed", 1, 3);
+    federation.node_mut("dc1-server-1").program = Some(program.clone());
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    let has_ports = |federation: &Federation, wanted: usize| {
+        wait(&format!("web with {wanted} named ports"), SOON, || {
+            let found = federation.agent("dc1").get("/v1/catalog/service/web").json()?;
+            let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
+            let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
+            if all == [wanted] { Ok(()) } else { Err(found.to_string()) }
+        });
+    };
+    let named = r#""Ports": [{"Name": "http", "Port": 80, "Default": true}]"#;
+    let agent = federation.agent("dc1");
+    assert_eq!(agent.put("/v1/agent/service/register", &format!(r#"{{"Name": "web", {named}}}"#)).code, 200);
+    has_ports(&federation, 0);
+    let by_hand = format!(r#"{{"Node": "n", "Address": "192.0.2.1", "Service": {{"Service": "db", {named}}}}}"#);
+    let reduced = agent.put("/v1/catalog/register", &by_hand);
+    let notice = reduced.header("x-causeway-notice").unwrap_or_default();
+    assert!(
+        reduced.code == 200 && notice.contains("dc1-server-1 runs an earlier release"),
+        "{} {notice}",
+        reduced.text()
+    );
+
+    let server = federation.node_mut("dc1-server-1");
+    server.terminate();
+    server.program = None;
+    server.start();
+    has_ports(&federation, 1);
+    wait("the registration by hand", SOON, || federation.agent("dc1").put("/v1/catalog/register", &by_hand).ok());
+
+    let server = federation.node_mut("dc1-server-1");
+    server.terminate();
+    server.program = Some(program);
+    server.start();
+    wait("the earlier release to give up", SOON, || {
+        let log = server.log();
+        if log.contains("upgrade this server") { Ok(()) } else { Err(log) }
+    });
+}
+
+#[test]
+#[ignore = "needs an earlier release"]
+fn nodes_are_upgraded_one_by_one_and_back_under_load() {
+    let program = harness::earlier_release();
+    let mut federation = prepare("upgrade", 3);
+    // dc1 has a second gateway, so that one can restart; dc2 has one server.
+    federation.nodes.retain(|node| !matches!(node.name.as_str(), "dc2-server-2" | "dc2-server-3"));
+    federation.add_gateway("dc1");
+    let peers = ["dc1-gateway", "dc1-gateway-2"].map(|name| format!("127.0.0.1:{}", federation.node(name).wan));
+    federation.configure(|node| match node.name.as_str() {
+        "dc2-server-1" => json!({"bootstrap_expect": 1}),
+        "dc2-gateway" => {
+            json!({"gateway": {"listen": format!("127.0.0.1:{}", node.wan), "lan_port": node.lan, "peers": peers}})
+        }
+        _ => json!({}),
+    });
+    federation.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
+    federation.nodes.iter_mut().for_each(Node::start);
+    federation.settle();
+    fill(&federation);
+    let dc2 = federation.agent("dc2");
+    assert_eq!(dc2.put("/v1/agent/service/register", r#"{"Name": "web", "Port": 81}"#).code, 200);
+    web(federation.agent("dc1"), "dc2");
+
+    for (name, program) in [("up", None), ("back", Some(program))] {
+        let load = Load::start(name, federation.agent("dc1"), federation.agent("dc2"));
+        load.goes_on();
+        let mut left = vec!["dc1-server-1", "dc1-server-2", "dc1-server-3"];
+        let replace = |federation: &mut Federation, name: &str| {
+            let node = federation.node_mut(name);
+            node.terminate();
+            node.program.clone_from(&program);
+            node.start();
+        };
+        while !left.is_empty() {
+            // The leader last, as the manual recommends.
+            let leader = federation.leader("dc1");
+            let at = left.iter().position(|name| *name != leader).unwrap_or(0);
+            replace(&mut federation, left.remove(at));
+            well(federation.agent("dc1"), 3);
+            load.goes_on();
+        }
+        for gateway in ["dc1-gateway", "dc1-gateway-2"] {
+            replace(&mut federation, gateway);
+            linked(federation.node(gateway));
+            load.goes_on();
+        }
+        load.end(name, federation.agent("dc1"));
+        // The other datacenter has no second server or gateway that could take the load.
+        for node in ["dc2-server-1", "dc2-gateway"] {
+            replace(&mut federation, node);
+        }
+        federation.settle();
+        // The clients of an agent have to wait for it. All others keep finding its services.
+        let name = &format!("{name}-agents");
+        let (home, abroad) = (federation.node("dc1-server-1"), federation.node("dc2-server-1"));
+        web(home, "dc2");
+        let load = Load::start(name, home, abroad);
+        for agent in ["dc2-agent", "dc1-agent"] {
+            replace(&mut federation, agent);
+            federation.node(agent).serves(ROOT);
+            load.goes_on();
+        }
+        load.end(name, federation.agent("dc1"));
+        federation.settle();
+        let agent = federation.agent("dc1");
+        web(agent, "dc1");
+        web(agent, "dc2");
+        is_whole(agent);
+    }
+}

@@ -1,0 +1,23 @@
+//! Shared code of tests and benchmarks that run gateways in one process.
+//!
+//! * [`support`] starts real gateways in front of fake servers, and [`wan`] is the network between them.
+//! * [`load`] and [`scenes`] send calls during network faults; [`usage`] measures the processor.
+//! * [`peer`], [`rogue`] and [`greedy`] play gateways that do not follow the rules.
+//! * [`station`] and [`world`] simulate gateways in virtual time, with their real state machines.
+#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
+#![allow(
+    missing_docs,
+    clippy::new_without_default,
+    reason = "test code, which is documented where the name does not suffice"
+)]
+
+pub mod greedy;
+pub mod load;
+pub mod peer;
+pub mod rogue;
+pub mod scenes;
+pub mod station;
+pub mod support;
+pub mod usage;
+pub mod wan;
+pub mod world;

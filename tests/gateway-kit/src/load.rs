@@ -1,0 +1,153 @@
+//! Calls at a steady rate over a link whose network a test can degrade.
+
+use std::time::{Duration, Instant};
+
+use causeway_proto::door::Door;
+use causeway_proto::meta::GRPC_TIMEOUT;
+use http::HeaderValue;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use crate::support::*;
+use crate::wan::Wan;
+
+pub const RTT: Duration = Duration::from_millis(80);
+
+pub fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+/// How long to watch a link: `LINK_SECONDS`, or this many seconds.
+pub fn watch_time(seconds: u64) -> Duration {
+    Duration::from_secs(std::env::var("LINK_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(seconds))
+}
+
+/// Sends reads at a steady rate without waiting for answers. A machine that cannot keep up gets fewer.
+pub struct Load {
+    stop: CancellationToken,
+    task: JoinHandle<Figures>,
+}
+
+/// Outcome of the calls of a load.
+#[derive(Debug, Default)]
+pub struct Figures {
+    /// Latencies in ascending order.
+    pub took: Vec<Duration>,
+    pub failed: Vec<String>,
+    /// Longest stall of a gateway or of the network between them.
+    pub longest_stall: Duration,
+}
+
+/// Longer stalls excuse lost links.
+pub const STILL: Duration = Duration::from_millis(500);
+
+impl Load {
+    pub fn start(doors: Vec<(Door, &'static str)>, every: Duration) -> Self {
+        let stop = CancellationToken::new();
+        let stopped = stop.clone();
+        // Watches the runtime of the emulated network.
+        StallMonitor::start();
+        let task = tokio::spawn(async move {
+            let begun = Instant::now();
+            let (mut calls, mut ticks) = (JoinSet::new(), tokio::time::interval(every));
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut next = doors.iter().cycle();
+            while !stopped.is_cancelled() {
+                ticks.tick().await;
+                let (door, to) = next.next().unwrap().clone();
+                calls.spawn(async move {
+                    let start = Instant::now();
+                    let mut request = request(GET, to, "x");
+                    request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
+                    let answer = read(door.call(request).await.unwrap()).await;
+                    let at = start.duration_since(begun);
+                    (start.elapsed(), answer.err().map(|why| format!("to {to} at {at:?}: {why:?}")))
+                });
+            }
+            let mut figures = Figures::default();
+            while let Some(call) = calls.join_next().await {
+                let (took, failed) = call.unwrap();
+                figures.took.push(took);
+                figures.failed.extend(failed);
+            }
+            figures.took.sort();
+            figures.longest_stall = longest_stall(begun);
+            figures
+        });
+        Self { stop, task }
+    }
+
+    /// Stops the load and waits for the calls in flight.
+    pub async fn end(self) -> Figures {
+        self.stop.cancel();
+        self.task.await.unwrap()
+    }
+}
+
+impl Figures {
+    /// Asserts that no call failed.
+    #[track_caller]
+    pub fn assert_no_failures(&self) {
+        assert!(
+            self.failed.is_empty() || self.longest_stall > STILL,
+            "{} of {} calls failed: {:#?}",
+            self.failed.len(),
+            self.took.len(),
+            self.failed
+        );
+    }
+
+    /// Asserts that the link survived: the number of handshakes is still the one from before the calls.
+    #[track_caller]
+    pub fn assert_same_link(&self, wan: &Wan, handshakes: usize) {
+        assert!(wan.handshakes() == handshakes || self.longest_stall > STILL, "a connection was begun anew");
+    }
+
+    /// Latency at this percentile.
+    pub fn percentile(&self, percent: usize) -> Duration {
+        self.took[(self.took.len() * percent / 100).min(self.took.len() - 1)]
+    }
+}
+
+/// dc1 dials dc2 through an emulator with these conditions. There is no other path.
+pub async fn through(conditions: impl FnOnce(&Wan)) -> (Federation, Wan, Site, Site) {
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let two = federation.hub().await;
+    let wan = Wan::to(two.addr()).await;
+    conditions(&wan);
+    let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    one.linked("dc2").await;
+    (federation, wan, one, two)
+}
+
+/// dc1 and dc2 are linked at a round trip of [`RTT`]. Both gateways show the link.
+pub async fn pair() -> (Federation, Wan, Site, Site) {
+    let (federation, wan, one, two) = through(|wan| wan.delay(RTT / 2, Duration::ZERO)).await;
+    two.linked("dc1").await;
+    (federation, wan, one, two)
+}
+
+/// As [`pair`], for tests that count handshakes: on a busy machine TCP may win, and QUIC is then dialled again seconds later.
+pub async fn pair_over_quic() -> (Federation, Wan, Site, Site) {
+    let (federation, wan, one, two) = pair().await;
+    until("a link over QUIC", || one.path("dc2") == "quic").await;
+    (federation, wan, one, two)
+}
+
+/// dc1 and dc2 have a single link, for tests that count calls: with a standby link, an unanswered call is sent over both.
+pub async fn one_link() -> (Federation, Wan, Site, Site) {
+    let (federation, wan, one, two) = through(|wan| wan.block_tcp(true)).await;
+    two.linked("dc1").await;
+    (federation, wan, one, two)
+}
+
+/// Waits until both gateways have a standby TCP link beside the QUIC link.
+pub async fn standby(one: &Site, two: &Site) {
+    let up = |from: &Site, to: &Site| from.is_up(&to.plan.config.node_name, "tcp");
+    until("a TCP link that stands by", || up(one, two) && up(two, one)).await;
+}
+
+pub fn both(one: &Site, two: &Site) -> Vec<(Door, &'static str)> {
+    vec![(one.door(), "dc2"), (two.door(), "dc1")]
+}

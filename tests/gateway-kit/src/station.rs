@@ -1,0 +1,333 @@
+//! A simulated gateway: the real state machines, connected as in the control loop.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use causeway_gateway::directory::path::{DirectLink, Table};
+use causeway_gateway::directory::{Directory, Source, path};
+use causeway_gateway::federation::membership::Membership;
+use causeway_gateway::gateway::control::gossip;
+use causeway_gateway::gateway::control::peer_sync::PeerSync;
+use causeway_gateway::link::{ConnId, Effect, Event, Links, State, Target};
+use causeway_gateway::transport::{CloseCode, End};
+use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice, Server};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+/// As in the control loop.
+const SAVE: Duration = Duration::from_secs(2);
+
+/// Configuration, which survives restarts.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    pub datacenter: String,
+    pub gateway: String,
+    /// Configured peers.
+    pub peers: Vec<String>,
+    /// Addresses for others to dial.
+    pub addresses: Vec<String>,
+}
+
+/// A gateway's end of a connection.
+#[derive(Debug)]
+pub struct SimLink {
+    pub wire: usize,
+    pub end: usize,
+    pub datacenter: String,
+    pub sync: PeerSync,
+    pub rtt: Duration,
+}
+
+/// A frame to send. Updates may be lost; greetings and whole directories are retransmitted.
+#[derive(Debug)]
+pub struct OutgoingFrame {
+    pub conn: ConnId,
+    pub sites: Vec<GatewayRecord>,
+    pub surely: bool,
+}
+
+#[derive(Debug)]
+pub struct SimGateway {
+    pub plan: Plan,
+    pub links: Links,
+    pub directory: Directory,
+    pub alive: bool,
+    pub life: u32,
+    pub next: ConnId,
+    pub held: BTreeMap<ConnId, SimLink>,
+    pub disk: Vec<GatewayRecord>,
+    /// Removed datacenters; saved on disk too.
+    pub membership: Membership,
+    /// Datacenters and gateways whose records were dropped or replaced by older ones, as a removed datacenter told them: others tell them again.
+    pub forgotten: BTreeSet<(String, String)>,
+    /// Frames to send.
+    pub out: Vec<OutgoingFrame>,
+    /// Effects of the links, for the network to carry out.
+    pub effects: Vec<Effect>,
+    pub table: Table,
+    /// The gateway's wall clock minus the simulation's time, in milliseconds.
+    pub clock: i64,
+    /// Start, by the simulation's time and by the gateway's wall clock.
+    born: (Instant, i64),
+    targets: Vec<Target>,
+    servers: Vec<Server>,
+    /// All gateways of its datacenter.
+    colleagues: Vec<Gateway>,
+    directory_changed: Instant,
+    save_at: Option<Instant>,
+    digest: Option<u64>,
+    /// Whether targets and table must be recomputed.
+    stale: bool,
+    table_stale: bool,
+}
+
+impl SimGateway {
+    pub fn new(plan: Plan, now: Instant, wall_ms: i64, life: u32, seed: u64, disk: Vec<GatewayRecord>) -> Self {
+        let incarnation = u64::try_from(wall_ms).unwrap_or(0);
+        let mut directory = Directory::new(&plan.datacenter, &plan.gateway, incarnation, plan.addresses.clone());
+        directory.restore(now, incarnation, disk.clone());
+        Self {
+            links: Links::new(&plan.datacenter, StdRng::seed_from_u64(seed)),
+            plan,
+            directory,
+            alive: true,
+            life,
+            next: 1,
+            held: BTreeMap::new(),
+            disk,
+            membership: Membership::default(),
+            forgotten: BTreeSet::new(),
+            out: Vec::new(),
+            effects: Vec::new(),
+            table: Table::new(),
+            clock: 0,
+            born: (now, wall_ms),
+            targets: Vec::new(),
+            servers: Vec::new(),
+            colleagues: Vec::new(),
+            directory_changed: now,
+            save_at: None,
+            digest: None,
+            stale: true,
+            table_stale: true,
+        }
+    }
+
+    pub fn key(&self) -> (&str, &str) {
+        (&self.plan.datacenter, &self.plan.gateway)
+    }
+
+    pub fn digest(&mut self) -> u64 {
+        let directory = &self.directory;
+        *self.digest.get_or_insert_with(|| directory.digest())
+    }
+
+    fn touched(&mut self) {
+        (self.digest, self.stale, self.table_stale) = (None, true, true);
+    }
+
+    pub fn frame_of(&self, sites: Vec<GatewayRecord>) -> GossipFrame {
+        GossipFrame {
+            from_datacenter: self.plan.datacenter.clone(),
+            from_gateway: self.plan.gateway.clone(),
+            sites,
+            notices: self.membership.notices.clone(),
+            ..GossipFrame::default()
+        }
+    }
+
+    /// Sends the greeting on a new connection, unless the other end has to go first.
+    pub fn greet(&mut self, conn: ConnId) {
+        if !self.links.greets_first(conn) {
+            return;
+        }
+        self.out.push(OutgoingFrame { conn, sites: vec![self.directory.own().clone()], surely: true });
+    }
+
+    pub fn send_whole(&mut self, now: Instant, conn: ConnId) {
+        let sites = self.directory.sites();
+        if let Some(held) = self.held.get_mut(&conn) {
+            held.sync.whole(now);
+            self.out.push(OutgoingFrame { conn, sites, surely: true });
+        }
+    }
+
+    fn tell_all(&mut self) {
+        let own = self.directory.own();
+        for id in self.held.keys().filter(|id| self.links.state(**id) == State::Up) {
+            self.out.push(OutgoingFrame { conn: *id, sites: vec![own.clone()], surely: false });
+        }
+    }
+
+    /// Applies notices of removal: closes links, drops hearsay from removed datacenters, and informs the others.
+    pub fn hear_removals(&mut self, now: Instant, notices: &[Notice]) {
+        let news = notices.iter().filter(|notice| self.membership.take(notice, |_| true)).count();
+        if news == 0 {
+            return;
+        }
+        let removed = self.membership.removed();
+        let shut = self.held.iter().filter(|(_, held)| removed.contains(&held.datacenter)).map(|(id, _)| *id);
+        for conn in shut.collect::<Vec<_>>() {
+            self.effects.push(Effect::Close(conn, CloseCode::Removed));
+            self.links.handle(now, Event::Closed { conn, end: End::Gone, why: "its datacenter was removed".into() });
+        }
+        let versions = |directory: &Directory| -> BTreeSet<_> {
+            directory.sites().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()
+        };
+        let before = versions(&self.directory);
+        if self.directory.forget_hearsay_from(&removed) {
+            self.directory_changed = now;
+        }
+        let now_known = versions(&self.directory);
+        self.forgotten.extend(before.difference(&now_known).map(|(dc, gateway, ..)| (dc.clone(), gateway.clone())));
+        self.touched();
+        for id in self.held.keys().filter(|id| self.links.state(**id) == State::Up) {
+            self.out.push(OutgoingFrame { conn: *id, sites: Vec::new(), surely: true });
+        }
+    }
+
+    /// Receives a frame; returns the new or updated records.
+    pub fn frame(&mut self, now: Instant, conn: ConnId, frame: &GossipFrame) -> Vec<GatewayRecord> {
+        if !self.held.contains_key(&conn) {
+            return Vec::new();
+        }
+        if let Some(life) = gossip::life(frame) {
+            let greeting = self.links.state(conn) == State::Greeting;
+            self.links.handle(now, Event::Hello { conn, gateway: frame.from_gateway.clone(), life });
+            // If another gateway answered than was dialled, and has a link already, the connection is dropped without sending anything.
+            if greeting && self.links.state(conn) == State::Up {
+                self.send_whole(now, conn);
+            }
+        }
+        self.hear_removals(now, &frame.notices);
+        // Records from a removed datacenter may return by way of others.
+        let (removed, mut sites) = (self.membership.removed(), frame.sites.clone());
+        sites.retain(|site| !site.told_by.iter().any(|dc| removed.contains(dc)));
+        let source = self.source(now, &frame.from_datacenter);
+        let merged = self.directory.merge(now, source, sites);
+        self.directory.linked(now, &frame.from_datacenter, &frame.from_gateway);
+        if merged.ways {
+            self.touched();
+            self.directory_changed = now;
+            self.save_at.get_or_insert(now + SAVE);
+        }
+        if !merged.news.is_empty() {
+            for (id, held) in self.held.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up) {
+                let sites = gossip::passed_on(&merged.news, &held.datacenter);
+                if !sites.is_empty() {
+                    self.out.push(OutgoingFrame { conn: *id, sites, surely: false });
+                }
+            }
+        }
+        if merged.own {
+            self.touched();
+            self.directory_changed = now;
+            self.tell_all();
+        }
+        merged.news
+    }
+
+    /// The source of a frame received at this time of our wall clock.
+    fn source<'a>(&self, now: Instant, datacenter: &'a str) -> Source<'a> {
+        let (since, then) = self.born;
+        let wall = then + i64::try_from((now - since).as_millis()).unwrap_or(0);
+        Source { datacenter, unix_ms: u64::try_from(wall).unwrap_or(0), signs: false }
+    }
+
+    pub fn probed(&mut self, now: Instant, conn: ConnId, theirs: u64) {
+        let same = theirs == self.digest();
+        let changed = self.directory_changed;
+        let Some(held) = self.held.get_mut(&conn) else { return };
+        let rtt = held.rtt;
+        if held.sync.compare(now, same, changed, rtt) {
+            self.send_whole(now, conn);
+        }
+    }
+
+    pub fn set_servers(&mut self, now: Instant, servers: Vec<Server>) {
+        self.servers = servers;
+        self.speak(now);
+    }
+
+    /// Updates servers and gateways of its datacenter, as LAN gossip would.
+    #[allow(dead_code, reason = "for tests/federation")]
+    pub fn set_members(&mut self, now: Instant, servers: Vec<Server>, gateways: Vec<Gateway>) {
+        self.colleagues = gateways;
+        self.set_servers(now, servers);
+    }
+
+    fn speak(&mut self, now: Instant) {
+        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.held.get(&id)?.rtt)));
+        let rtts: BTreeMap<String, Duration> = up.collect();
+        let mut news = self.directory.update(self.servers.clone(), self.links.neighbours());
+        news |= self.directory.set_colleagues(self.colleagues.clone());
+        news |= self.directory.set_round_trips(now, &rtts);
+        if news {
+            self.touched();
+            self.directory_changed = now;
+            self.tell_all();
+        }
+    }
+
+    /// Advances the state machines; their output is in `effects` and `out`.
+    pub fn settle(&mut self, now: Instant) {
+        if self.stale {
+            self.stale = false;
+            let own = (self.plan.datacenter.as_str(), self.plan.gateway.as_str());
+            let dialable = !self.plan.addresses.is_empty();
+            let targets = gossip::targets(own, dialable, &self.plan.peers, &self.directory, &self.membership.removed());
+            if targets != self.targets {
+                self.targets.clone_from(&targets);
+                self.links.handle(now, Event::Targets(targets));
+            }
+        }
+        if self.links.next_wakeup().is_some_and(|due| due <= now) {
+            self.links.handle(now, Event::Tick);
+        }
+        let effects = self.links.effects();
+        if effects.iter().any(|e| matches!(e, Effect::State(..))) {
+            self.table_stale = true;
+            self.speak(now);
+        }
+        for effect in effects {
+            if let Effect::Close(id, _) = effect
+                && !self.held.contains_key(&id)
+            {
+                continue;
+            }
+            self.effects.push(effect);
+        }
+        if self.save_at.is_some_and(|at| at <= now) {
+            self.save_at = None;
+            self.disk = self.directory.saved();
+        }
+    }
+
+    /// Paths to each datacenter.
+    pub fn table(&mut self) -> &Table {
+        if self.table_stale {
+            self.table_stale = false;
+            self.table = self.paths(&[]);
+        }
+        &self.table
+    }
+
+    /// The same without datacenters that were passed already (split horizon).
+    pub fn paths(&self, passed: &[String]) -> Table {
+        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((id, dc, self.held.get(&id)?.rtt)));
+        let direct: Vec<DirectLink<'_>> =
+            up.map(|(conn, datacenter, rtt)| DirectLink { conn, datacenter, rtt }).collect();
+        let (mut graph, removed) = (self.directory.graph(), self.membership.removed());
+        graph.edges.retain(|datacenter, _| !removed.contains(datacenter));
+        for near in graph.edges.values_mut() {
+            near.retain(|datacenter, _| !removed.contains(datacenter));
+        }
+        path::paths(&self.plan.datacenter, &direct, &graph, passed)
+    }
+
+    /// Recomputes the table for changed round trips, as the control loop does once a second.
+    pub fn measure(&mut self, now: Instant) {
+        self.table_stale = true;
+        self.speak(now);
+    }
+}

@@ -1,0 +1,969 @@
+//! The simulated network between gateways, and its clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use causeway_gateway::link::{ConnId, Effect, Event};
+use causeway_gateway::transport::{CloseCode, DelayedTransport, End, TransportKind};
+use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, Notice};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::station::{Plan, SimGateway, SimLink};
+
+/// Idle timeout of QUIC.
+const IDLE: Duration = Duration::from_secs(6);
+/// Shortest retransmission timeout of QUIC and TCP.
+const AGAIN: Duration = Duration::from_millis(30);
+/// Times at which handshake packets are sent.
+const FLIGHTS: [u64; 4] = [0, 300, 900, 2100];
+/// Initial wall clock: 2026, in Unix milliseconds.
+const EPOCH_MS: i64 = 1_767_225_600_000;
+
+/// Largest error of a wall clock, in milliseconds. Two of them may differ by an hour, as for certificates; records need part of that.
+pub const CLOCKS: i64 = 25 * 60_000;
+
+/// Content of a packet.
+#[derive(Debug, Clone)]
+enum Payload {
+    Frame(Rc<GossipFrame>),
+    Probe(u64),
+    Pong,
+    Drain,
+    Gone(Option<CloseCode>),
+}
+
+#[derive(Debug)]
+enum SimEvent {
+    /// A handshake reaches the other end.
+    Shake {
+        from: usize,
+        life: u32,
+        key: String,
+        attempt: u64,
+        to: usize,
+        kind: TransportKind,
+    },
+    /// A dial ends at the dialling gateway.
+    Dialled {
+        at: usize,
+        life: u32,
+        key: String,
+        attempt: u64,
+        wire: Option<usize>,
+    },
+    /// A packet is sent reliably; `times`: retransmissions so far.
+    Send {
+        wire: usize,
+        to: usize,
+        load: Payload,
+        times: u32,
+    },
+    /// A packet arrives.
+    Arrive {
+        wire: usize,
+        to: usize,
+        load: Payload,
+    },
+    /// QUIC probes for an acknowledgement, with two packets.
+    Ping {
+        wire: usize,
+        from: usize,
+        chain: u64,
+        times: u32,
+    },
+    /// An acknowledgement arrives.
+    Acked {
+        wire: usize,
+        to: usize,
+    },
+    /// A fault ends.
+    Heal {
+        a: usize,
+        b: usize,
+    },
+    Unblock {
+        a: usize,
+        b: usize,
+    },
+    Calm,
+    Revive(usize),
+    /// A pause may be over.
+    Resume(usize),
+}
+
+#[derive(Debug)]
+struct WireEnd {
+    station: usize,
+    life: u32,
+    conn: Option<ConnId>,
+    heard: Instant,
+    chain: u64,
+    pinging: bool,
+}
+
+#[derive(Debug)]
+struct Wire {
+    kind: TransportKind,
+    ends: [WireEnd; 2],
+}
+
+/// Data for checking invariants.
+#[derive(Debug, Default)]
+struct Invariants {
+    /// The first seen content of each record's version, which must never change.
+    said: BTreeMap<(String, String, u64, u64), GatewayRecord>,
+    /// The newest version of each record that each incarnation of a gateway received.
+    taken: BTreeMap<(usize, u32, String, String), (u64, u64)>,
+}
+
+pub struct World {
+    pub seed: u64,
+    pub now: Instant,
+    pub start: Instant,
+    pub rng: StdRng,
+    pub gateways: Vec<SimGateway>,
+    pub loss: f64,
+    /// Probability that an update arrives twice.
+    pub twice: f64,
+    /// One-way delays.
+    pub delays: Vec<Vec<Duration>>,
+    /// Pairs of gateways between which nothing passes, by direction.
+    cut: BTreeMap<(usize, usize), u32>,
+    no_udp: BTreeMap<(usize, usize), u32>,
+    walls: BTreeSet<(usize, usize)>,
+    /// Gateways of removed datacenters.
+    pub removed: BTreeSet<usize>,
+    /// Gateways of datacenters that have not joined yet.
+    pub outside: BTreeSet<usize>,
+    /// Until when each process is paused, and the events that wait for it.
+    paused: Vec<(Instant, Vec<SimEvent>)>,
+    storm: u32,
+    wires: Vec<Wire>,
+    queue: BTreeMap<(Instant, u64), SimEvent>,
+    wakes: Vec<Option<Instant>>,
+    /// Time of the next check for idle connections, and the number of checks.
+    look: Instant,
+    looks: u32,
+    sequence: u64,
+    invariants: Invariants,
+    /// Number of events so far.
+    pub count: u64,
+    /// How often tables alone would have sent a call back.
+    pub turned: u64,
+}
+
+fn pair(a: usize, b: usize) -> (usize, usize) {
+    (a.min(b), a.max(b))
+}
+
+impl World {
+    pub fn new(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>) -> Self {
+        #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
+        let start = Instant::now();
+        let mut rng = StdRng::seed_from_u64(seed);
+        let n = plans.len();
+        let mut delays = vec![vec![Duration::ZERO; n]; n];
+        for (a, b) in (0..n).flat_map(|a| (0..a).map(move |b| (a, b))) {
+            let delay = Duration::from_millis(rng.random_range(5..75));
+            delays[a][b] = delay;
+            delays[b][a] = delay;
+        }
+        let gateways: Vec<SimGateway> = plans
+            .into_iter()
+            .enumerate()
+            .map(|(i, plan)| {
+                let skew = if rng.random_bool(0.2) { rng.random_range(-CLOCKS..CLOCKS) } else { 0 };
+                let wall = EPOCH_MS + skew + i64::try_from(i).unwrap();
+                let mut station = SimGateway::new(plan, start, wall, 1, rng.random(), Vec::new());
+                station.clock = skew;
+                station
+            })
+            .collect();
+        Self {
+            seed,
+            now: start,
+            start,
+            rng,
+            wakes: vec![Some(start); gateways.len()],
+            paused: gateways.iter().map(|_| (start, Vec::new())).collect(),
+            gateways,
+            loss: 0.02,
+            twice: 0.01,
+            delays,
+            cut: BTreeMap::new(),
+            no_udp: BTreeMap::new(),
+            walls,
+            removed: BTreeSet::new(),
+            outside: BTreeSet::new(),
+            storm: 0,
+            wires: Vec::new(),
+            queue: BTreeMap::new(),
+            look: start,
+            looks: 0,
+            sequence: 0,
+            invariants: Invariants::default(),
+            count: 0,
+            turned: 0,
+        }
+    }
+
+    pub fn at(&self) -> String {
+        format!("seed {} at {:.3} s", self.seed, (self.now - self.start).as_secs_f64())
+    }
+
+    fn schedule(&mut self, at: Instant, what: SimEvent) {
+        self.sequence += 1;
+        self.queue.insert((at.max(self.now), self.sequence), what);
+    }
+
+    fn open(&self, a: usize, b: usize, kind: TransportKind) -> bool {
+        let between = pair(a, b);
+        let cut = self.walls.contains(&between) || self.cut.contains_key(&(a, b));
+        let dropped = kind.is_quic() && self.no_udp.contains_key(&between);
+        !cut && !dropped
+    }
+
+    /// Whether a handshake passes.
+    fn open_both_ways(&self, a: usize, b: usize, kind: TransportKind) -> bool {
+        self.open(a, b, kind) && self.open(b, a, kind)
+    }
+
+    /// Whether a client at one gateway would get an answer from the other without a link.
+    #[allow(dead_code, reason = "for tests/federation")]
+    pub fn can_dial(&self, from: usize, to: usize) -> bool {
+        self.runs(to) && self.open_both_ways(from, to, TransportKind::Tcp)
+    }
+
+    /// Whether two gateways have a connection.
+    #[allow(dead_code, reason = "for the streams of tests/federation")]
+    pub fn is_linked(&self, a: usize, b: usize) -> bool {
+        let leads = |held: &SimLink| self.wires[held.wire].ends[1 - held.end].station == b;
+        self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].held.values().any(leads)
+    }
+
+    /// Whether a gateway's process is running.
+    pub fn runs(&self, i: usize) -> bool {
+        self.gateways[i].alive && self.paused[i].0 <= self.now
+    }
+
+    /// Whether data on a connection between two gateways passes, and is read.
+    #[allow(dead_code, reason = "for the streams of tests/federation")]
+    pub fn passes(&self, from: usize, to: usize) -> bool {
+        if !self.runs(from) || !self.runs(to) {
+            return false;
+        }
+        let leads = |held: &&SimLink| self.wires[held.wire].ends[1 - held.end].station == to;
+        let mut between = self.gateways[from].held.values().filter(leads);
+        between.any(|held| self.open(from, to, self.wires[held.wire].kind))
+    }
+
+    fn lost(&mut self) -> bool {
+        let loss = if self.storm > 0 { 0.3 } else { self.loss };
+        loss > 0.0 && self.rng.random_bool(loss)
+    }
+
+    fn delay(&mut self, a: usize, b: usize) -> Duration {
+        self.delays[a][b].mul_f64(self.rng.random_range(1.0..1.15))
+    }
+
+    /// The other gateway on a wire, this one, and the transport.
+    fn route(&self, wire: usize, to: usize) -> (usize, usize, TransportKind) {
+        let w = &self.wires[wire];
+        (w.ends[1 - to].station, w.ends[to].station, w.kind)
+    }
+
+    /// The connection at an end, if it is open in the incarnation that made it.
+    fn conn(&self, wire: usize, end: usize) -> Option<(usize, ConnId)> {
+        let e = &self.wires[wire].ends[end];
+        let station = &self.gateways[e.station];
+        let conn = e.conn?;
+        (station.alive && station.life == e.life && station.held.contains_key(&conn)).then_some((e.station, conn))
+    }
+
+    // Faults.
+
+    pub fn cut(&mut self, a: usize, b: usize, time: Duration) {
+        self.cut_one_way(a, b, time);
+        self.cut_one_way(b, a, time);
+    }
+
+    /// Blocks one direction only.
+    pub fn cut_one_way(&mut self, from: usize, to: usize, time: Duration) {
+        *self.cut.entry((from, to)).or_default() += 1;
+        self.schedule(self.now + time, SimEvent::Heal { a: from, b: to });
+    }
+
+    pub fn block_udp(&mut self, a: usize, b: usize, time: Duration) {
+        *self.no_udp.entry(pair(a, b)).or_default() += 1;
+        self.schedule(self.now + time, SimEvent::Unblock { a, b });
+    }
+
+    pub fn storm(&mut self, time: Duration) {
+        self.storm += 1;
+        self.schedule(self.now + time, SimEvent::Calm);
+    }
+
+    /// Pauses the process, which then continues as if nothing had happened. Packets wait for it.
+    pub fn pause(&mut self, i: usize, time: Duration) {
+        if self.gateways[i].alive {
+            self.paused[i].0 = self.paused[i].0.max(self.now + time);
+            self.schedule(self.paused[i].0, SimEvent::Resume(i));
+        }
+    }
+
+    fn resume(&mut self, i: usize) {
+        if !self.runs(i) {
+            return;
+        }
+        for what in std::mem::take(&mut self.paused[i].1) {
+            self.schedule(self.now, what);
+        }
+        self.wakes[i] = Some(self.now);
+    }
+
+    pub fn kill(&mut self, i: usize, back: Option<Duration>) {
+        self.gateways[i].alive = false;
+        self.wakes[i] = None;
+        self.paused[i] = (self.now, Vec::new());
+        if let Some(back) = back {
+            self.schedule(self.now + back, SimEvent::Revive(i));
+        }
+    }
+
+    /// Stops a gateway gracefully: it informs the others first.
+    pub fn stop(&mut self, i: usize, leave: bool, back: Option<Duration>) {
+        let ends: Vec<(usize, usize)> = self.gateways[i].held.values().map(|h| (h.wire, h.end)).collect();
+        if leave {
+            self.gateways[i].directory.leave();
+        }
+        let last = Rc::new(self.gateways[i].frame_of(vec![self.gateways[i].directory.own().clone()]));
+        for (wire, end) in ends {
+            if leave {
+                let load = Payload::Frame(Rc::clone(&last));
+                self.send(wire, 1 - end, load, 0);
+            }
+            self.send(wire, 1 - end, Payload::Drain, 0);
+            self.schedule(
+                self.now + Duration::from_millis(600),
+                SimEvent::Arrive { wire, to: 1 - end, load: Payload::Gone(Some(CloseCode::Stopping)) },
+            );
+        }
+        self.kill(i, back);
+    }
+
+    /// Removes a gateway's datacenter, signed at the gateway `by`.
+    pub fn remove(&mut self, i: usize, by: usize) {
+        let datacenter = self.gateways[i].plan.datacenter.clone();
+        let gateways = self.gateways.iter().enumerate();
+        self.removed.extend(gateways.filter(|(_, it)| it.plan.datacenter == datacenter).map(|(i, _)| i));
+        let notice = Notice { datacenter, removed: true, version: 1, ..Notice::default() };
+        self.gateways[by].hear_removals(self.now, &[notice]);
+        self.settle(by);
+    }
+
+    /// Starts a datacenter outside of the federation.
+    #[allow(dead_code, reason = "for tests/federation")]
+    pub fn leave_outside(&mut self, i: usize) {
+        self.outside.insert(i);
+        self.kill(i, None);
+    }
+
+    /// Replaces a gateway that is down by another machine with a new name and no files. Its servers tell it the removals.
+    #[allow(dead_code, reason = "for tests/federation")]
+    pub fn replace(&mut self, i: usize, name: &str) {
+        let gateway = &mut self.gateways[i];
+        assert!(!gateway.alive, "a gateway that is replaced is down");
+        name.clone_into(&mut gateway.plan.gateway);
+        gateway.disk.clear();
+    }
+
+    pub fn revive(&mut self, i: usize) {
+        if self.gateways[i].alive || self.outside.contains(&i) {
+            return;
+        }
+        let old = &self.gateways[i];
+        let (plan, life, clock) = (old.plan.clone(), old.life + 1, old.clock);
+        let membership = old.membership.clone();
+        let disk = if self.rng.random_bool(0.7) { old.disk.clone() } else { Vec::new() };
+        let wall = EPOCH_MS + clock + i64::try_from((self.now - self.start).as_millis()).unwrap();
+        let seed = self.rng.random();
+        self.gateways[i] = SimGateway::new(plan, self.now, wall, life, seed, disk);
+        self.gateways[i].directory.forget_hearsay_from(&membership.removed());
+        (self.gateways[i].clock, self.gateways[i].membership) = (clock, membership);
+        self.wakes[i] = Some(self.now);
+    }
+
+    pub fn heal_all(&mut self) {
+        self.cut.clear();
+        self.no_udp.clear();
+        self.storm = 0;
+        for i in 0..self.gateways.len() {
+            self.revive(i);
+            self.paused[i].0 = self.paused[i].0.min(self.now);
+            self.resume(i);
+        }
+    }
+
+    // Network.
+
+    /// The gateway that answers at this address. If several share it, any may receive the packets, and forwards them while it knows the
+    /// right one.
+    fn who_answers(&mut self, address: &str, wanted: Option<&str>) -> usize {
+        let first: usize = address.parse().unwrap();
+        let shares = |(i, it): &(usize, &SimGateway)| *i == first || it.plan.addresses.iter().any(|at| at == address);
+        let all: Vec<usize> = self.gateways.iter().enumerate().filter(shares).map(|(i, _)| i).collect();
+        if all.len() < 2 {
+            return first;
+        }
+        let any = all[self.rng.random_range(0..all.len())];
+        let knows = self.runs(any) && self.rng.random_bool(0.9);
+        let wanted = all.into_iter().find(|i| wanted.is_some_and(|name| self.gateways[*i].plan.gateway == name));
+        wanted.filter(|i| knows && self.runs(*i)).unwrap_or(any)
+    }
+
+    fn dial(
+        &mut self,
+        i: usize,
+        (key, attempt): (String, u64),
+        (addresses, expect, wanted): (&[String], Option<&str>, Option<&str>),
+        ways: &[DelayedTransport],
+        deadline: Duration,
+    ) {
+        let life = self.gateways[i].life;
+        let mut best: Option<(Duration, usize, TransportKind)> = None;
+        for way in ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
+            for address in addresses {
+                let to = self.who_answers(address, wanted);
+                let fits = expect.is_none_or(|dc| self.gateways[to].plan.datacenter == dc);
+                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, way.kind) {
+                    continue;
+                }
+                for flight in FLIGHTS {
+                    if self.lost() || self.lost() {
+                        continue;
+                    }
+                    let time = way.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
+                    if time < deadline && best.is_none_or(|b| time < b.0) {
+                        best = Some((time, to, way.kind));
+                    }
+                    break;
+                }
+            }
+        }
+        let now = self.now;
+        match best {
+            Some((time, to, kind)) => {
+                self.schedule(now + time, SimEvent::Shake { from: i, life, key, attempt, to, kind })
+            }
+            None => self.schedule(now + deadline, SimEvent::Dialled { at: i, life, key, attempt, wire: None }),
+        }
+    }
+
+    fn connected(&mut self, wire: usize, end: usize, dialled: Option<(String, u64)>) {
+        let (other, at, kind) = self.route(wire, end);
+        let now = self.now;
+        let datacenter = self.gateways[other].plan.datacenter.clone();
+        let rtt = self.delays[other][at] * 2;
+        if self.gateways[at].membership.removed().contains(&datacenter) {
+            if let Some((key, attempt)) = dialled {
+                let why = "its datacenter was removed".to_owned();
+                self.gateways[at].links.handle(now, Event::DialFailed { key, attempt, why });
+            }
+            return self.send(wire, 1 - end, Payload::Gone(Some(CloseCode::Removed)), 0);
+        }
+        let station = &mut self.gateways[at];
+        let conn = station.next;
+        station.next += 1;
+        self.wires[wire].ends[end].conn = Some(conn);
+        self.wires[wire].ends[end].heard = now;
+        let sync = causeway_gateway::gateway::control::peer_sync::PeerSync::default();
+        station.held.insert(conn, SimLink { wire, end, datacenter: datacenter.clone(), sync, rtt });
+        station.links.handle(now, Event::Connected { conn, dialled, datacenter, kind });
+        if station.links.state(conn) == causeway_gateway::link::State::Closed {
+            station.held.remove(&conn);
+            return;
+        }
+        station.greet(conn);
+    }
+
+    /// Sends a packet with retransmissions.
+    fn send(&mut self, wire: usize, to: usize, load: Payload, times: u32) {
+        let (from, at, kind) = self.route(wire, to);
+        let lost = self.lost();
+        if self.open(from, at, kind) && !lost {
+            let when = self.now + self.delay(from, at);
+            self.schedule(when, SimEvent::Arrive { wire, to, load });
+        } else if times < 5 {
+            let pause = (self.delays[from][at] * 3 + AGAIN) * 2_u32.pow(times);
+            self.schedule(self.now + pause, SimEvent::Send { wire, to, load, times: times + 1 });
+        }
+    }
+
+    /// Sends a packet once.
+    fn send_once(&mut self, wire: usize, to: usize, load: Payload) {
+        let (from, at, kind) = self.route(wire, to);
+        if !self.open(from, at, kind) || self.lost() {
+            return;
+        }
+        if matches!(load, Payload::Frame(_)) && self.rng.random_bool(self.twice) {
+            let when = self.now + self.delay(from, at) * 2;
+            self.schedule(when, SimEvent::Arrive { wire, to, load: load.clone() });
+        }
+        let when = self.now + self.delay(from, at);
+        self.schedule(when, SimEvent::Arrive { wire, to, load });
+    }
+
+    fn probe(&mut self, wire: usize, end: usize, digest: u64) {
+        let (from, at, kind) = self.route(wire, 1 - end);
+        if !kind.is_quic() {
+            return self.send(wire, 1 - end, Payload::Probe(digest), 0);
+        }
+        self.send_once(wire, 1 - end, Payload::Probe(digest));
+        let e = &mut self.wires[wire].ends[end];
+        if !e.pinging {
+            e.pinging = true;
+            let chain = e.chain;
+            let pause = self.delays[from][at] * 2 + AGAIN;
+            self.schedule(self.now + pause, SimEvent::Ping { wire, from: end, chain, times: 0 });
+        }
+    }
+
+    fn heard(&mut self, wire: usize, end: usize) {
+        let e = &mut self.wires[wire].ends[end];
+        e.heard = self.now;
+        e.chain += 1;
+        e.pinging = false;
+        let (other, at, _) = self.route(wire, end);
+        let rtt = self.delays[other][at] * 2;
+        if let Some((i, conn)) = self.conn(wire, end) {
+            self.gateways[i].links.handle(self.now, Event::Heard { conn, rtt });
+            self.settle(i);
+        }
+    }
+
+    fn arrive(&mut self, wire: usize, to: usize, load: Payload) {
+        let now = self.now;
+        let (_, at, kind) = self.route(wire, to);
+        self.wires[wire].ends[to].heard = now;
+        let Some((i, conn)) = self.conn(wire, to) else {
+            // A restarted gateway answers with a reset, one that closed the connection repeats that, and a dead one is silent.
+            let here = &self.gateways[at];
+            let reset = here.life != self.wires[wire].ends[to].life;
+            let known = reset || self.wires[wire].ends[to].conn.is_some();
+            if here.alive && known && !matches!(load, Payload::Gone(_)) {
+                self.send_once(wire, 1 - to, Payload::Gone(None));
+            }
+            return;
+        };
+        match load {
+            Payload::Frame(frame) => {
+                let news = self.gateways[i].frame(now, conn, &frame);
+                self.check_news(i, news);
+            }
+            Payload::Probe(digest) => {
+                self.gateways[i].probed(now, conn, digest);
+                if kind.is_quic() {
+                    self.send_once(wire, 1 - to, Payload::Pong);
+                } else {
+                    self.send(wire, 1 - to, Payload::Pong, 0);
+                }
+            }
+            Payload::Pong => return self.heard(wire, to),
+            Payload::Drain => self.gateways[i].links.handle(now, Event::Drain { conn }),
+            Payload::Gone(code) => {
+                self.gateways[i].held.remove(&conn);
+                let end = match code {
+                    Some(CloseCode::Superseded) => End::Superseded,
+                    Some(CloseCode::Removed) => End::Refused,
+                    _ => End::Gone,
+                };
+                self.gateways[i].links.handle(now, Event::Closed { conn, end, why: "gone".into() });
+            }
+        }
+        self.settle(i);
+    }
+
+    /// Carries out the effects of a gateway.
+    pub fn settle(&mut self, i: usize) {
+        if self.gateways[i].alive && !self.runs(i) {
+            self.wakes[i] = None;
+            return;
+        }
+        loop {
+            let now = self.now;
+            let station = &mut self.gateways[i];
+            station.settle(now);
+            let effects = std::mem::take(&mut station.effects);
+            let letters = std::mem::take(&mut station.out);
+            if effects.is_empty() && letters.is_empty() {
+                break;
+            }
+            for letter in letters {
+                let station = &self.gateways[i];
+                let Some(held) = station.held.get(&letter.conn) else { continue };
+                let (wire, to) = (held.wire, 1 - held.end);
+                let load = Payload::Frame(Rc::new(station.frame_of(letter.sites)));
+                if letter.surely || !self.wires[wire].kind.is_quic() {
+                    self.send(wire, to, load, 0);
+                } else {
+                    self.send_once(wire, to, load);
+                }
+            }
+            for effect in effects {
+                match effect {
+                    Effect::Dial { key, attempt, addresses, expect, gateway, ways, deadline } => {
+                        let aim = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
+                        self.dial(i, (key, attempt), aim, &ways, deadline);
+                    }
+                    Effect::Probe(conn) => {
+                        let digest = self.gateways[i].digest();
+                        if let Some(held) = self.gateways[i].held.get(&conn) {
+                            let (wire, end) = (held.wire, held.end);
+                            self.probe(wire, end, digest);
+                        }
+                    }
+                    Effect::Close(conn, code) => {
+                        if let Some(held) = self.gateways[i].held.remove(&conn) {
+                            self.send(held.wire, 1 - held.end, Payload::Gone(Some(code)), 0);
+                        }
+                    }
+                    // The other end learns of a replacement when the link is closed.
+                    Effect::Farewell(_) | Effect::Queued(_) | Effect::State(..) => {}
+                }
+            }
+        }
+        self.wakes[i] = self.gateways[i].links.next_wakeup().filter(|_| self.gateways[i].alive);
+    }
+
+    /// The gateway whose process must run for this event.
+    fn needs(&self, what: &SimEvent) -> Option<usize> {
+        match what {
+            SimEvent::Dialled { at, .. } => Some(*at),
+            SimEvent::Arrive { wire, to, .. } | SimEvent::Acked { wire, to } => {
+                Some(self.wires[*wire].ends[*to].station)
+            }
+            // TCP retransmissions are done by the kernel.
+            SimEvent::Send { wire, to, .. } if self.wires[*wire].kind.is_quic() => {
+                Some(self.wires[*wire].ends[1 - *to].station)
+            }
+            SimEvent::Ping { wire, from, .. } => Some(self.wires[*wire].ends[*from].station),
+            _ => None,
+        }
+    }
+
+    fn happen(&mut self, what: SimEvent) {
+        if let Some(i) = self.needs(&what).filter(|i| self.gateways[*i].alive && !self.runs(*i)) {
+            return self.paused[i].1.push(what);
+        }
+        match what {
+            SimEvent::Shake { from, life, key, attempt, to, kind } => {
+                let there = self.gateways[from].alive && self.gateways[from].life == life;
+                // A paused gateway answers too late.
+                if !there || !self.runs(to) || !self.open_both_ways(from, to, kind) {
+                    let when = self.now + Duration::from_secs(1);
+                    return self.schedule(when, SimEvent::Dialled { at: from, life, key, attempt, wire: None });
+                }
+                let wire = self.wires.len();
+                let end = |station: usize, life: u32| WireEnd {
+                    station,
+                    life,
+                    conn: None,
+                    heard: self.now,
+                    chain: 0,
+                    pinging: false,
+                };
+                let ends = [end(from, life), end(to, self.gateways[to].life)];
+                self.wires.push(Wire { kind, ends });
+                // The dialling end completes the handshake first.
+                let when = self.now + Duration::from_millis(1);
+                self.connected(wire, 1, None);
+                self.settle(to);
+                self.schedule(when, SimEvent::Dialled { at: from, life, key, attempt, wire: Some(wire) });
+            }
+            SimEvent::Dialled { at, life, key, attempt, wire } => {
+                if !self.gateways[at].alive || self.gateways[at].life != life {
+                    return;
+                }
+                match wire {
+                    Some(wire) => self.connected(wire, 0, Some((key, attempt))),
+                    None => {
+                        let why = "no answer".to_owned();
+                        self.gateways[at].links.handle(self.now, Event::DialFailed { key, attempt, why });
+                    }
+                }
+                self.settle(at);
+            }
+            SimEvent::Send { wire, to, load, times } => {
+                let gone = matches!(load, Payload::Gone(_) | Payload::Drain);
+                if gone || self.conn(wire, 1 - to).is_some() {
+                    self.send(wire, to, load, times);
+                }
+            }
+            SimEvent::Arrive { wire, to, load } => {
+                let (from, at, kind) = self.route(wire, to);
+                if self.open(from, at, kind) {
+                    self.arrive(wire, to, load);
+                }
+            }
+            SimEvent::Ping { wire, from, chain, times } => {
+                let e = &self.wires[wire].ends[from];
+                if !e.pinging || e.chain != chain || self.conn(wire, from).is_none() {
+                    return;
+                }
+                let (a, b, kind) = self.route(wire, 1 - from);
+                let through = (0..2).any(|_| !self.lost() && !self.lost());
+                if through && self.open(a, b, kind) {
+                    let when = self.now.max(self.paused[b].0) + self.delays[a][b] * 2;
+                    if self.conn(wire, 1 - from).is_some() {
+                        self.schedule(when, SimEvent::Acked { wire, to: from });
+                    } else if self.gateways[b].alive {
+                        self.schedule(when, SimEvent::Arrive { wire, to: from, load: Payload::Gone(None) });
+                    }
+                }
+                if times < 6 {
+                    let pause = (self.delays[a][b] * 2 + AGAIN) * 2_u32.pow(times + 1);
+                    self.schedule(self.now + pause, SimEvent::Ping { wire, from, chain, times: times + 1 });
+                }
+            }
+            SimEvent::Acked { wire, to } => {
+                let (from, at, kind) = self.route(wire, to);
+                if self.open(from, at, kind) {
+                    self.heard(wire, to);
+                }
+            }
+            SimEvent::Heal { a, b } => drop_one(&mut self.cut, (a, b)),
+            SimEvent::Unblock { a, b } => drop_one(&mut self.no_udp, pair(a, b)),
+            SimEvent::Calm => self.storm = self.storm.saturating_sub(1),
+            SimEvent::Revive(i) => {
+                self.revive(i);
+                self.settle(i);
+            }
+            SimEvent::Resume(i) => self.resume(i),
+        }
+    }
+
+    /// Closes idle connections, as the transports do.
+    fn idle(&mut self) {
+        for i in 0..self.gateways.len() {
+            // A resumed process reads waiting packets first.
+            if !self.runs(i) || !self.paused[i].1.is_empty() {
+                continue;
+            }
+            let silent: Vec<ConnId> = self.gateways[i]
+                .held
+                .iter()
+                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].heard > IDLE)
+                .map(|(id, _)| *id)
+                .collect();
+            for conn in &silent {
+                self.gateways[i].held.remove(conn);
+                let event = Event::Closed { conn: *conn, end: End::Gone, why: "timed out".into() };
+                self.gateways[i].links.handle(self.now, event);
+            }
+            if !silent.is_empty() {
+                self.settle(i);
+            }
+        }
+    }
+
+    /// Runs the simulation for this time; calls `each` every quarter of a second, and ends early if that returns `true`.
+    pub fn run(&mut self, time: Duration, each: impl FnMut(&mut Self) -> bool) -> bool {
+        (self.look, self.looks) = (self.now, 0);
+        self.go_on(self.now + time, each)
+    }
+
+    /// Runs up to this time without resetting the interval of `each`, for callers with events of their own.
+    pub fn go_on(&mut self, until: Instant, mut each: impl FnMut(&mut Self) -> bool) -> bool {
+        loop {
+            let timer = self.wakes.iter().flatten().min().copied();
+            let event = self.queue.first_key_value().map(|((at, _), _)| *at);
+            let next = [timer, event, Some(self.look)].into_iter().flatten().min().unwrap_or(until);
+            if next >= until {
+                self.now = until;
+                return false;
+            }
+            self.now = self.now.max(next);
+            self.count += 1;
+            if self.look <= self.now {
+                self.look = self.now + Duration::from_millis(250);
+                self.idle();
+                self.looks += 1;
+                if self.looks.is_multiple_of(4) {
+                    for i in 0..self.gateways.len() {
+                        if self.runs(i) {
+                            self.gateways[i].measure(self.now);
+                            self.settle(i);
+                        }
+                    }
+                }
+                if each(self) {
+                    return true;
+                }
+            }
+            while let Some(entry) = self.queue.first_entry() {
+                if entry.key().0 > self.now {
+                    break;
+                }
+                self.count += 1;
+                let what = entry.remove();
+                self.happen(what);
+            }
+            for i in 0..self.gateways.len() {
+                if self.wakes[i].is_some_and(|at| at <= self.now) {
+                    self.settle(i);
+                }
+            }
+        }
+    }
+
+    // Invariants.
+
+    /// Checks that no record goes back to an older version, and no version changes its content.
+    fn check_news(&mut self, i: usize, news: Vec<GatewayRecord>) {
+        let forgotten = std::mem::take(&mut self.gateways[i].forgotten);
+        let station = &self.gateways[i];
+        for (datacenter, gateway) in forgotten {
+            self.invariants.taken.remove(&(i, station.life, datacenter, gateway));
+        }
+        for mut site in news {
+            site.told_by.clear();
+            let state = (site.incarnation, site.version);
+            let key = (i, station.life, site.datacenter.clone(), site.gateway.clone());
+            let before = self.invariants.taken.insert(key, state);
+            assert!(
+                before.is_none_or(|b| b < state),
+                "{}: {:?} went back from {before:?} to {state:?} at {:?}",
+                self.at(),
+                (&site.datacenter, &site.gateway),
+                station.key()
+            );
+            let number = (site.datacenter.clone(), site.gateway.clone(), state.0, state.1);
+            match self.invariants.said.get(&number) {
+                Some(said) => assert_eq!(*said, site, "{}: one number, two records", self.at()),
+                None => {
+                    self.invariants.said.insert(number, site);
+                }
+            }
+        }
+    }
+
+    /// Follows the path of a call hop by hop, by each datacenter's own table. Costs differ between datacenters, so tables alone might send
+    /// a call back; as in relaying, no datacenter is passed twice. Returns the path, and whether it arrives.
+    pub fn follow(&mut self, from: usize, target: &str) -> (Vec<usize>, bool) {
+        let (mut at, mut seen) = (from, vec![from]);
+        let mut passed: Vec<String> = Vec::new();
+        loop {
+            if self.gateways[at].plan.datacenter == target {
+                return (seen, true);
+            }
+            passed.push(self.gateways[at].plan.datacenter.clone());
+            let station = &mut self.gateways[at];
+            let mut way = station.table().get(target).and_then(|ways| ways.first()).cloned();
+            if way.as_ref().is_some_and(|w| passed.contains(&w.via)) {
+                self.turned += 1;
+                way = self.gateways[at].paths(&passed).get(target).and_then(|ways| ways.first()).cloned();
+            }
+            let Some(held) = way.and_then(|way| self.gateways[at].held.get(&way.conn)) else { return (seen, false) };
+            at = self.wires[held.wire].ends[1 - held.end].station;
+            assert!(
+                !seen.contains(&at),
+                "{}: a call from {from} to {target} goes in circles: {seen:?}, {at}",
+                self.at()
+            );
+            seen.push(at);
+        }
+    }
+
+    /// Checks that no call ever goes in circles.
+    pub fn check_circles(&mut self) {
+        let names: BTreeSet<String> = self.gateways.iter().map(|s| s.plan.datacenter.clone()).collect();
+        for i in 0..self.gateways.len() {
+            if self.gateways[i].alive {
+                for name in &names {
+                    self.follow(i, name);
+                }
+            }
+        }
+    }
+
+    /// Checks that gateways which know of a removal have no link or path to that datacenter.
+    pub fn check_removed(&mut self) {
+        for i in 0..self.gateways.len() {
+            let gone = self.gateways[i].membership.notices.iter().filter(|notice| notice.removed);
+            let gone: Vec<String> = gone.map(|notice| notice.datacenter.clone()).collect();
+            if gone.is_empty() {
+                continue;
+            }
+            let at = self.at();
+            let station = &mut self.gateways[i];
+            for datacenter in gone {
+                let linked = station.held.values().any(|held| held.datacenter == datacenter);
+                assert!(!linked, "{at}: {i} has a link to {datacenter}, which was removed");
+                let way = station.table().get(&datacenter);
+                assert!(way.is_none(), "{at}: {i} has a way to {datacenter}, which was removed: {way:?}");
+            }
+        }
+    }
+
+    /// Living datacenters that have a path to this one.
+    pub fn who_reaches(&mut self, target: usize) -> Vec<usize> {
+        let name = self.gateways[target].plan.datacenter.clone();
+        (0..self.gateways.len())
+            .filter(|i| *i != target && self.gateways[*i].alive && self.gateways[*i].table().contains_key(&name))
+            .collect()
+    }
+
+    /// Why the gateways have not converged yet; `None`: they have.
+    pub fn unsettled(&mut self) -> Option<String> {
+        let belongs = |i: &usize| !self.removed.contains(i) && !self.outside.contains(i);
+        let members: Vec<usize> = (0..self.gateways.len()).filter(belongs).collect();
+        let names = self.removed.iter().map(|i| self.gateways[*i].plan.datacenter.as_str());
+        let removals = names.collect::<BTreeSet<_>>().len();
+        let digests: Vec<u64> = members.iter().map(|i| self.gateways[*i].digest()).collect();
+        for (i, digest) in members.iter().zip(&digests) {
+            if *digest != digests[0] {
+                return Some(format!("{i} knows other things than {}", members[0]));
+            }
+            let removed = self.gateways[*i].membership.removed().len();
+            if removed != removals {
+                return Some(format!("{i} knows of {removed} removals"));
+            }
+        }
+        for i in members.iter().copied() {
+            for j in members.iter().copied().filter(|j| *j != i) {
+                let (dc, gateway) = (self.gateways[j].plan.datacenter.clone(), self.gateways[j].plan.gateway.clone());
+                if dc == self.gateways[i].plan.datacenter {
+                    continue;
+                }
+                let (seen, arrives) = self.follow(i, &dc);
+                if !arrives {
+                    return Some(format!("the way from {i} to {dc}/{gateway} ends: {seen:?}"));
+                }
+            }
+        }
+        // Last, since it copies the records.
+        let own: Vec<GatewayRecord> = members.iter().map(|i| self.gateways[*i].directory.own().clone()).collect();
+        for i in members {
+            let station = &self.gateways[i];
+            let mut known = station.directory.sites();
+            known.iter_mut().for_each(|site| site.told_by.clear());
+            for record in &own {
+                if !known.contains(record) {
+                    return Some(format!("{i} does not know {}/{} as it is now", record.datacenter, record.gateway));
+                }
+            }
+        }
+        None
+    }
+}
+
+fn drop_one(map: &mut BTreeMap<(usize, usize), u32>, key: (usize, usize)) {
+    if let Some(n) = map.get_mut(&key) {
+        *n -= 1;
+        if *n == 0 {
+            map.remove(&key);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Shared code of tests and benchmarks. It is compiled once, and depends on no role, so that unit tests can use it cheaply.
+//!
+//! * [`harness`] starts processes of the executable, and [`subject`] a node of either Causeway or Consul.
+//! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on loopback.
+//! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and [`table`] measure and report.
+//! * [`raft_model`] is the model of Raft that simulations run, and [`corpus`] replays the inputs of a fuzz target.
+#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
+#![allow(
+    missing_docs,
+    clippy::new_without_default,
+    reason = "test code, which is documented where the name does not suffice"
+)]
+
+pub mod bare;
+pub mod corpus;
+pub mod floods;
+pub mod harness;
+#[cfg(target_os = "linux")]
+pub mod lab;
+pub mod load;
+pub mod raft_model;
+pub mod recursor;
+pub mod subject;
+pub mod table;
+pub mod usage;
+pub mod wan;

@@ -1,0 +1,48 @@
+//! CPU time and memory of processes and of the machine. Requests per CPU-second are comparable between machines with different load;
+//! requests per second are not.
+
+use std::fs;
+
+/// User and system CPU time of the processes, in seconds.
+fn cpu(pids: &[u32]) -> f64 {
+    let one = |pid: &u32| -> Option<f64> {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+        let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
+        Some(ticks / 100.0)
+    };
+    pids.iter().filter_map(one).sum()
+}
+
+/// Runs a load; returns its result and the CPU time that these processes used, in seconds.
+pub fn measured<T>(pids: &[u32], load: impl FnOnce() -> T) -> (T, f64) {
+    let before = cpu(pids);
+    let result = load();
+    (result, (cpu(pids) - before).max(0.01))
+}
+
+/// Runs a load; returns its result and the share of all cores' time that was not idle, in percent.
+pub fn busy<T>(load: impl FnOnce() -> T) -> (T, f64) {
+    // proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal.
+    let ticks = || {
+        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+        let all: Vec<f64> = stat.split_whitespace().skip(1).take(8).filter_map(|n| n.parse().ok()).collect();
+        (all.iter().skip(3).take(2).sum::<f64>(), all.iter().sum::<f64>())
+    };
+    let before = ticks();
+    let result = load();
+    let after = ticks();
+    (result, 100.0 * (1.0 - (after.0 - before.0) / (after.1 - before.1)))
+}
+
+/// A field of `/proc/PID/status` in kB, such as `RssAnon`.
+pub fn status_kb(pid: u32, field: &str) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+/// Resident memory of the processes, in kB.
+pub fn rss_kb(pids: &[u32]) -> f64 {
+    pids.iter().map(|pid| status_kb(*pid, "VmRSS")).sum()
+}

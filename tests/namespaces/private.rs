@@ -1,0 +1,73 @@
+//! Gateways advertise private addresses that others cannot reach. They are linked by a configured address. `federation doctor` names the
+//! setting to change where the datacenter is asked for, and finds no fault otherwise.
+
+use std::process::Command;
+use std::time::Duration;
+
+use causeway_testkit::harness::{Federation, SOON, causeway, wait};
+use causeway_testkit::lab::{Pair, Space, cable};
+use serde_json::{Value, json};
+
+pub(crate) fn run() {
+    let pair = Pair::new("private", Duration::ZERO);
+    let mut federation = Federation::prepare("private", 2, 1);
+    let at = format!("{}:443", Pair::ADDRESSES[0]);
+    federation.configure(|node| match node.name.as_str() {
+        "dc1-gateway" => json!({"gateway": {"listen": at, "lan_port": node.lan, "advertise": ["10.1.0.2:443"]}}),
+        "dc2-gateway" => json!({"gateway": {"listen": "none", "lan_port": node.lan, "peers": [at]}}),
+        _ => json!({}),
+    });
+    for (space, name) in pair.sites.iter().zip(["dc1-gateway", "dc2-gateway"]) {
+        space.within(|| federation.node_mut(name).start());
+    }
+    let gateway = federation.node("dc2-gateway");
+    wait("dc2 to know where dc1 says it is", SOON, || {
+        let sites = pair.sites[1].within(|| gateway.get("/v1/federation/sites")).json()?;
+        let dc1 = sites.as_array().into_iter().flatten().find(|site| site["Datacenter"] == "dc1");
+        let told = |site: &&Value| site["State"] == "linked" && site["Gateways"].to_string().contains("10.1.0.2");
+        dc1.filter(told).map(|_| ()).ok_or_else(|| sites.to_string())
+    });
+    let mut doctor = Command::new(causeway());
+    doctor.args(["federation", "doctor", "dc1"]).arg(format!("-http-addr=127.0.0.1:{}", gateway.http));
+    let out = pair.sites[1].within(|| doctor.output()).unwrap();
+    let text = String::from_utf8_lossy(&out.stdout);
+    assert_eq!(out.status.code(), Some(2), "{text}");
+    assert!(
+        text.contains("10.1.0.2:443 is a private address") && text.contains("set gateway.advertise there"),
+        "{text}"
+    );
+    assert!(!text.contains("cable"), "its own line is in order: {text}");
+}
+
+/// Three datacenters of which one has a public address, as `federation create dc1=203.0.1.2 dc2=10.2.0.1 dc3=10.3.0.1` configures them. The
+/// private addresses lead nowhere and nobody needs them, so `federation doctor` finds no fault.
+pub(crate) fn run_unneeded() {
+    let inet = Space::router("inet");
+    let sites = [1, 2, 3].map(|n| {
+        let site = Space::new(&format!("unneeded{n}"));
+        cable(&site, "wan", &format!("203.0.{n}.2/24"), &inet, &format!("site{n}"), &format!("203.0.{n}.1/24"));
+        site.ip(&format!("route add default via 203.0.{n}.1"));
+        site
+    });
+    let public = "203.0.1.2:443";
+    let mut federation = Federation::prepare("unneeded", 3, 1);
+    federation.one_process_each(|node| match node.dc.as_str() {
+        "dc1" => json!({"listen": public, "advertise": [public]}),
+        "dc2" => json!({"listen": "0.0.0.0:443", "advertise": ["10.2.0.1:443"], "peers": [public]}),
+        _ => json!({"listen": "0.0.0.0:443", "advertise": ["10.3.0.1:443"], "peers": [public]}),
+    });
+    for (site, node) in sites.iter().zip(&mut federation.nodes) {
+        site.within(|| node.start());
+    }
+    // dc2 reaches dc3 through dc1.
+    for (site, node) in sites.iter().zip(&federation.nodes).take(2) {
+        wait(&format!("the doctor to find no fault in {}", node.dc), SOON, || {
+            let mut doctor = Command::new(causeway());
+            doctor.args(["federation", "doctor"]).arg(format!("-http-addr=127.0.0.1:{}", node.http));
+            let out = site.within(|| doctor.output()).unwrap();
+            let text = String::from_utf8_lossy(&out.stdout).into_owned();
+            let (linked, skipped) = (text.matches("PASS  link ").count(), text.matches("not needed while ").count());
+            if out.status.success() && linked == 2 && skipped >= 2 { Ok(()) } else { Err(text) }
+        });
+    }
+}

@@ -1,0 +1,111 @@
+//! Address changes in a closed network: machines with one address each, no default route and no `advertise_addr`. An address is replaced
+//! while the agent runs, a machine is rebuilt with another address under the same name, and one has only IPv6.
+
+use causeway_testkit::harness::{Dir, Node, Part, SOON, wait};
+use causeway_testkit::lab::{Space, cable};
+use hickory_proto::rr::{RData, RecordType};
+use serde_json::{Value, json};
+
+const SERVER: &str = "10.9.1.2";
+
+struct Machine {
+    // First, so that the process ends before its namespace is deleted.
+    node: Node,
+    space: Space,
+}
+
+impl Machine {
+    /// Starts an agent that has a name and members to join, but no address of its own in its configuration.
+    fn start(name: &str, dir: &Dir, space: Space, more: &Value) -> Self {
+        let mut node = Node::new(&space.name, "dc1", Part::Agent, &dir.0);
+        node.name = name.to_owned();
+        let mut config = json!({
+            "node_name": name, "data_dir": node.dir.join("data"),
+            "ports": {"serf_lan": 8301, "http": node.http, "dns": node.dns, "server": 8300},
+        });
+        config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        node.write_config(&config);
+        space.within(|| node.start());
+        Self { node, space }
+    }
+
+    fn get(&self, path: &str) -> Result<Value, String> {
+        self.space.within(|| self.node.get(path).ok()?.json())
+    }
+
+    /// Waits until the catalog has this address for the node.
+    fn finds(&self, name: &str, address: &str) {
+        wait(&format!("{name} to be at {address}"), SOON, || {
+            let nodes = self.get("/v1/catalog/nodes")?;
+            let found = nodes.as_array().into_iter().flatten().find(|n| n["Node"] == name);
+            match found.and_then(|n| n["Address"].as_str()) {
+                Some(found) if found == address => Ok(()),
+                _ => Err(nodes.to_string()),
+            }
+        });
+    }
+
+    /// Waits until DNS returns exactly these addresses for a service.
+    fn resolves(&self, service: &str, addresses: &[&str]) {
+        wait(&format!("{service} to be at {addresses:?}"), SOON, || {
+            let name = format!("{service}.service.consul");
+            let reply = self.space.within(|| self.node.dig(&name, RecordType::A))?;
+            let found = reply.answers.iter().filter_map(|record| match record {
+                RData::A(ip) => Some(ip.to_string()),
+                _ => None,
+            });
+            let found: Vec<String> = found.collect();
+            if found == addresses { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    }
+
+    fn register(&self, service: &str) {
+        let body = json!({"Name": service, "Port": 80}).to_string();
+        wait("the agent to take a service", SOON, || {
+            self.space.within(|| self.node.put("/v1/agent/service/register", &body)).ok().map(|_| ())
+        });
+    }
+}
+
+/// A machine behind the router, with a route to the other machines and no default route.
+fn machine(n: usize, router: &Space) -> Space {
+    let space = Space::new(&format!("machine{n}"));
+    cable(&space, "lan", &format!("10.9.{n}.2/24"), router, &format!("to{n}"), &format!("10.9.{n}.1/24"));
+    space.ip(&format!("route add 10.9.0.0/16 via 10.9.{n}.1"));
+    space
+}
+
+pub(crate) fn run() {
+    let dir = Dir::new("addresses");
+    let router = Space::router("switch");
+    let server = json!({"server": true, "bootstrap_expect": 1});
+    let server = Machine::start("server", &dir, machine(1, &router), &server);
+    let join = json!({"retry_join": [format!("{SERVER}:8301")], "retry_interval": "1s"});
+    let mut agent = Machine::start("box", &dir, machine(2, &router), &join);
+    server.finds("server", SERVER);
+    server.finds("box", "10.9.2.2");
+    agent.register("web");
+    server.resolves("web", &["10.9.2.2"]);
+
+    // A new address, as a DHCP server assigns it.
+    agent.space.ip("addr del 10.9.2.2/24 dev lan");
+    agent.space.ip("addr add 10.9.2.77/24 dev lan");
+    agent.space.ip("route add 10.9.0.0/16 via 10.9.2.1");
+    server.finds("box", "10.9.2.77");
+    server.resolves("web", &["10.9.2.77"]);
+
+    // The machine dies. Another with the same name and an empty disk replaces it at once.
+    agent.node.kill();
+    let anew = Machine::start("box", &dir, machine(3, &router), &join);
+    server.finds("box", "10.9.3.2");
+    server.resolves("web", &[]);
+    anew.register("web");
+    server.resolves("web", &["10.9.3.2"]);
+
+    // IPv6 only.
+    let alone = Space::new("six");
+    alone.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0")).unwrap();
+    cable(&alone, "lan", "fd00:9::2/64 nodad", &router, "six", "10.9.6.1/24");
+    let alone = Machine::start("six", &dir, alone, &json!({"server": true, "bootstrap_expect": 1}));
+    alone.finds("six", "fd00:9::2");
+}

@@ -1,0 +1,259 @@
+//! Simulates federations in virtual time, by seed: the real state machines of every gateway ([`causeway_gateway::link`], [`causeway_gateway::directory`],
+//! [`causeway_gateway::directory::path`] and the decisions of gossip), on a network that delays, drops, duplicates and reorders packets, and breaks.
+//!
+//! `SEED=7` runs one seed, `SEEDS=5000` that many. A failure names its seed.
+#![allow(clippy::disallowed_methods, reason = "reads SEED and SEEDS, and says how long it took")]
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use causeway_gateway_testkit::station::Plan;
+use causeway_gateway_testkit::world::{CLOCKS, World};
+use causeway_proto::federation::v1::Server;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+/// Time after the last fault within which all datacenters know each other.
+const BOUND: Duration = Duration::from_secs(20);
+/// Time within which all datacenters know that one died.
+const DEATH: Duration = Duration::from_secs(3);
+
+fn plan(i: usize, peers: &[usize], dialable: bool) -> Plan {
+    Plan {
+        datacenter: format!("dc{i:02}"),
+        gateway: "g".into(),
+        peers: peers.iter().map(usize::to_string).collect(),
+        addresses: if dialable { vec![i.to_string()] } else { Vec::new() },
+    }
+}
+
+/// Datacenters that only dial out, and one or two hubs that they dial.
+fn hub(sites: usize, hubs: usize) -> Vec<Plan> {
+    let all: Vec<usize> = (0..hubs).collect();
+    (0..sites).map(|i| if i < hubs { plan(i, &all[..i], true) } else { plan(i, &all, false) }).collect()
+}
+
+/// A random connected graph, dense or sparse, with walls between datacenters without an edge.
+fn random(rng: &mut StdRng, sites: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)>) {
+    let mut walls = BTreeSet::new();
+    let density = rng.random_range(0.0..1.0);
+    let mut plans = Vec::new();
+    for i in 0..sites {
+        let parent = if i == 0 { 0 } else { rng.random_range(0..i) };
+        let mut peers = Vec::new();
+        for j in 0..i {
+            if j == parent {
+                peers.push(j);
+            } else if !rng.random_bool(density) {
+                walls.insert((j, i));
+            }
+        }
+        plans.push(plan(i, &peers, rng.random_bool(0.7) || i == 0));
+    }
+    // Configured peers must have an address.
+    for i in 0..sites {
+        let dialled = plans.iter().any(|p| p.peers.contains(&i.to_string()));
+        if dialled && plans[i].addresses.is_empty() {
+            plans[i].addresses.push(i.to_string());
+        }
+    }
+    (plans, walls)
+}
+
+fn settle(world: &mut World, within: Duration, when: &str) -> Duration {
+    let began = world.now;
+    let mut why = None;
+    let done = world.run(within, |w| {
+        w.check_circles();
+        why = w.unsettled();
+        why.is_none()
+    });
+    assert!(done, "{}: not settled {within:?} after {when}: {}", world.at(), why.unwrap_or_default());
+    world.now - began
+}
+
+fn fault(world: &mut World) {
+    let n = world.gateways.len();
+    let i = world.rng.random_range(0..n);
+    let j = (i + world.rng.random_range(1..n)) % n;
+    let mut time = |from: u64, to: u64| Duration::from_millis(world.rng.random_range(from..to));
+    let (short, long) = (time(200, 4000), time(500, 12_000));
+    match world.rng.random_range(0..13) {
+        0 | 1 => world.kill(i, Some(short)),
+        2 => world.kill(i, Some(long)),
+        3 => world.stop(i, false, Some(short)),
+        4 => world.stop(i, true, Some(short)),
+        5 | 6 => world.cut(i, j, long),
+        7 => world.block_udp(i, j, long),
+        8 => world.storm(short),
+        9 => {
+            // Cuts off a whole datacenter.
+            for other in (0..n).filter(|o| *o != i) {
+                world.cut(i, other, short);
+            }
+        }
+        10 => {
+            let servers: Vec<Server> = (0..world.rng.random_range(0..4_u32))
+                .map(|s| Server { name: format!("s{s}"), address: String::new() })
+                .collect();
+            let now = world.now;
+            if world.gateways[i].alive {
+                world.gateways[i].set_servers(now, servers);
+                world.settle(i);
+            }
+        }
+        // Stops a process, which then continues as if nothing had happened.
+        11 => world.pause(i, long),
+        // Lets the wall clock jump. Later incarnations have other numbers; nothing else may depend on it.
+        _ => world.gateways[i].clock = world.rng.random_range(-CLOCKS..CLOCKS),
+    }
+}
+
+/// Result of a seed.
+struct SeedSummary {
+    first: Duration,
+    last: Duration,
+    happenings: u64,
+    turned: u64,
+}
+
+fn weather(seed: u64) -> SeedSummary {
+    let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
+    let sites = rng.random_range(3..=9);
+    let (plans, walls) = match seed % 4 {
+        0 => (hub(sites, 1), BTreeSet::new()),
+        1 => (hub(sites, 2), BTreeSet::new()),
+        _ => random(&mut rng, sites),
+    };
+    run(seed, plans, walls, Duration::from_secs(rng.random_range(5..30)))
+}
+
+fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Duration) -> SeedSummary {
+    let mut world = World::new(seed, plans, walls);
+    let first = settle(&mut world, BOUND, "the start");
+    let mut next = world.now;
+    world.run(faults, |w| {
+        if w.now >= next {
+            next = w.now + Duration::from_millis(w.rng.random_range(100..3000));
+            fault(w);
+        }
+        w.check_circles();
+        false
+    });
+    world.heal_all();
+    let last = settle(&mut world, BOUND, "the last fault");
+    // Connections broken by a fault may time out only now. After that, nothing may change.
+    let quiet = |w: &mut World| {
+        w.check_circles();
+        false
+    };
+    world.run(Duration::from_secs(8), quiet);
+    settle(&mut world, BOUND, "what was broken was given up");
+    let digest = world.gateways[0].digest();
+    world.run(Duration::from_secs(3), quiet);
+    assert_eq!(world.unsettled(), None, "{}: it did not stay settled", world.at());
+    assert_eq!(world.gateways[0].digest(), digest, "{}: news without a cause", world.at());
+    SeedSummary { first, last, happenings: world.count, turned: world.turned }
+}
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+fn seeds(usual: u64) -> std::ops::Range<u64> {
+    match number("SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..number("SEEDS").unwrap_or(usual),
+    }
+}
+
+#[test]
+fn after_any_weather_everyone_knows_everyone() {
+    let began = Instant::now();
+    let (mut first, mut last, mut happenings, mut turned, mut n) = (Duration::ZERO, Duration::ZERO, 0, 0, 0);
+    for seed in seeds(16) {
+        let shown = weather(seed);
+        first = first.max(shown.first);
+        last = last.max(shown.last);
+        happenings += shown.happenings;
+        turned += shown.turned;
+        n += 1;
+    }
+    println!(
+        "{n} seeds, {happenings} happenings in {:?}: settled within {first:?} of the start, {last:?} of the last fault; {turned} times \
+         only what was passed before kept a call from turning back",
+        began.elapsed()
+    );
+}
+
+#[test]
+fn fifty_sites_on_a_hub() {
+    for seed in seeds(1) {
+        let began = Instant::now();
+        let shown = run(seed, hub(50, 1), BTreeSet::new(), Duration::from_secs(15));
+        println!(
+            "seed {seed}: {} happenings in {:?}: settled within {:?} of the start, {:?} of the last fault",
+            shown.happenings,
+            began.elapsed(),
+            shown.first,
+            shown.last
+        );
+    }
+}
+
+/// All datacenters know within 3 s that one died, at 5 % loss, without links to it.
+#[test]
+fn a_death_is_known_everywhere_within_three_seconds() {
+    let mut worst = Duration::ZERO;
+    for seed in seeds(6) {
+        let sites = if seed == 0 { 50 } else { 12 };
+        let mut world = World::new(seed, hub(sites, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        settle(&mut world, BOUND, "the start");
+        world.loss = 0.05;
+        world.run(Duration::from_secs(5), |_| false);
+        let dead = world.rng.random_range(2..sites);
+        world.kill(dead, None);
+        let began = world.now;
+        let known = world.run(DEATH, |w| w.who_reaches(dead).is_empty());
+        assert!(known, "{}: {:?} still have a way to {dead}", world.at(), world.who_reaches(dead));
+        worst = worst.max(world.now - began);
+    }
+    println!("known everywhere after {worst:?} at the latest");
+}
+
+/// Each gateway applies a removal as soon as it receives it, and the others continue without that datacenter.
+#[test]
+fn a_removed_datacenter_has_no_link_and_no_way() {
+    for seed in seeds(6) {
+        let sites = 8;
+        let mut world = World::new(seed, hub(sites, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        settle(&mut world, BOUND, "the start");
+        world.remove(sites - 1, 0);
+        world.run(Duration::from_secs(10), |w| {
+            w.check_removed();
+            false
+        });
+        settle(&mut world, BOUND, "the removal");
+        assert!(world.who_reaches(sites - 1).is_empty(), "{}: it is still reached", world.at());
+    }
+}
+
+/// At 5 % loss no datacenter is considered dead for an hour.
+#[test]
+fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
+    let sites = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
+    let began = Instant::now();
+    let mut world = World::new(number("SEED").unwrap_or(1), hub(sites, 1), BTreeSet::new());
+    settle(&mut world, BOUND, "the start");
+    world.loss = 0.05;
+    let mut suspicions = 0;
+    world.run(Duration::from_secs(3600), |w| {
+        for i in 0..sites {
+            let reached = w.who_reaches(i);
+            suspicions += usize::from(reached.len() < sites - 1);
+            assert_eq!(reached.len(), sites - 1, "{}: {i} is thought dead by some", w.at());
+        }
+        false
+    });
+    println!("{sites} sites, {} happenings in {:?}, {suspicions} false deaths", world.count, began.elapsed());
+}
