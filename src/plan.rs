@@ -136,7 +136,7 @@ pub struct Plan {
     /// Gossip keys; the first one encrypts.
     pub gossip_keys: Vec<Vec<u8>>,
     /// Timing of gossip.
-    pub gossip: causeway_agent::gossip::Timing,
+    pub gossip: causeway_gossip::Timing,
     /// Certificates of RPC; `None`: not encrypted.
     pub tls: Option<Files>,
     /// Authorities trusted by checks and watches.

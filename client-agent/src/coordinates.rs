@@ -1,4 +1,4 @@
-//! Sends the network coordinate of this node to the servers. [`crate::gossip`] computes it from the round trips of its probes.
+//! Sends the network coordinate of this node to the servers. [`causeway_gossip`] computes it from the round trips of its probes.
 //!
 //! The agents of a datacenter share a rate limit, so that a large one does not overload its servers.
 

@@ -10,14 +10,13 @@ pub mod ring;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use causeway_gossip::{Event, FireError};
 use causeway_proto::event::Event as Message;
 use causeway_util::uuid;
 pub use filter::{FilterError, Filters};
 use futures::future::BoxFuture;
 pub use receiver::Events;
 pub use ring::Ring;
-
-pub use crate::gossip::{Event, FireError};
 
 /// The supported version of the event format.
 pub const VERSION: u8 = 1;
@@ -30,7 +29,7 @@ pub trait EventBroadcaster: Send + Sync + 'static {
     fn fire(&self, event: Event) -> BoxFuture<'_, Result<(), FireError>>;
 }
 
-impl EventBroadcaster for crate::gossip::Gossip {
+impl EventBroadcaster for causeway_gossip::Gossip {
     fn fire(&self, event: Event) -> BoxFuture<'_, Result<(), FireError>> {
         Box::pin(self.fire(event))
     }

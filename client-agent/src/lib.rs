@@ -7,7 +7,6 @@ pub mod dns;
 pub mod events;
 pub mod exec;
 pub mod failover;
-pub mod gossip;
 pub mod http;
 pub mod metrics;
 mod process;

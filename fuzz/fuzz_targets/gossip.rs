@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_agent::gossip::fuzz::packets(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_gossip::fuzz::packets(data));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use causeway_agent::gossip::Timing;
+use causeway_gossip::Timing;
 use causeway_util::base64;
 
 use super::address::expand;

@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_agent::gossip::Gossip;
 use causeway_agent::sync::AntiEntropy;
 use causeway_gateway::Gateway;
+use causeway_gossip::Gossip;
 use tokio_util::sync::CancellationToken;
 
 use super::agent;

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use causeway_agent::gossip::Gossip;
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::AntiEntropy;
 use causeway_certs::agents::{AgentRoots, renewal};
 use causeway_certs::material::Material;
 use causeway_certs::requests::KeyRequest;
+use causeway_gossip::Gossip;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::Role;
 use causeway_proto::rejection::Reason;

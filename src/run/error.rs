@@ -20,7 +20,7 @@ pub(super) enum StartError {
     #[error(transparent)]
     Certificates(#[from] causeway_certs::material::LoadError),
     #[error(transparent)]
-    Gossip(#[from] causeway_agent::gossip::StartError),
+    Gossip(#[from] causeway_gossip::StartError),
     #[error(transparent)]
     Server(#[from] causeway_server::server::StartError),
     #[error(transparent)]

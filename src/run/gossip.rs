@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use causeway_agent::gossip::{self, Event, Gossip, RetryJoin};
+use causeway_gossip::{Event, Gossip, RetryJoin};
 use causeway_proto::member::{Members, listeners_tag, tag};
 use tokio::sync::{broadcast, watch};
 
@@ -18,7 +18,7 @@ use crate::version;
 /// start.
 pub(super) async fn start(
     shared: &Shared,
-    config: gossip::Config,
+    config: causeway_gossip::Config,
     server: Option<watch::Sender<Members>>,
 ) -> Result<(Gossip, broadcast::Receiver<Arc<Event>>), StartError> {
     let gossip = Gossip::start(config, shared.stop.clone()).await?;
@@ -56,15 +56,15 @@ pub(super) async fn start(
 }
 
 /// Converts the plan to the configuration of gossip.
-pub fn config(plan: &Plan, node_id: &str) -> Result<gossip::Config, ConfigError> {
+pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, ConfigError> {
     let s = &plan.settings;
-    let mut config = gossip::Config::new(
+    let mut config = causeway_gossip::Config::new(
         plan.node_name.clone(),
         plan.gossip_bind,
         SocketAddr::new(plan.advertise, plan.gossip_bind.port()),
     );
     for key in &plan.gossip_keys {
-        config.keys.push(gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
+        config.keys.push(causeway_gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
     }
     if !s.on(&t::DISABLE_KEYRING_FILE) {
         config.keyring = plan.data_dir.as_ref().map(|dir| dir.join("serf/local.keyring"));
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// The effect of each key is tested in `client-agent/src/gossip/simulation/keys.rs`.
+    /// The effect of each key is tested in `client-agent/gossip/src/simulation/keys.rs`.
     #[test]
     fn keys_of_gossip_lan_reach_gossip() {
         let text = r#"{"data_dir": "/d", "bind_addr": "127.0.0.1", "reconnect_timeout": "9h", "gossip_lan": {

@@ -9,7 +9,6 @@ pub(super) mod web_ui;
 use std::sync::{Arc, PoisonError};
 
 use ::http::header::ACCESS_CONTROL_ALLOW_ORIGIN;
-use causeway_agent::gossip::Gossip;
 use causeway_agent::http::cache::ResponseCache;
 use causeway_agent::http::call::backend::{Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice};
 use causeway_agent::http::message::access::Access;
@@ -18,6 +17,7 @@ use causeway_agent::http::web_ui::WebUi;
 use causeway_agent::http::{self as api, Api, Context, Info, Listener, Reads};
 use causeway_agent::metrics::Metrics;
 use causeway_gateway::Gateway;
+use causeway_gossip::Gossip;
 use causeway_proto::in_process::InProcess;
 use tokio::net::UnixListener;
 use tokio::runtime::Handle;

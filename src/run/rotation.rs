@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use causeway_agent::gossip::keyring::KeyringError;
-use causeway_agent::gossip::settings::SettingsBackend;
-use causeway_agent::gossip::successor;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::signed_statement::Signature;
 use causeway_certs::succession;
+use causeway_gossip::keyring::KeyringError;
+use causeway_gossip::settings::SettingsBackend;
+use causeway_gossip::successor;
 use causeway_proto::access::{Secret, TokenKind};
 use causeway_proto::door::Door;
 use causeway_proto::keyring::{AuthorityChange, Step};

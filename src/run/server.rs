@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use causeway_agent::gossip::Gossip;
+use causeway_gossip::Gossip;
 use causeway_proto::door::Door;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;

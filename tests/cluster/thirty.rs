@@ -1,5 +1,5 @@
 //! Failure detection among thirty real agents: no false failure while all run; a killed agent is marked as failed by all others and removed
-//! from DNS. The row `failure` of `benches/site` measures the time, `client-agent/src/gossip/simulation/crowd.rs` simulates larger pools.
+//! from DNS. The row `failure` of `benches/site` measures the time, `client-agent/gossip/src/simulation/crowd.rs` simulates larger pools.
 //!
 //! ```text
 //! MINUTES=60 cargo test -p causeway --test cluster -- thirty --nocapture      an hour without a false failure; short in `cargo test`

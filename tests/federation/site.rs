@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use causeway_agent::gossip::Timing;
-use causeway_agent::gossip::machine::{Effect as GossipEffect, Machine, StateOffer};
-use causeway_agent::gossip::retry_join::{JoinSchedule, LONGEST_PAUSE};
-use causeway_agent::gossip::wire::Id;
 use causeway_gateway::federation::join::Refusal;
+use causeway_gossip::Timing;
+use causeway_gossip::machine::{Effect as GossipEffect, Machine, StateOffer};
+use causeway_gossip::retry_join::{JoinSchedule, LONGEST_PAUSE};
+use causeway_gossip::wire::Id;
 use causeway_proto::acl::Token;
 use causeway_proto::catalog::{Check, Node, RegisterRequest, Service};
 use causeway_proto::command::Command;

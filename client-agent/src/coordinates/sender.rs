@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use causeway_gossip::Gossip;
 use causeway_proto::coordinate::coordinates_client::CoordinatesClient;
 use causeway_proto::coordinate::{NodeCoordinate, UpdateRequest};
 use causeway_proto::door::Door;
@@ -10,7 +11,6 @@ use causeway_proto::meta::Meta;
 use tokio_util::sync::CancellationToken;
 
 use super::Pace;
-use crate::gossip::Gossip;
 use crate::registry::Secret;
 
 /// Timeout of an update. The next one replaces it.

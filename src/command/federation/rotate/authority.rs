@@ -6,9 +6,9 @@ use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use causeway_agent::gossip::successor;
 use causeway_certs::authority::Authority;
 use causeway_certs::succession;
+use causeway_gossip::successor;
 use causeway_proto::keyring::{AuthorityChange, Step};
 use prost::Message;
 use serde_json::{Value, json};

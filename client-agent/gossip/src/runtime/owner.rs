@@ -19,8 +19,8 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 use super::{Command, FILE_EVERY, LeaveStep, Link, OfferReply, file, tcp};
-use crate::gossip::event::Event;
-use crate::gossip::machine::{Effect, MAX_PACKET, Machine, StateOffer};
+use crate::event::Event;
+use crate::machine::{Effect, MAX_PACKET, Machine, StateOffer};
 
 /// Above this number of changes, the list of members is rebuilt instead of updated.
 const MANY: usize = 100;

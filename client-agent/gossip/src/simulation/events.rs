@@ -4,8 +4,7 @@ use super::*;
 
 impl World {
     pub(super) fn fire(&mut self, at: SocketAddr, id: u128, name: &str) {
-        let event =
-            crate::gossip::Event { id, name: name.into(), payload: vec![7; 300], version: 1, ..Default::default() };
+        let event = crate::Event { id, name: name.into(), payload: vec![7; 300], version: 1, ..Default::default() };
         let now = self.now;
         self.nodes.get_mut(&at).unwrap().fire(now, event).unwrap();
         self.effects(at);

@@ -19,11 +19,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::{Gossip, Link, tcp};
-use crate::gossip::StartError;
-use crate::gossip::fingerprint::fingerprint;
-use crate::gossip::key::{Key, KeyError};
-use crate::gossip::keyring::{KeyringError, KeyringOperation, MemberReply, Report, Ring};
-use crate::gossip::wire::Frame;
+use crate::StartError;
+use crate::fingerprint::fingerprint;
+use crate::key::{Key, KeyError};
+use crate::keyring::{KeyringError, KeyringOperation, MemberReply, Report, Ring};
+use crate::wire::Frame;
 
 /// Number of members asked concurrently.
 const MAX_CONCURRENT: usize = 32;

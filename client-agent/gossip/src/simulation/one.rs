@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::*;
-use crate::gossip::wire::{Frame, Header, Item, Message, Packet, Snapshot, State, Update};
+use crate::wire::{Frame, Header, Item, Message, Packet, Snapshot, State, Update};
 
 fn member(n: u16) -> Machine {
     let tags = [("role", "node"), ("dc", "dc1"), ("build", "1.8.7"), ("acls", "1"), ("segment", "")];
@@ -77,8 +77,7 @@ fn many_lives_do_not_keep_an_event_waiting() {
     }
     assert!(one.backlog() > 1000);
     while one.poll_effect().is_some() {}
-    let event =
-        crate::gossip::Event { id: 1, name: "deploy".into(), payload: vec![7; 300], version: 1, ..Default::default() };
+    let event = crate::Event { id: 1, name: "deploy".into(), payload: vec![7; 300], version: 1, ..Default::default() };
     one.fire(s(2), event).unwrap();
     let sent = std::iter::from_fn(|| one.poll_effect()).filter_map(|effect| match effect {
         Effect::Send { packet, .. } => Some(Packet::decode(&packet).unwrap()),

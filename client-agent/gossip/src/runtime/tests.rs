@@ -385,7 +385,7 @@ async fn a_stranger_does_not_take_all_connections() {
 /// Keys are sent only to peers that prove to have one, even if unencrypted connections are accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_do_not_travel_in_clear() {
-    use crate::gossip::wire::Frame;
+    use crate::wire::Frame;
     let key = Key::new(&[7; 32]).unwrap();
     let lax = Config { keys: vec![key.clone()], encrypt_verify_incoming: false, ..config("lax") };
     let lax = Node::start(lax).await;
@@ -409,7 +409,7 @@ async fn keys_do_not_travel_in_clear() {
 /// Operations go to all members, and are relayed only to members that the relay knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errands_reach_all_and_are_handed_on_to_members_only() {
-    use crate::gossip::wire::Frame;
+    use crate::wire::Frame;
     let keyed = |name: &str| Config { keys: vec![Key::new(&[7; 16]).unwrap()], ..config(name) };
     let bind = |config: Config, ip: [u8; 4]| {
         let at: SocketAddr = (ip, 0).into();

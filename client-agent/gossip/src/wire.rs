@@ -418,8 +418,8 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::gossip::key::Key;
-    use crate::gossip::keyring::{KeyringError, KeyringOperation, Ring};
+    use crate::key::Key;
+    use crate::keyring::{KeyringError, KeyringOperation, Ring};
 
     fn id(name: &str, addr: &str) -> Id {
         Id { name: name.into(), generation: 7, addr: addr.parse().unwrap() }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{Command, Gossip, Link, tcp};
-use crate::gossip::JoinError;
-use crate::gossip::retry_join::{FIRST_PAUSE, JoinSchedule, LONGEST_PAUSE};
+use crate::JoinError;
+use crate::retry_join::{FIRST_PAUSE, JoinSchedule, LONGEST_PAUSE};
 
 /// Number of addresses tried concurrently.
 const MAX_CONCURRENT: usize = 8;

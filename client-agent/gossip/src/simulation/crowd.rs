@@ -21,8 +21,8 @@ use causeway_proto::member::MemberStatus;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::gossip::machine::{Effect, Machine, StateOffer, Timing};
-use crate::gossip::wire::{Id, MemberSnapshot, Snapshot};
+use crate::machine::{Effect, Machine, StateOffer, Timing};
+use crate::wire::{Id, MemberSnapshot, Snapshot};
 
 const fn s(n: u64) -> Duration {
     Duration::from_secs(n)

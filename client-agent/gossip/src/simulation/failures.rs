@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::gossip::wire::{Header, Item, Message, Packet, State, Update};
+use crate::wire::{Header, Item, Message, Packet, State, Update};
 
 #[test]
 fn a_join_is_complete_when_it_returns() {

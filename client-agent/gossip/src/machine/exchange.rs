@@ -6,8 +6,8 @@ use std::time::Duration;
 use causeway_proto::member::{MemberStatus, tag};
 
 use super::{Effect, Machine, RECONNECT_EVERY, StateOffer};
-use crate::gossip::table::Entry;
-use crate::gossip::wire::{Claim, Id, Item, MemberSnapshot, Record, Snapshot, State, Update};
+use crate::table::Entry;
+use crate::wire::{Claim, Id, Item, MemberSnapshot, Record, Snapshot, State, Update};
 
 /// Number of members from which on a node that joins does not forward what it learns.
 const CROWD: usize = 100;

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 
 use super::tcp::{DEADLINE, REFUSED, read_envelope, who_is, write_frame};
 use super::{Command, Link, OfferReply, keyring};
-use crate::gossip::envelope::SEALED;
-use crate::gossip::wire::{Frame, Snapshot};
+use crate::envelope::SEALED;
+use crate::wire::{Frame, Snapshot};
 
 async fn answer_state(link: &Link, theirs: Snapshot) -> Option<Frame> {
     // A second time if the name's holder turned out to be dead.

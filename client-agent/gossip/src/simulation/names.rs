@@ -210,7 +210,7 @@ fn who_was_pruned_comes_back_with_a_clock_that_is_behind() {
 /// Names that have been down for long are evicted. A member that finds no room in the meantime is not told that it is dead.
 #[test]
 fn a_table_full_of_names_that_are_gone() {
-    use crate::gossip::wire::{Frame, MAX_MEMBERS, MemberSnapshot, Snapshot, State};
+    use crate::wire::{Frame, MAX_MEMBERS, MemberSnapshot, Snapshot, State};
     let mut world = World::cluster(3, 0.0, 2);
     let gone = |n: u32| MemberSnapshot {
         id: std::sync::Arc::new(Id { name: format!("gone-{n}").into(), generation: 5, addr: addr(999) }),

@@ -21,11 +21,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::Gossip;
-use crate::gossip::fingerprint::fingerprint;
-use crate::gossip::key::Key;
-use crate::gossip::keyring::{KeyringError, KeyringOperation, Report};
-use crate::gossip::settings::SettingsBackend;
-use crate::gossip::successor::{self, MAX_SECRETS};
+use crate::fingerprint::fingerprint;
+use crate::key::Key;
+use crate::keyring::{KeyringError, KeyringOperation, Report};
+use crate::settings::SettingsBackend;
+use crate::successor;
+use crate::successor::MAX_SECRETS;
 
 /// Timeout for one node to replace secrets in its settings.
 const NODE_TIMEOUT: Duration = Duration::from_secs(7);

@@ -1,7 +1,7 @@
 //! Each option of `gossip_lan` has its effect on a machine that knows twenty members, none of which answers.
 
 use super::*;
-use crate::gossip::wire::{Item, Message, Packet};
+use crate::wire::{Item, Message, Packet};
 
 /// Activity of a machine in its first ten seconds.
 #[derive(Debug)]

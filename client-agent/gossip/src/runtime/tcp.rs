@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{Command, Link};
-use crate::gossip::envelope::{OVERHEAD, OpenError};
-use crate::gossip::keyring::{KeyringError, Ring};
-use crate::gossip::wire::{Claim, Frame, MAX_FRAME};
+use crate::envelope::{OVERHEAD, OpenError};
+use crate::keyring::{KeyringError, Ring};
+use crate::wire::{Claim, Frame, MAX_FRAME};
 
 /// Longest lifetime of a connection.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);

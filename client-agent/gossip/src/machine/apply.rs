@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Effect, Machine};
-use crate::gossip::broadcast::Subject;
-use crate::gossip::table::{Entry, UpdateOutcome};
-use crate::gossip::wire::{Id, Item, Record, State, Update};
+use crate::broadcast::Subject;
+use crate::table::{Entry, UpdateOutcome};
+use crate::wire::{Id, Item, Record, State, Update};
 
 impl Machine {
     /// Applies an update about a member. Returns whether that generation is now considered alive. `age`: how long it has been

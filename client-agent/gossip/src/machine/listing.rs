@@ -8,7 +8,7 @@ use causeway_proto::member::{Member, MemberStatus};
 use rand::RngExt;
 
 use super::{Effect, LEFT_LISTED, Machine, RECORD_ASK, RECORD_GRACE};
-use crate::gossip::table::Entry;
+use crate::table::Entry;
 
 /// When a member without a record was first seen, and when a member went down.
 #[derive(Debug, Clone, Copy)]

@@ -11,10 +11,10 @@ use super::{
     Id, MAX_MEMBERS, Reader, Record, State, WireError, put_addr, put_event, put_id, put_name, put_record, state_code,
     state_of,
 };
-use crate::gossip::event::Event;
-use crate::gossip::key::Key;
-use crate::gossip::keyring::{BY_HAND, KeyringError, KeyringOperation, MAX_KEYS, Ring};
-use crate::gossip::successor::MAX_SECRETS;
+use crate::event::Event;
+use crate::key::Key;
+use crate::keyring::{BY_HAND, KeyringError, KeyringOperation, MAX_KEYS, Ring};
+use crate::successor::MAX_SECRETS;
 
 /// Maximum length of an instruction for operators, in bytes.
 const MAX_TEXT: usize = 8 << 10;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use causeway_proto::coordinate::Coordinate;
 
 use super::{CALM_AFTER, Effect, MAX_HEALTH, Machine};
-use crate::gossip::table::Entry;
-use crate::gossip::wire::{Header, Id, Message, State, Update};
+use crate::table::Entry;
+use crate::wire::{Header, Id, Message, State, Update};
 
 /// Factor for the time of a suspect whose process exists. With the defaults it has 4.5 s after the second of its probe, so that a
 /// pause of 5 s does not count as a failure.

@@ -7,7 +7,7 @@ use causeway_proto::vivaldi::Vivaldi;
 use rand::RngExt;
 
 use super::{Machine, ROOM};
-use crate::gossip::wire::{Id, Item};
+use crate::wire::{Id, Item};
 
 impl Machine {
     /// Our coordinate; `None` if disabled.
