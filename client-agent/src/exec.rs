@@ -8,9 +8,8 @@
 mod output;
 mod runner;
 
+use causeway_api::exec_job::Call;
 pub use runner::{Dependencies, serve};
-
-use crate::http::json::exec_job::Call;
 
 /// Why a job failed.
 #[derive(Debug, thiserror::Error)]

@@ -11,11 +11,10 @@ mod tracker;
 #[cfg(test)]
 mod driver_tests;
 
+use causeway_api::service_ports;
 use causeway_proto::catalog::ServiceHealth;
 pub use definition::{Definition, Definitions, Order};
 pub use tracker::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices, Selection};
-
-use crate::service_ports;
 
 /// A datacenter as known to the gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]

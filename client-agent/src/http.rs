@@ -8,7 +8,6 @@
 //! web_ui/    files of the web interface
 //! cache/     responses kept for `?cached`
 //! message/   HTTP without JSON documents
-//! json/      documents of the API; all that checks, remote execution and watches import
 //! records    records of a snapshot as such documents
 //! ```
 //!
@@ -19,7 +18,6 @@ pub mod call;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-pub mod json;
 pub mod message;
 mod records;
 #[cfg(test)]
@@ -34,8 +32,6 @@ mod v1;
 pub mod web_ui;
 
 pub use self::call::backend::{Context, Info};
-pub use self::json::config_entry::config_entry;
-pub use self::json::render::Setting;
 pub use self::message::params::Reads;
 pub use self::records::document as snapshot_document;
 pub use self::router::api::Api;

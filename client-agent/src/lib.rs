@@ -12,11 +12,9 @@ pub mod metrics;
 mod process;
 pub mod registry;
 pub mod servers;
-pub mod service_ports;
 pub mod sync;
 pub mod tunnel;
 pub mod views;
-mod wan_address;
 pub mod watches;
 
 /// Timeout of tests that wait for a condition. Generous, since it does not measure speed.

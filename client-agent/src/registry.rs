@@ -1,13 +1,13 @@
 //! Services and checks registered with this agent, kept across restarts.
 
-pub mod definition;
+pub mod consul_registration;
 mod file;
 mod handle;
 pub mod policy;
 pub mod state;
 pub mod validate;
 
-pub use definition::{
+pub use causeway_api::definition::{
     CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Source, Status,
 };
 pub use file::Folder;

@@ -1,4 +1,4 @@
-//! Watches: run a handler when the result of a read changes. [`crate::http::json::watch`] defines them and tracks their progress.
+//! Watches: run a handler when the result of a read changes. [`causeway_api::watch`] defines them and tracks their progress.
 //!
 //! Runs watches and their handlers.
 #![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and processes")]
@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_api::watch::progress::Progress;
+use causeway_api::watch::{Handler, Plan, Value};
 use causeway_util::redact;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -19,8 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::checks;
 use crate::checks::tls::Tls;
-use crate::http::json::watch::progress::Progress;
-use crate::http::json::watch::{Handler, Plan, Value};
 use crate::process::{Group, Tail, read_both};
 use crate::registry::{HttpCheck, Secret, Status};
 

@@ -104,7 +104,7 @@ fn write(input: &Input) -> ExitCode {
         Ok(value) => value,
         Err(e) => return misuse(&format!("Failed to decode config entry input: {e}")),
     };
-    let (kind, name) = match causeway_agent::http::config_entry(&value) {
+    let (kind, name) = match causeway_api::config_entry::config_entry(&value) {
         Ok(entry) => (entry.kind, entry.name),
         Err(e) => return misuse(&format!("Failed to decode config entry input: {e}")),
     };
@@ -176,7 +176,7 @@ mod tests {
         let hcl = "Kind = \"service-resolver\"\nName = \"web\"\nFailover = { \"*\" = { Datacenters = [\"dc2\"] } }\n";
         let block = "Kind = \"service-resolver\"\nName = \"web\"\nFailover {\n  \"*\" = {\n    Datacenters = [\"dc2\"]\n  }\n}\n";
         let json = r#"{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Datacenters":["dc2"]}}}"#;
-        let read = |text: &str| causeway_agent::http::config_entry(&entry(text).unwrap()).unwrap();
+        let read = |text: &str| causeway_api::config_entry::config_entry(&entry(text).unwrap()).unwrap();
         assert_eq!(read(hcl), read(json));
         assert_eq!(read(block), read(json));
         assert!(entry("{\"Kind\":").is_err() && entry("Kind = ").is_err());

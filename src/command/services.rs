@@ -4,9 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use causeway_agent::registry::definition::{
-    CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort,
-};
+use causeway_api::definition::{CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort};
 use causeway_util::duration;
 use serde_json::{Map, Value, json};
 

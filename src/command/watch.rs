@@ -4,8 +4,8 @@
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use causeway_agent::http::json::watch::progress::Progress;
-use causeway_agent::http::json::watch::{PlanError, Watch};
+use causeway_api::watch::progress::Progress;
+use causeway_api::watch::{PlanError, Watch};
 use causeway_util::boolean;
 use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use causeway_agent::service_ports;
+use causeway_api::service_ports;
 use causeway_proto::catalog::{self, Locality, ServiceAddress, Weights};
 use causeway_proto::kv;
 use serde::{Deserialize, Deserializer};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use causeway_agent::http::json::consul_registration::consul_registration;
+use causeway_agent::registry::consul_registration::consul_registration;
 use causeway_agent::registry::{self, Folder};
 use causeway_util::files;
 

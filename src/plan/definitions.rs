@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use causeway_agent::registry::definition::{
+use causeway_api::definition::{
     CheckDefinition, CheckKind, CheckTls, HttpCheck, Locality, ScriptCheck, Secret, ServiceAddress, ServiceDefinition,
     ServicePort, Status, Weights,
 };
-use causeway_agent::service_ports;
+use causeway_api::service_ports;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds::WITHOUT_EFFECT;
 use serde_json::{Map, Value};
@@ -75,7 +75,8 @@ pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), 
                     "{origin}: key {key:?} has an entry of kind {kind:?}; it is kept and given back, and only service-resolver has an effect"
                 ));
             }
-            let entry = causeway_agent::http::config_entry(&Value::Object(object.clone())).map_err(|e| fail(&e))?;
+            let entry =
+                causeway_api::config_entry::config_entry(&Value::Object(object.clone())).map_err(|e| fail(&e))?;
             out.push(entry);
             Ok(())
         })?;

@@ -1,6 +1,6 @@
 //! Parses `watches` in configuration files.
 
-use causeway_agent::http::json::watch::{Plan, PlanError};
+use causeway_api::watch::{Plan, PlanError};
 use causeway_util::redact;
 use serde_json::Value;
 

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use causeway_api::docker;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 use tokio::net::UnixStream;
 
 use super::Outcome;
 use super::http::over;
-use crate::http::json::docker;
 use crate::process::Tail;
 use crate::registry::{ScriptCheck, Status};
 

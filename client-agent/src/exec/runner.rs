@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_api::exec_job::{Job, Run};
 use causeway_proto::door::Door;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
@@ -25,7 +26,6 @@ use tokio_util::sync::CancellationToken;
 use super::output::OutputBuffer;
 use super::{Call, JobError};
 use crate::events::Event;
-use crate::http::json::exec_job::{Job, Run};
 use crate::process::Group;
 
 /// Maximum number of concurrent jobs. Further ones are refused, and the client gets no answer from this node.

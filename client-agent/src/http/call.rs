@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use causeway_api::filter_fields::Shape;
+use causeway_api::render::{Seq, Site};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::door::Door;
 use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
@@ -19,8 +21,6 @@ use http::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
 
 use self::backend::Context;
-use super::json::filter_fields::Shape;
-use super::json::render::{Seq, Site};
 use super::message::failure::Failure;
 use super::message::filter::Filter;
 use super::message::params::{self, CALL_TIMEOUT, Options, Params};

@@ -2,6 +2,9 @@
 
 use std::io::{Read, Write};
 
+use causeway_api::archive::Meta;
+use causeway_api::decode::Fields;
+use causeway_api::{archive, config_entry, decode, filter_fields, watch};
 use causeway_util::duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -10,9 +13,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Reads;
-use super::json::archive::Meta;
-use super::json::decode::Fields;
-use super::json::{archive, config_entry, decode, filter_fields, watch};
 use super::message::failure::Failure;
 use super::message::filter::{Filter, FilterError};
 use super::message::params::Params;

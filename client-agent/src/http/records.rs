@@ -1,12 +1,12 @@
 //! Renders records of a snapshot as documents of the API, for `snapshot decode`.
 
+use causeway_api::config_entry;
+use causeway_api::render::{CheckJson, EntryJson, NodeJson, ServiceJson, SessionJson, Site};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::command::snapshot_record::Record;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::json::config_entry;
-use super::json::render::{CheckJson, EntryJson, NodeJson, ServiceJson, SessionJson, Site};
 use super::v1::coordinate::CoordinateJson;
 use super::v1::{acl, query};
 

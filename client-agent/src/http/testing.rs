@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use causeway_api::definition;
+use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition};
+use causeway_api::render::Setting;
 use causeway_proto::catalog::catalog_server::{Catalog, CatalogServer};
 use causeway_proto::catalog::{self, Check, Node, Service, ServiceHealth, ServiceNode, StringList, Weights};
 use causeway_proto::door::Door;
@@ -30,7 +33,6 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::Setting;
 use super::cache::ResponseCache;
 use super::call::backend::{
     BackendError, BodyLimits, CachedReads, CachedService, Context, Info, LocalMembers, LocalRegistry,
@@ -38,7 +40,6 @@ use super::call::backend::{
 use super::message::access::Access;
 use crate::metrics::Metrics;
 use crate::metrics::names::MetricNames;
-use crate::registry::definition::{self, CheckDefinition, Secret, ServiceDefinition};
 use crate::registry::{Local, LocalCheck, LocalService};
 
 pub(crate) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_api::render::{NodeJson, ServiceJson, ServiceNodeJson, Site};
 use causeway_proto::access::{TokenKind, Tokens};
 use causeway_proto::door::Door;
 use causeway_proto::meta::Consistency;
@@ -17,7 +18,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use super::json::render::{NodeJson, ServiceJson, ServiceNodeJson, Site};
 use super::testing::{FakeMembers, FakeRegistry, SESSION, Servers, context, ext_service};
 use super::{Api, Limits, Listener, serve};
 use crate::PATIENCE;

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_api::definition::{
+    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Status, Weights,
+};
 use causeway_proto::catalog;
 use prost::Message;
 use ring::digest;
 
-use super::definition::{
-    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Status, Weights,
-};
 use super::state::{LocalCheck, LocalService, SavedState};
 
 const MAGIC: &[u8] = b"causeway registry 1\n";
@@ -337,8 +337,9 @@ pub(super) fn decode_state(bytes: &[u8], unix: Duration) -> Result<SavedState, D
 mod tests {
     use std::sync::Arc;
 
+    use causeway_api::definition::Source;
+
     use super::*;
-    use crate::registry::definition::Source;
 
     fn local(definition: CheckDefinition) -> LocalCheck {
         LocalCheck {

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::{ArcSwap, Guard};
+use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use causeway_util::files;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use super::file::{self, DecodeError, Folder};
 use super::state::{ChangeError, Effect, Local, RegisterError, SavedState, State};
 use crate::registry::policy::Policy;

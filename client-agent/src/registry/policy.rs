@@ -1,6 +1,6 @@
 //! Policy for script checks.
 
-use crate::registry::definition::{CheckDefinition, CheckKind, Source};
+use causeway_api::definition::{CheckDefinition, CheckKind, Source};
 
 /// What the configuration allows. With an open HTTP API, script checks let anyone run programs, so both options are off by
 /// default.
@@ -35,8 +35,9 @@ impl Policy {
 
 #[cfg(test)]
 mod tests {
+    use causeway_api::definition::ScriptCheck;
+
     use super::*;
-    use crate::registry::definition::ScriptCheck;
 
     #[test]
     fn scripts_run_only_where_they_were_asked_for() {

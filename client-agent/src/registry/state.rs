@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_api::definition::{
+    CheckDefinition, CheckKind, DEFAULT_OUTPUT_MAX_SIZE, Secret, ServiceAddress, ServiceDefinition, Source, Status,
+};
 use causeway_proto::catalog;
 use imbl::OrdMap;
 
-use super::definition::{
-    CheckDefinition, CheckKind, DEFAULT_OUTPUT_MAX_SIZE, Secret, ServiceAddress, ServiceDefinition, Source, Status,
-};
 use super::policy::Policy;
 use super::validate;
 

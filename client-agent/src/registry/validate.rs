@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::definition::{CheckDefinition, CheckKind, ScriptCheck, ServiceDefinition};
-use crate::service_ports;
+use causeway_api::definition::{CheckDefinition, CheckKind, ScriptCheck, ServiceDefinition};
+use causeway_api::service_ports;
 
 /// Maximum number of metadata pairs of a service.
 const META_PAIRS: usize = 64;
@@ -95,8 +95,9 @@ pub fn check(definition: &CheckDefinition) -> Result<(), String> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use causeway_api::definition::{HttpCheck, Weights};
+
     use super::*;
-    use crate::registry::definition::{HttpCheck, Weights};
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,7 @@
 //! `DebugConfig` of `agent/self`: the configuration under Consul's names, with defaults.
 
-use causeway_agent::http::Setting;
-use causeway_agent::registry::definition::{CheckDefinition, ServiceDefinition};
+use causeway_api::definition::{CheckDefinition, ServiceDefinition};
+use causeway_api::render::Setting;
 use causeway_util::redact;
 use serde_json::Value;
 

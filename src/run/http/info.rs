@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use causeway_agent::http::{Info, Setting};
+use causeway_agent::http::Info;
+use causeway_api::render::Setting;
 use serde_json::Value;
 
 use crate::options::{Settings, table as t};

@@ -4,6 +4,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use causeway_api::service_ports;
+use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
@@ -18,12 +20,10 @@ use super::question::{Zones, address_label};
 use super::recursor::{Connections, Dnssec};
 use crate::dns::config::Config;
 use crate::dns::message::reply::{Reply, Style, ede};
-use crate::service_ports;
 use crate::sync::VERSION_META;
 use crate::tunnel::host::Kind;
 use crate::tunnel::{Addressing, Reach, UnknownTarget};
 use crate::views::{NodeView, ServiceView, ViewError};
-use crate::wan_address::{node_address, service_address};
 
 /// Maximum number of addresses in a response, before it is truncated to the message size.
 const MAX_ADDRESSES: usize = 4096;

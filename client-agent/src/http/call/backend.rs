@@ -6,6 +6,8 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
+use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::coordinate::Coordinate;
@@ -21,13 +23,11 @@ use crate::acl::Acls;
 use crate::events::Events;
 use crate::failover::Failover;
 use crate::http::cache::ResponseCache;
-use crate::http::json::render::Setting;
 use crate::http::message::access::Access;
 use crate::http::message::params::Reads;
 use crate::http::web_ui::WebUi;
 use crate::metrics::Metrics;
 use crate::registry::Local;
-use crate::registry::definition::{CheckDefinition, Secret, ServiceDefinition, Status};
 use crate::tunnel::Reach;
 
 /// Failure of another part of the agent. The text is for the user, in Consul's words where Consul has them.

@@ -12,11 +12,11 @@ impl From<FilterError> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use causeway_api::filter_fields::{NODE, SERVICE, SERVICE_HEALTH};
     use causeway_util::filter::MAX_PATTERNS;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::http::json::filter_fields::{NODE, SERVICE, SERVICE_HEALTH};
 
     fn entry() -> Value {
         json!({

@@ -8,6 +8,9 @@ pub(crate) mod templates;
 
 use std::collections::BTreeSet;
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::Seq;
 use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, grants_more};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
@@ -25,9 +28,6 @@ use self::json::{ExpandedJson, PolicyJson, RoleJson, TokenDetail, TokenJson};
 use self::login::{MethodJson, RuleJson};
 use self::path::AclRequest;
 use crate::http::call::{Call, ask, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::Seq;
 use crate::http::message::access;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;

@@ -9,12 +9,12 @@ pub(crate) mod monitor;
 pub(crate) mod node;
 pub(crate) mod services;
 
+use causeway_api::definition::Secret;
 use causeway_util::boolean;
 
 use crate::http::call::Call;
 use crate::http::call::backend::BackendError;
 use crate::http::message::failure::Failure;
-use crate::registry::definition::Secret;
 
 impl From<BackendError> for Failure {
     fn from(error: BackendError) -> Self {

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
+use causeway_api::{decode, filter_fields};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
     DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest, Node,
@@ -17,9 +20,6 @@ use serde_json::json;
 use super::no_effect;
 use crate::http::cache;
 use crate::http::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read, view};
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
-use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::filter::Filter;
 use crate::http::message::params::Options;

@@ -1,5 +1,6 @@
 //! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links, which each gateway keeps for itself.
 
+use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::federation::SiteChange;
@@ -10,7 +11,6 @@ use serde::Serialize;
 use serde::ser::{SerializeStruct, Serializer};
 
 use crate::http::call::{Call, acl_failure, allowed, headed, read};
-use crate::http::json::render::time;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::internal::link_status;

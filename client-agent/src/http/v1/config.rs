@@ -1,6 +1,10 @@
 //! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover between datacenters. Those of the
 //! service mesh are stored unchanged, so that tools that write them work.
 
+use causeway_api::config_entry::{decoded, shown};
+use causeway_api::decode;
+use causeway_api::decode::DecodeError;
+use causeway_api::render::Seq;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{ApplyRequest, EntriesReply, Entry, ListRequest, Verb};
 use causeway_proto::meta::AnswerMeta;
@@ -8,9 +12,6 @@ use http::{HeaderName, Method, StatusCode};
 
 use super::no_effect;
 use crate::http::call::{Call, ask, read};
-use crate::http::json::config_entry::{decoded, shown};
-use crate::http::json::decode::{self, DecodeError};
-use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -1,5 +1,8 @@
 //! `/v1/coordinate/*`: network coordinates.
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::Seq;
 use causeway_proto::coordinate::coordinates_client::CoordinatesClient;
 use causeway_proto::coordinate::{
     Coordinate, DatacentersRequest, ListNodesRequest, NodeCoordinate, NodeRequest, UpdateRequest,
@@ -8,9 +11,6 @@ use http::StatusCode;
 use serde::{Serialize, Serializer};
 
 use crate::http::call::{Call, ask, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use causeway_api::render::Seq;
 use causeway_proto::access::{Access, Kind, Permission};
 use causeway_proto::event::FireRequest;
 use causeway_proto::event::events_client::EventsClient;
@@ -11,7 +12,6 @@ use serde::Serialize;
 
 use crate::events::{Event, Events, to_message};
 use crate::http::call::{Call, ask};
-use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::params;
 use crate::http::message::reply::{INDEX, Reply};

@@ -8,6 +8,9 @@ mod servers;
 
 use std::time::Duration;
 
+use causeway_api::decode;
+use causeway_api::decode::Fields;
+use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationReply, ReplicationRequest};
@@ -23,9 +26,6 @@ use tonic::Status;
 
 use crate::http::call::backend::{FederationBackend, Finding, TokenPurpose, TokenRequest};
 use crate::http::call::{Call, ask};
-use crate::http::json::decode;
-use crate::http::json::decode::Fields;
-use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_api::filter_fields;
+use causeway_api::render::{CheckJson, ServiceHealthJson, Site};
 use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::health::health_client::HealthClient;
@@ -19,8 +21,6 @@ use http::HeaderName;
 
 use crate::failover::{ClientFailover, Failover, FailoverQuery};
 use crate::http::call::{Call, headed, read, view};
-use crate::http::json::filter_fields;
-use crate::http::json::render::{CheckJson, ServiceHealthJson, Site};
 use crate::http::message::failure::Failure;
 use crate::http::message::params::Options;
 use crate::http::message::reply::Reply;

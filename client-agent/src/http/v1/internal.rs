@@ -6,6 +6,7 @@ pub(crate) mod ui;
 
 use std::time::Duration;
 
+use causeway_api::render::Seq;
 use causeway_proto::access::Access;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{ExportRule, ExportsRequest, Reader, Replication, ReplicationRequest};
@@ -14,7 +15,6 @@ use serde::Serialize;
 
 use crate::failover::{Failover, RemoteServices};
 use crate::http::call::{Call, ask};
-use crate::http::json::render::Seq;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use causeway_api::render::{EntryJson, Seq};
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, KeysRequest, ListRequest, Verb};
 use causeway_proto::meta::{AnswerMeta, Meta};
@@ -10,7 +11,6 @@ use causeway_proto::rejection::Reason;
 use http::{HeaderName, Method, StatusCode, header};
 
 use crate::http::call::{Call, MAX_RESPONSE, once, read};
-use crate::http::json::render::{EntryJson, Seq};
 use crate::http::message::failure::Failure;
 use crate::http::message::params::Options;
 use crate::http::message::reply::Reply;

@@ -2,12 +2,12 @@
 //!
 //! The notice is a header, since clients parse the body. Commands print it as a warning.
 
+use causeway_api::decode::Fields;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds;
 use causeway_proto::operator::Autopilot;
 use serde_json::{Map, Value};
 
-use crate::http::json::decode::Fields;
 use crate::http::message::reply::{NOTICE, Reply};
 
 const NO_MESH: &str = "Causeway has no service mesh";
@@ -93,10 +93,10 @@ fn is_sidecar(name: &str, value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use causeway_api::config_entry::decoded;
     use serde_json::json;
 
     use super::*;
-    use crate::http::json::config_entry::decoded;
 
     #[test]
     fn only_fields_that_are_set_are_named() {

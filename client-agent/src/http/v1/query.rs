@@ -1,5 +1,8 @@
 //! `/v1/query/*`: prepared queries.
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::{CheckJson, NodeJson, Seq, ServiceJson, Site};
 use causeway_proto::catalog::{ServiceHealth, StringList};
 use causeway_proto::meta::Consistency;
 use causeway_proto::query::queries_client::QueriesClient;
@@ -12,9 +15,6 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::http::call::{Call, ask, headed, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::{CheckJson, NodeJson, Seq, ServiceJson, Site};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

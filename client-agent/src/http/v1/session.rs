@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::{Seq, SessionJson};
 use causeway_proto::session::sessions_client::SessionsClient;
 use causeway_proto::session::{
     CreateRequest, DestroyRequest, GetRequest, ListRequest, RenewRequest, Session, SessionsReply,
@@ -11,9 +14,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::http::call::{Call, ask, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::{Seq, SessionJson};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

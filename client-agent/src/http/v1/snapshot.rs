@@ -1,5 +1,7 @@
 //! `/v1/snapshot`: saves and restores the state of a datacenter.
 
+use causeway_api::archive;
+use causeway_api::archive::{MAX_STATE, Meta};
 use causeway_proto::access::ANONYMOUS_SECRET;
 use causeway_proto::acl::item::Item;
 use causeway_proto::command::SnapshotRecord;
@@ -14,8 +16,6 @@ use prost::Message as _;
 
 use crate::acl::AclError;
 use crate::http::call::{Call, acl_failure, ask, once};
-use crate::http::json::archive;
-use crate::http::json::archive::{MAX_STATE, Meta};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -1,5 +1,8 @@
 //! `/v1/txn`: transactions.
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::{CheckJson, EntryJson, NodeJson, Seq, ServiceJson, Site};
 use causeway_proto::kv::Entry;
 use causeway_proto::registration;
 use causeway_proto::txn::txn_client::TxnClient;
@@ -8,9 +11,6 @@ use http::StatusCode;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::http::call::{Call, ask, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
-use crate::http::json::render::{CheckJson, EntryJson, NodeJson, Seq, ServiceJson, Site};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::{NOTICE, Reply};
 

@@ -1,5 +1,6 @@
+use causeway_api::definition::{CheckKind, HttpCheck, ScriptCheck};
+
 use super::*;
-use crate::registry::definition::{CheckKind, HttpCheck, ScriptCheck};
 
 fn ttl(id: &str, seconds: u64) -> CheckDefinition {
     CheckDefinition { id: id.into(), name: id.into(), ttl: Duration::from_secs(seconds), ..CheckDefinition::default() }

@@ -1,7 +1,8 @@
 #![allow(clippy::disallowed_methods, reason = "tests start from the present")]
 
+use causeway_api::definition::ScriptCheck;
+
 use super::*;
-use crate::registry::definition::ScriptCheck;
 
 const SECOND: Duration = Duration::from_secs(1);
 

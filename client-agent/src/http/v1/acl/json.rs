@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::access::HIDDEN;
 use causeway_proto::acl::{Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token};
 use causeway_util::time;
@@ -9,8 +10,6 @@ use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::http::json::decode::{DecodeError, Fields};
 
 /// Digest of an item, by which clients notice changes. It differs from Consul's, which clients cannot recompute either.
 fn hash(said: &impl Message) -> String {

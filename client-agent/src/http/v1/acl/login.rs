@@ -1,5 +1,7 @@
 //! `/v1/acl/auth-method`, `binding-rule`, `login` and `logout`.
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{AuthMethod, BindingRule, LoginRequest, LogoutRequest};
 use causeway_proto::meta::Meta;
@@ -10,8 +12,6 @@ use serde_json::Value;
 
 use super::json::{VariablesJson, read_variable};
 use crate::http::call::{Call, ask};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

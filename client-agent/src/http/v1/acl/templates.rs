@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::access::{Access, DISABLED, Permission, TEMPLATES, Template};
 use causeway_proto::acl::TemplatedPolicy;
 use http::StatusCode;
@@ -9,7 +11,6 @@ use serde::Serialize;
 
 use super::json::PolicyJson;
 use crate::http::call::Call;
-use crate::http::json::decode::{self, DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

@@ -1,16 +1,16 @@
 //! `/v1/agent/checks` and `/v1/agent/check/*`: checks of this agent.
 
+use causeway_api::decode::Fields;
+use causeway_api::definition::{DEFAULT_OUTPUT_MAX_SIZE, Status};
+use causeway_api::render::{CheckJson, Object};
+use causeway_api::{decode, filter_fields};
 use causeway_proto::access::{Access, Authorizer};
 use causeway_proto::catalog::Check;
 use serde::Serialize;
 
 use crate::http::call::{Call, filtered_by_name};
-use crate::http::json::decode::Fields;
-use crate::http::json::render::{CheckJson, Object};
-use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
-use crate::registry::definition::{DEFAULT_OUTPUT_MAX_SIZE, Status};
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;

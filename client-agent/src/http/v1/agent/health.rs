@@ -1,11 +1,11 @@
 //! `/v1/agent/health/service/*`: the worst status among a service's checks as an HTTP code, for load balancers.
 
+use causeway_api::render::{AgentHealthCheckJson, AgentServiceJson};
 use causeway_proto::catalog::{Check, Service};
 use http::{HeaderName, StatusCode, header};
 use serde::Serialize;
 
 use crate::http::call::Call;
-use crate::http::json::render::{AgentHealthCheckJson, AgentServiceJson};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::registry::Local;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use causeway_api::filter_fields;
+use causeway_api::render::{MemberJson, member_tags};
 use causeway_proto::access::Access;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{GatewayRecord, Server, SiteState, SiteStatus, SitesReply, SitesRequest};
 use causeway_proto::member::{Member, MemberStatus, tag};
 
 use crate::http::call::{Call, ask};
-use crate::http::json::filter_fields;
-use crate::http::json::render::{MemberJson, member_tags};
 use crate::http::message::failure::Failure;
 use crate::http::message::filter::Filter;
 use crate::http::message::params;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use causeway_api::render::{MemberJson, Object, Setting};
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::meta::Meta;
@@ -13,7 +14,6 @@ use serde::Serialize;
 
 use super::super::coordinate::CoordinateJson;
 use crate::http::call::Call;
-use crate::http::json::render::{MemberJson, Object, Setting};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::sync::VERSION_META;

@@ -3,19 +3,19 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use causeway_api::content_hash::content_hash;
+use causeway_api::definition::ServiceDefinition;
+use causeway_api::render::{AgentServiceJson, Object};
+use causeway_api::{decode, filter_fields};
 use causeway_proto::access::{Access, Authorizer, Kind, Permission};
 use causeway_proto::catalog::ServiceAddress;
 use causeway_proto::meta::{MAX_WAIT, Meta};
 use http::HeaderName;
 
 use crate::http::call::{Call, allowed, filtered_by_name};
-use crate::http::json::content_hash::content_hash;
-use crate::http::json::render::{AgentServiceJson, Object};
-use crate::http::json::{decode, filter_fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::no_effect;
-use crate::registry::definition::ServiceDefinition;
 use crate::registry::{Local, LocalService};
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -181,11 +181,11 @@ pub(crate) async fn maintenance(call: &Call<'_>) -> Result<Reply, Failure> {
 mod tests {
     use std::time::Duration;
 
+    use causeway_api::definition::CheckDefinition;
     use causeway_proto::catalog::Check;
 
     use super::*;
     use crate::registry::LocalCheck;
-    use crate::registry::definition::CheckDefinition;
 
     #[test]
     fn generated_ids_of_checks_may_belong_to_other_services() {

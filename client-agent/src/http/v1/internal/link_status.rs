@@ -3,6 +3,7 @@
 //! For an agent without a gateway, one of its datacenter's gateways answers, with its own links only. Unknown values are absent, never 0:
 //! over TCP, the kernel does not report packets, loss, windows and MTU.
 
+use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{
@@ -13,7 +14,6 @@ use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
 use crate::http::call::{Call, MAX_RESPONSE, allowed, current};
-use crate::http::json::render::time;
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::federation::{SiteJson, shown, state};

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use causeway_api::filter_fields;
+use causeway_api::filter_fields::Shape;
+use causeway_api::render::{CheckJson, Seq, ServiceHealthJson, ServiceJson, Site};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
 use causeway_proto::meta::AnswerMeta;
@@ -9,9 +12,6 @@ use causeway_util::time::TimeText;
 use serde::{Serialize, Serializer};
 
 use crate::http::call::{Call, read};
-use crate::http::json::filter_fields;
-use crate::http::json::filter_fields::Shape;
-use crate::http::json::render::{CheckJson, Seq, ServiceHealthJson, ServiceJson, Site};
 use crate::http::message::failure::Failure;
 use crate::http::message::params::Options;
 use crate::http::message::reply::Reply;

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{
     Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest, ServerHealth,
@@ -13,8 +15,6 @@ use http::{Method, StatusCode, header};
 use serde::Serialize;
 
 use crate::http::call::{Call, ask, read};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 use crate::http::v1::no_effect;

@@ -9,6 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
@@ -19,8 +21,6 @@ use http::Method;
 use serde::Serialize;
 
 use crate::http::call::{Call, ask};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::params::Params;
 use crate::http::message::reply::Reply;

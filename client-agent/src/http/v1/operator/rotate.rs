@@ -1,6 +1,8 @@
 //! `/v1/operator/rotate/*`: rotates a datacenter's secrets. Its gossip key is generated there and never leaves it. Tokens and the
 //! authority's key are replaced in the configuration of its servers. Its members migrate from one certificate authority to the next.
 
+use causeway_api::decode;
+use causeway_api::decode::{DecodeError, Fields};
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{
     AuthorityChange, OperateReply, OperateRequest, ReplaceRequest, Replacement, RotateRequest, Verb,
@@ -12,8 +14,6 @@ use serde::Serialize;
 use tonic::{Code, Response, Status};
 
 use crate::http::call::{Call, MAX_RESPONSE, once};
-use crate::http::json::decode;
-use crate::http::json::decode::{DecodeError, Fields};
 use crate::http::message::failure::Failure;
 use crate::http::message::reply::Reply;
 

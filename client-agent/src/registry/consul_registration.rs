@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use causeway_api::decode;
+use causeway_api::decode::{BAD_CHECK_STATUS, CHECK_FIELDS, DecodeError, Fields, SERVICE_FIELDS};
 use serde_json::Value;
 
-use super::decode::{self, BAD_CHECK_STATUS, CHECK_FIELDS, DecodeError, Fields, SERVICE_FIELDS};
 use crate::registry::state::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, SavedState};
 use crate::registry::{CheckDefinition, CheckKind, Folder, Registration, Secret, ServiceDefinition, Status};
 

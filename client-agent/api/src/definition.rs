@@ -1,4 +1,4 @@
-//! Definitions of services and checks, from the HTTP API and configuration files. [`super::validate`] checks them.
+//! Definitions of services and checks, from the HTTP API and configuration files. [`causeway_agent::registry::validate`] checks them.
 
 use std::collections::BTreeMap;
 use std::fmt;

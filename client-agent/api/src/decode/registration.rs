@@ -6,11 +6,8 @@ use causeway_proto::catalog::{self, Node, Service, StringList, Weights};
 use serde_json::Value;
 
 use super::{DecodeError, Fields};
-use crate::registry::CheckTls;
-use crate::registry::definition::{
-    self, CheckDefinition, CheckKind, HttpCheck, ScriptCheck, Secret, ServiceDefinition,
-};
-use crate::service_ports;
+use crate::definition::{CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition};
+use crate::{definition, service_ports};
 
 /// Accepted values of a field that Causeway ignores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

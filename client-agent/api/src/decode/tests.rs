@@ -1,7 +1,8 @@
 use causeway_proto::catalog::Weights;
 
 use super::*;
-use crate::registry::definition::{self, CheckDefinition, ServiceDefinition};
+use crate::definition;
+use crate::definition::{CheckDefinition, ServiceDefinition};
 
 fn service_of(text: &str) -> Result<ServiceDefinition, String> {
     parse(text.as_bytes()).and_then(|v| service(&v)).map_err(|e| e.0)

@@ -10,7 +10,7 @@ use causeway_util::percent::encode;
 use serde_json::Map;
 pub use serde_json::Value;
 
-use crate::registry::{HttpCheck, Secret};
+use crate::definition::{HttpCheck, Secret};
 
 /// Default timeout of an HTTP handler.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
