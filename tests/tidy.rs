@@ -199,7 +199,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "client-agent/src/dns",
+        "client-agent/dns/src",
         &["message", "response_limit", "config", "lookup", "server", "encrypted", "driver", "reference"],
     ),
     ("client-agent/src/http", &["json", "message", "cache", "web_ui", "call", "v1", "records", "router", "server"]),
@@ -642,7 +642,7 @@ fn formats_are_known_in_one_place_each() {
                 "dc-server/src/consensus/recovery",
             ][..],
         ),
-        ("hickory_proto", &["client-agent/src/dns"]),
+        ("hickory_proto", &["client-agent/dns/src"]),
         // Decisions about permissions: one gate for all calls of a server.
         ("authorize::", &["dc-server/src/access", "dc-server/src/route/router/authorize.rs"]),
         // Links between datacenters, and DNS over QUIC.
@@ -653,7 +653,7 @@ fn formats_are_known_in_one_place_each() {
                 "wan-gateway/src/gateway",
                 "wan-gateway/src/federation/join",
                 "wan-gateway/src/calls/tunnel",
-                "client-agent/src/dns/encrypted",
+                "client-agent/dns/src/encrypted",
             ],
         ),
         (

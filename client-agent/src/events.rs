@@ -7,8 +7,11 @@ pub mod filter;
 pub mod receiver;
 pub mod ring;
 
+#[cfg(any(test, fuzzing, feature = "testing"))]
+#[allow(missing_docs, reason = "test code")]
+pub mod fake;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 pub use causeway_gossip::{Event, FireError};
 use causeway_proto::event::Event as Message;

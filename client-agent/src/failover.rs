@@ -8,8 +8,11 @@ pub mod definition;
 pub mod machine;
 mod tracker;
 
+#[cfg(any(test, fuzzing, feature = "testing"))]
+#[allow(missing_docs, reason = "test code")]
+pub mod fake;
 #[cfg(test)]
-mod driver_tests;
+mod tests;
 
 use causeway_api::service_ports;
 use causeway_proto::catalog::ServiceHealth;

@@ -3,7 +3,6 @@
 pub mod acl;
 pub mod checks;
 pub mod coordinates;
-pub mod dns;
 pub mod events;
 pub mod exec;
 pub mod failover;

@@ -12,8 +12,9 @@ mod subscriptions;
 mod table;
 pub mod view;
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fake;
+#[cfg(any(test, fuzzing, feature = "testing"))]
+#[allow(missing_docs, reason = "test code")]
+pub mod fake;
 #[cfg(test)]
 mod outage_tests;
 #[cfg(test)]

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_agent::dns::fuzz::packet(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_dns::fuzz::packet(data));

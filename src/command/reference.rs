@@ -68,7 +68,7 @@ fn dns_page() -> String {
             || matches!(key, "domain" | "alt_domain" | "recursors" | "recursor" | "addresses.dns" | "ports.dns")
     };
     let rows = options::rows(|def| is_dns(def.key));
-    format!("{}\n## Keys\n\n{rows}", causeway_agent::dns::reference())
+    format!("{}\n## Keys\n\n{rows}", causeway_dns::reference())
 }
 
 /// Generates the page on all commands, in Markdown. Common options are listed once.

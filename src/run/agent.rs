@@ -5,7 +5,6 @@ use std::sync::Arc;
 use causeway_agent::acl::Acls;
 use causeway_agent::checks::{self, Checks, TlsInUse};
 use causeway_agent::coordinates;
-use causeway_agent::dns::{self, Dns};
 use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
 use causeway_agent::registry::{Policy, Registry, Secret, Source};
@@ -14,6 +13,7 @@ use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META
 use causeway_agent::tunnel::callers::CallerRules;
 use causeway_agent::tunnel::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::views::{self, Views};
+use causeway_dns::Dns;
 use causeway_gateway::Gateway;
 use causeway_gossip::{Event, Gossip};
 use causeway_proto::access::{TokenKind, Tokens};
@@ -30,7 +30,7 @@ use crate::version;
 
 /// Settings that were validated before any component started.
 pub(super) struct Settings {
-    pub(super) dns: dns::Config,
+    pub(super) dns: causeway_dns::Config,
     pub(super) coordinate_pace: coordinates::Pace,
 }
 
@@ -180,7 +180,7 @@ pub(super) async fn start(
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {
         true => None,
         false => {
-            let sources = dns::Sources {
+            let sources = causeway_dns::Sources {
                 views: views.clone(),
                 failover: Some(failover.clone()),
                 reach: Some(reach.clone()),

@@ -5,8 +5,6 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use causeway_agent::dns;
-
 use crate::options::{ConfigError, table as t, value};
 use crate::plan::{self, Plan};
 
@@ -18,9 +16,9 @@ fn look_up(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
     Ok((host, port).to_socket_addrs()?.collect())
 }
 
-/// Parses a recursor: as [`dns::Recursor`] is written, or a host name with an optional port.
-fn recursor(text: &str, look_up: LookUp) -> Result<dns::Recursor, String> {
-    let error = match text.parse::<dns::Recursor>() {
+/// Parses a recursor: as [`causeway_dns::Recursor`] is written, or a host name with an optional port.
+fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, String> {
+    let error = match text.parse::<causeway_dns::Recursor>() {
         Ok(recursor) => return Ok(recursor),
         Err(error) => error,
     };
@@ -32,18 +30,18 @@ fn recursor(text: &str, look_up: LookUp) -> Result<dns::Recursor, String> {
         return Err(error.to_string());
     };
     let found = look_up(host, port).map_err(|e| format!("its address cannot be found: {e}"))?;
-    found.first().copied().map(dns::Recursor::from).ok_or_else(|| "it has no address".to_owned())
+    found.first().copied().map(causeway_dns::Recursor::from).ok_or_else(|| "it has no address".to_owned())
 }
 
 /// Reads the settings of DNS for a start or a reload, on a blocking thread, since names of recursors are resolved.
-pub async fn resolved(plan: &Plan) -> Result<dns::Config, ConfigError> {
+pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> {
     let plan = plan.clone();
     let read = tokio::task::spawn_blocking(move || config(&plan, look_up)).await;
     read.unwrap_or_else(|e| Err(ConfigError::new("configuration", e.to_string())))
 }
 
 /// Reads the settings of DNS. `look_up` resolves the names of recursors.
-pub fn config(plan: &Plan, look_up: LookUp) -> Result<dns::Config, ConfigError> {
+pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, ConfigError> {
     let s = &plan.settings;
     let seconds = |def: &'static crate::options::Def| -> Result<u32, ConfigError> {
         Ok(u32::try_from(s.bounded(def, 0..=i64::from(i32::MAX))?).unwrap_or(0))
@@ -64,8 +62,8 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<dns::Config, ConfigError> 
         }
     }
     let strategy = match s.text(&t::DNS_RECURSOR_STRATEGY).as_str() {
-        "sequential" => dns::RecursorStrategy::Sequential,
-        "random" => dns::RecursorStrategy::Random,
+        "sequential" => causeway_dns::RecursorStrategy::Sequential,
+        "random" => causeway_dns::RecursorStrategy::Random,
         other => {
             return Err(s.error(&t::DNS_RECURSOR_STRATEGY, format!("is {other:?}; it must be sequential or random")));
         }
@@ -78,15 +76,15 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<dns::Config, ConfigError> 
     };
     let trusted = match s.is_set(&t::DNS_UDP_TRUSTED) {
         true => s.networks(&t::DNS_UDP_TRUSTED)?,
-        false => dns::response_limit::Limits::default().trusted,
+        false => causeway_dns::response_limit::Limits::default().trusted,
     };
     let whole = |def: &'static crate::options::Def, range| -> Result<u32, ConfigError> {
         Ok(u32::try_from(s.bounded(def, range)?).unwrap_or(u32::MAX))
     };
     let encrypted = plan.encrypted_dns.clone();
     let allow_from = s.networks(&t::DNS_ENCRYPTED_ALLOW_FROM)?;
-    let max_size = whole(&t::DNS_UDP_MAX_SIZE, 512..=i64::from(dns::message::reply::MAX_UDP))?;
-    Ok(dns::Config {
+    let max_size = whole(&t::DNS_UDP_MAX_SIZE, 512..=i64::from(causeway_dns::message::reply::MAX_UDP))?;
+    Ok(causeway_dns::Config {
         datacenter: plan.datacenter.clone(),
         domain: plan.domain.clone(),
         alt_domain: plan.alt_domain.clone().unwrap_or_default(),
@@ -98,12 +96,12 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<dns::Config, ConfigError> 
         udp_answer_limit: size(&t::DNS_UDP_ANSWER_LIMIT)?,
         a_record_limit: size(&t::DNS_A_RECORD_LIMIT)?,
         enable_truncate: s.on(&t::DNS_ENABLE_TRUNCATE),
-        patience: dns::Config::default().patience,
+        patience: causeway_dns::Config::default().patience,
         recursors,
         recursor_ca_file: s.some_text(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
         recursor_timeout: s.duration(&t::DNS_RECURSOR_TIMEOUT),
         recursor_strategy: strategy,
-        soa: dns::Soa {
+        soa: causeway_dns::Soa {
             refresh: seconds(&t::DNS_SOA_REFRESH)?,
             retry: seconds(&t::DNS_SOA_RETRY)?,
             expire: seconds(&t::DNS_SOA_EXPIRE)?,
@@ -114,18 +112,18 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<dns::Config, ConfigError> 
         allow_stale: s.on(&t::DNS_ALLOW_STALE),
         max_stale: s.duration(&t::DNS_MAX_STALE),
         translate_wan_addrs: s.on(&t::TRANSLATE_WAN_ADDRS),
-        tcp: dns::config::TcpLimits {
+        tcp: causeway_dns::config::TcpLimits {
             connections: count(&t::DNS_TCP_MAX_CONNECTIONS)?,
             per_client: count(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT)?,
             idle: s.duration(&t::DNS_TCP_IDLE_TIMEOUT).max(Duration::from_secs(1)),
         },
-        udp: dns::response_limit::Limits {
+        udp: causeway_dns::response_limit::Limits {
             max_size: u16::try_from(max_size).unwrap_or(u16::MAX),
             amplification: whole(&t::DNS_UDP_AMPLIFICATION_LIMIT, 0..=100_000)?,
             rate: whole(&t::DNS_UDP_RATE_LIMIT, 0..=100_000_000)?,
             trusted,
         },
-        encrypted: encrypted.map_or_else(Default::default, |on| dns::Encrypted {
+        encrypted: encrypted.map_or_else(Default::default, |on| causeway_dns::Encrypted {
             tls: on.tls,
             https: on.https,
             quic: on.quic,
@@ -154,7 +152,11 @@ mod tests {
             ("resolver.example", "192.0.2.1:53"),
             ("resolver.example:8600", "192.0.2.1:8600"),
         ] {
-            assert_eq!(recursor(text, known), Ok(dns::Recursor::from(wanted.parse::<SocketAddr>().unwrap())), "{text}");
+            assert_eq!(
+                recursor(text, known),
+                Ok(causeway_dns::Recursor::from(wanted.parse::<SocketAddr>().unwrap())),
+                "{text}"
+            );
         }
         assert_eq!(recursor("nowhere.example", known), Err("its address cannot be found: no such host".to_owned()));
         for text in ["resolver.example:dns", "http://a", "a b"] {

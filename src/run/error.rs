@@ -28,7 +28,7 @@ pub(super) enum StartError {
     #[error(transparent)]
     Checks(#[from] causeway_agent::checks::StartError),
     #[error(transparent)]
-    Dns(#[from] causeway_agent::dns::StartError),
+    Dns(#[from] causeway_dns::StartError),
     #[error(transparent)]
     Gateway(#[from] causeway_gateway::StartError),
     #[error("{what}: {source}")]

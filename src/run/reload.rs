@@ -63,7 +63,7 @@ impl Reloader {
         // Not reloadable, as in Consul: HTTP and DNS must agree.
         let translate_wan_addrs = shared.plan.settings.on(&t::TRANSLATE_WAN_ADDRS);
         let dns = dns::resolved(&plan).await.map_err(text)?;
-        let dns = causeway_agent::dns::Config { translate_wan_addrs, ..dns };
+        let dns = causeway_dns::Config { translate_wan_addrs, ..dns };
         let filter = crate::log::filter(&plan.settings).map_err(text)?;
         let naming = telemetry::naming(&plan).map_err(text)?;
         let wanted = LimitSettings::of(&plan).map_err(text)?;

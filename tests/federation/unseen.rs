@@ -24,7 +24,7 @@
 const UNSEEN: &[(&str, &str)] = &[
     ("certs/", "certificates and TLS"),
     ("client-agent/src/acl/", "rules: tokens here open all or nothing, and agents do not resolve them"),
-    ("client-agent/src/dns/", "DNS: agents are asked for their views"),
+    ("client-agent/dns/src/", "DNS: agents are asked for their views"),
     ("client-agent/gossip/src/runtime.rs", "connections of gossip"),
     ("client-agent/gossip/src/envelope.rs", "encrypted gossip"),
     ("client-agent/gossip/src/event.rs", "user events, which the simulation of gossip has"),

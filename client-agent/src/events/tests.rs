@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
+use super::fake::{Echo, agent};
 use super::ring::{KEPT, index};
 use super::*;
 
@@ -88,43 +89,6 @@ fn bad_filters_are_named() {
         assert_eq!(filters(node, service, tag).unwrap_err().to_string(), wanted);
     }
     assert!(filters("(a{1000}){1000}", "", "").is_err(), "one that would fill memory");
-}
-
-/// Replaces gossip: every fired event is received.
-#[derive(Debug)]
-pub(crate) struct Echo {
-    pub(crate) heard: broadcast::Sender<Arc<Event>>,
-    pub(crate) fired: Mutex<Vec<Event>>,
-}
-
-impl Echo {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { heard: broadcast::Sender::new(16), fired: Mutex::default() })
-    }
-}
-
-impl EventBroadcaster for Echo {
-    fn fire(&self, event: Event) -> BoxFuture<'_, Result<(), FireError>> {
-        Box::pin(async move {
-            if event.payload.len() > 400 {
-                return Err(FireError::TooLarge);
-            }
-            let ltime = {
-                let mut fired = self.fired.lock().unwrap();
-                fired.push(event.clone());
-                fired.len() as u64
-            };
-            let _ = self.heard.send(Arc::new(Event { ltime, ..event }));
-            Ok(())
-        })
-    }
-}
-
-/// An agent on node `s1` with one service.
-pub(crate) fn agent(echo: &Arc<Echo>) -> Events {
-    let tags = vec!["v1".to_owned()];
-    let meant: receiver::Services = Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
-    Events::start_with(echo.clone(), echo.heard.subscribe(), meant, CancellationToken::new())
 }
 
 async fn names(events: &Events, count: usize) -> Vec<String> {

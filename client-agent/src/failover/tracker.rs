@@ -546,14 +546,14 @@ impl Failover {
     }
 
     /// Applies new definitions.
-    #[cfg(test)]
-    pub(crate) fn define(&self, entries: &[Entry]) {
+    #[cfg(any(test, fuzzing, feature = "testing"))]
+    pub fn define(&self, entries: &[Entry]) {
         self.0.define(entries, None);
     }
 
     /// Applies the datacenters known to the gateways.
-    #[cfg(test)]
-    pub(crate) fn learn_sites(&self, list: Vec<Site>) {
+    #[cfg(any(test, fuzzing, feature = "testing"))]
+    pub fn learn_sites(&self, list: Vec<Site>) {
         self.0.learn_sites(list);
     }
 }

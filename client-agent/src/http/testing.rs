@@ -713,7 +713,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         registry: registry.clone(),
         members: Arc::new(FakeMembers::new(false)),
         views: Some(Arc::new(FakeViews)),
-        events: crate::events::tests::agent(&crate::events::tests::Echo::new()),
+        events: crate::events::fake::agent(&crate::events::fake::Echo::new()),
         failover: None,
         reach: None,
         federation: None,

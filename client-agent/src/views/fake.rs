@@ -1,6 +1,5 @@
 //! A catalog in memory that serves views, for tests.
 #![allow(clippy::disallowed_methods, reason = "a test's clock and tasks")]
-#![cfg_attr(fuzzing, allow(dead_code, reason = "the doors of fuzz/ use a part of it"))]
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -22,29 +21,29 @@ use causeway_proto::view::{
 use tonic::{Request, Response, Status};
 
 #[derive(Default)]
-pub(crate) struct World {
+pub struct World {
     /// By datacenter, then node and service id.
-    pub(crate) instances: BTreeMap<String, BTreeMap<(String, String), ServiceHealth>>,
-    pub(crate) refuse: BTreeMap<String, Reason>,
+    pub instances: BTreeMap<String, BTreeMap<(String, String), ServiceHealth>>,
+    pub refuse: BTreeMap<String, Reason>,
     /// Age of the content that gateways have of refused datacenters; `None`: they have none.
-    pub(crate) last_known: Option<Duration>,
-    pub(crate) mute: bool,
+    pub last_known: Option<Duration>,
+    pub mute: bool,
     /// The datacenter that does not respond to subscriptions.
-    pub(crate) held: Option<&'static str>,
+    pub held: Option<&'static str>,
     /// Whether refused datacenters were removed from the federation.
-    pub(crate) removed: bool,
+    pub removed: bool,
 }
 
 #[derive(Clone)]
-pub(crate) struct Fake {
-    pub(crate) world: Arc<Mutex<World>>,
-    pub(crate) version: Arc<tokio::sync::watch::Sender<u64>>,
+pub struct Fake {
+    pub world: Arc<Mutex<World>>,
+    pub version: Arc<tokio::sync::watch::Sender<u64>>,
     /// Raised to break every stream.
-    pub(crate) breaks: Arc<tokio::sync::watch::Sender<u64>>,
-    pub(crate) streams: Arc<AtomicUsize>,
+    pub breaks: Arc<tokio::sync::watch::Sender<u64>>,
+    pub streams: Arc<AtomicUsize>,
 }
 
-pub(crate) fn instance(node: &str, address: &str, id: &str, name: &str, port: i32) -> ServiceHealth {
+pub fn instance(node: &str, address: &str, id: &str, name: &str, port: i32) -> ServiceHealth {
     ServiceHealth {
         node: Some(Node { name: node.into(), address: address.into(), ..Node::default() }),
         service: Some(Service { id: id.into(), name: name.into(), port, ..Service::default() }),
@@ -52,12 +51,12 @@ pub(crate) fn instance(node: &str, address: &str, id: &str, name: &str, port: i3
     }
 }
 
-pub(crate) fn check(status: &str) -> Check {
+pub fn check(status: &str) -> Check {
     Check { status: status.into(), ..Check::default() }
 }
 
 impl Fake {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             world: Arc::default(),
             version: Arc::new(tokio::sync::watch::Sender::new(1)),
@@ -66,23 +65,23 @@ impl Fake {
         }
     }
 
-    pub(crate) fn door(&self) -> Door {
+    pub fn door(&self) -> Door {
         let services = Services::default().with(ViewsServer::new(self.clone()));
         Door::new(services.with(CatalogServer::new(self.clone())))
     }
 
-    pub(crate) fn put(&self, dc: &str, instance: ServiceHealth) {
+    pub fn put(&self, dc: &str, instance: ServiceHealth) {
         let key = (instance.node.as_ref().unwrap().name.clone(), instance.service.as_ref().unwrap().id.clone());
         self.world.lock().unwrap().instances.entry(dc.into()).or_default().insert(key, instance);
         self.version.send_modify(|v| *v += 1);
     }
 
-    pub(crate) fn remove(&self, dc: &str, node: &str, id: &str) {
+    pub fn remove(&self, dc: &str, node: &str, id: &str) {
         self.world.lock().unwrap().instances.get_mut(dc).unwrap().remove(&(node.to_owned(), id.to_owned()));
         self.version.send_modify(|v| *v += 1);
     }
 
-    pub(crate) fn refuse(&self, dc: &str, reason: Option<Reason>) {
+    pub fn refuse(&self, dc: &str, reason: Option<Reason>) {
         let mut world = self.world.lock().unwrap();
         match reason {
             Some(reason) => world.refuse.insert(dc.into(), reason),
@@ -93,7 +92,7 @@ impl Fake {
     }
 
     /// Lets this datacenter not respond to subscriptions, and all others respond.
-    pub(crate) fn hold(&self, dc: Option<&'static str>) {
+    pub fn hold(&self, dc: Option<&'static str>) {
         self.world.lock().unwrap().held = dc;
         self.breaks.send_modify(|b| *b += 1);
     }

@@ -1,0 +1,60 @@
+#![allow(clippy::disallowed_methods, reason = "a test's clock")]
+//! Tests that answers follow failover.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_agent::failover::fake::{entry, plain, stage};
+use hickory_proto::rr::{Name, RData, RecordType};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+use crate::lookup::answer::{QueryContext, Setup};
+use crate::lookup::resolve;
+use crate::{Config, PATIENCE};
+
+#[tokio::test]
+async fn dns_says_which_site() {
+    let s = stage();
+    s.failover.define(&[entry("web", &[], true, "0s")]);
+    let setup = Setup::new(Config { datacenter: "dc1".into(), ..Config::default() }).unwrap();
+    let ask = |name: &str, qtype| QueryContext {
+        owner: Name::from_ascii(name).unwrap(),
+        qtype,
+        udp: None,
+        edns: false,
+        unix: 0,
+        local: false,
+        from: None,
+        dnssec: Default::default(),
+    };
+    let answer = async |name: &str, qtype| {
+        let ask = ask(name, qtype);
+        resolve::resolve(&setup, &s.views, Some(&s.failover), &ask, false, Instant::now() + PATIENCE, Instant::now)
+            .await
+    };
+    let txt = |reply: &crate::message::reply::Reply| match reply.answers.first().map(|r| &r.data) {
+        Some(RData::TXT(txt)) => txt.to_string(),
+        other => format!("{other:?}"),
+    };
+    assert_eq!(txt(&answer("web.service.consul.", RecordType::TXT).await), "datacenter=dc1");
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc3").await;
+    assert_eq!(txt(&answer("web.service.consul.", RecordType::TXT).await), "datacenter=dc3");
+    let srv = answer("_web._tcp.service.consul.", RecordType::SRV).await;
+    let targets: Vec<_> = srv.answers.iter().map(|r| r.data.to_string()).collect();
+    assert_eq!(targets, ["1 1 83 n1.node.dc3.consul."]);
+    // A lookup that names a datacenter gets that one.
+    assert!(answer("web.service.dc1.consul.", RecordType::A).await.answers.is_empty());
+    assert_eq!(txt(&answer("web.service.any.consul.", RecordType::TXT).await), "datacenter=dc3");
+    // Answered from memory, only while the choice is valid.
+    let mut rng = SmallRng::seed_from_u64(1);
+    let a = ask("web.service.consul.", RecordType::A);
+    let ready = resolve::cached(&setup, &s.views, Some(&s.failover), &a, Instant::now(), Some(0), &mut rng).unwrap();
+    let source = ready.source.unwrap();
+    assert!(source.is_current());
+    s.set("dc1", 81, "passing");
+    s.until(plain("web"), "own").await;
+    assert!(!source.is_current(), "although the view that it was made from is the same");
+    let _ = Arc::strong_count(&source.view_version);
+}

@@ -1,0 +1,38 @@
+//! The agent's DNS interface: names of services and nodes, answered from views.
+//!
+//! ```text
+//! driver           binds the listeners and owns their tasks
+//! encrypted/       DNS over TLS, HTTPS and QUIC
+//! server/          workers of UDP with their cache of responses; connections
+//! lookup/          from a question to records, or to an upstream resolver    never names a listener
+//! config/          what `dns_config` says
+//! response_limit/  response rate limiting and cookies                        never sees a view
+//! message/         the bytes of messages                                     never sees configuration
+//! ```
+
+pub mod config;
+mod encrypted;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzz;
+mod listeners;
+pub mod lookup;
+pub mod message;
+mod reference;
+pub mod response_limit;
+pub mod server;
+
+#[cfg(test)]
+mod failover_tests;
+#[cfg(test)]
+mod golden_tests;
+#[cfg(test)]
+mod tests;
+
+pub use self::config::{Config, Encrypted, Recursor, RecursorStrategy, Soa};
+pub use self::listeners::{ConfigError, Dns, Sources, StartError};
+pub use self::reference::page as reference;
+
+/// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
+#[cfg(test)]
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);

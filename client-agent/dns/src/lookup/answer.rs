@@ -1,0 +1,625 @@
+//! Builds the records of a response from views. Chance and time are arguments.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use causeway_agent::sync::VERSION_META;
+use causeway_agent::tunnel::host::Kind;
+use causeway_agent::tunnel::{Addressing, Reach, UnknownTarget};
+use causeway_agent::views::{NodeView, ServiceView, ViewError};
+use causeway_api::service_ports;
+use causeway_api::wan_address::{node_address, service_address};
+use causeway_proto::catalog::{Node, Service, ServiceHealth};
+use causeway_proto::name::is_dns;
+use causeway_proto::query::ExecuteReply;
+use causeway_util::duration;
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use rand::RngExt;
+use rand::seq::SliceRandom;
+
+use super::question::{Zones, address_label};
+use super::recursor::{Connections, Dnssec};
+use crate::config::Config;
+use crate::message::reply::{Reply, Style, ede};
+
+/// Maximum number of addresses in a response, before it is truncated to the message size.
+const MAX_ADDRESSES: usize = 4096;
+/// Maximum number of SRV records in a response, before it is truncated to the message size.
+const MAX_SRV: usize = 1024;
+
+/// Configuration and values derived from it.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    /// The configuration.
+    pub config: Config,
+    /// Zones that this agent is authoritative for.
+    pub zones: Zones,
+    /// The primary domain.
+    pub domain: Name,
+    /// Connections to encrypted upstream resolvers.
+    pub connections: Arc<Connections>,
+    /// Connections to services of other datacenters; `None`: off.
+    pub reach: Option<Reach>,
+    ns: Name,
+    hostmaster: Name,
+}
+
+/// A configured domain that is not a DNS name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("domain {0:?} is not a DNS name: use letters, digits and - in labels of at most 63 bytes")]
+pub struct DomainError(pub String);
+
+impl Setup {
+    /// Validates a configuration.
+    pub fn new(mut config: Config) -> Result<Self, DomainError> {
+        config.datacenter = config.datacenter.to_lowercase();
+        let plain = config.domain.trim_end_matches('.').to_lowercase();
+        let bad = || DomainError(config.domain.clone());
+        if !is_dns(&plain) {
+            return Err(bad());
+        }
+        if !config.alt_domain.is_empty() && !is_dns(config.alt_domain.trim_end_matches('.')) {
+            return Err(DomainError(config.alt_domain.clone()));
+        }
+        let name = |s: String| Name::from_ascii(s).map_err(|_| bad());
+        Ok(Self {
+            zones: Zones::new(&[&config.domain, &config.alt_domain]),
+            domain: name(format!("{plain}."))?,
+            connections: Arc::default(),
+            reach: None,
+            ns: name(format!("ns.{plain}."))?,
+            hostmaster: name(format!("hostmaster.{plain}."))?,
+            config,
+        })
+    }
+
+    /// Options for encoding responses.
+    pub fn style(&self) -> Style {
+        Style {
+            compress: !self.config.disable_compression,
+            truncate: self.config.enable_truncate,
+            recursion_available: !self.config.recursors.is_empty(),
+        }
+    }
+
+    /// Start of the zone that contains this name.
+    fn apex(&self, name: &Name) -> Name {
+        self.zones.apex(name).unwrap_or_else(|| self.domain.clone())
+    }
+
+    fn soa(&self, ask: &QueryContext) -> Record {
+        let soa = &self.config.soa;
+        let number = |n: u32| i32::try_from(n).unwrap_or(i32::MAX);
+        let serial = u32::try_from(ask.unix & u64::from(u32::MAX)).unwrap_or(0);
+        let data = SOA::new(
+            self.ns.clone(),
+            self.hostmaster.clone(),
+            serial,
+            number(soa.refresh),
+            number(soa.retry),
+            number(soa.expire),
+            soa.min_ttl,
+        );
+        Record::from_rdata(self.apex(&ask.owner), soa.min_ttl, RData::SOA(data))
+    }
+
+    /// Virtual address of a service or node of another datacenter, if there is one. Only for clients on this machine.
+    fn virtual_address(&self, ask: &QueryContext, dc: &str, kind: Kind, name: &str) -> Option<Ipv4Addr> {
+        let reach = self.reach.as_ref().filter(|_| ask.local && dc != self.config.datacenter)?;
+        match reach.look(dc, kind, name)? {
+            Addressing::Virtual(address) => Some(address),
+            Addressing::Direct => None,
+        }
+    }
+
+    /// Whether addresses of this datacenter are replaced by their `wan` ones.
+    fn translates(&self, dc: &str) -> bool {
+        self.config.translate_wan_addrs && !dc.eq_ignore_ascii_case(&self.config.datacenter)
+    }
+
+    fn below(&self, prefix: &str) -> Option<Name> {
+        Name::from_ascii(prefix).ok()?.append_domain(&self.domain).ok()
+    }
+
+    fn node_name(&self, node: &str, dc: &str) -> Option<Name> {
+        if is_dns(node) { self.below(&format!("{node}.node.{dc}")) } else { None }
+    }
+
+    fn addr_name(&self, ip: IpAddr, dc: &str) -> Option<Name> {
+        self.below(&format!("{}.addr.{dc}", address_label(ip)))
+    }
+}
+
+/// Name, type, transport and client of a query.
+#[derive(Debug, Clone)]
+pub struct QueryContext {
+    /// Name in the question, with the client's case.
+    pub owner: Name,
+    /// Type of the question.
+    pub qtype: RecordType,
+    /// For UDP, the maximum size of the response; `None`: any other transport.
+    pub udp: Option<usize>,
+    /// Whether the client supports EDNS.
+    pub edns: bool,
+    /// Unix time in seconds, which is the serial number of the SOA record.
+    pub unix: u64,
+    /// Whether the client runs on this machine.
+    pub local: bool,
+    /// Client address: the EDNS subnet, else the source of the query; `None`: not determined yet.
+    pub from: Option<IpAddr>,
+    /// DNSSEC flags for upstream resolvers.
+    pub dnssec: Dnssec,
+}
+
+impl QueryContext {
+    /// Maximum number of answers. Further ones count as left out.
+    fn most(&self, config: &Config, most: usize) -> usize {
+        match self.udp {
+            None => most,
+            // Also for clients that request the minimum size with EDNS.
+            Some(size) if size <= 512 => config.udp_answer_limit.clamp(1, 8),
+            Some(size) => most.min(size / 12 + 1),
+        }
+    }
+}
+
+/// The name does not exist (NXDOMAIN).
+pub fn missing(setup: &Setup, ask: &QueryContext) -> Reply {
+    let mut reply = Reply::empty(ResponseCode::NXDomain);
+    reply.authorities.push(setup.soa(ask));
+    reply
+}
+
+/// The name exists without records of this type (NODATA).
+pub fn no_data(setup: &Setup, ask: &QueryContext) -> Reply {
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    reply.authorities.push(setup.soa(ask));
+    reply
+}
+
+/// The data is not available.
+pub fn failed(setup: &Setup, ask: &QueryContext, error: &ViewError) -> Reply {
+    match error {
+        ViewError::NoPath(_) => missing(setup, ask),
+        ViewError::Denied => Reply { ede: Some(ede::PROHIBITED), ..missing(setup, ask) },
+        ViewError::TooOld { .. } => {
+            Reply { ede: Some(ede::NETWORK_ERROR), ede_text: error.to_string(), ..Reply::empty(ResponseCode::ServFail) }
+        }
+        ViewError::Unreachable(_) | ViewError::Deadline | ViewError::Stopped | ViewError::Other { .. } => {
+            Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) }
+        }
+    }
+}
+
+/// The name belongs to another zone, and there are no upstream resolvers.
+pub fn refused() -> Reply {
+    Reply { authoritative: false, ..Reply::empty(ResponseCode::Refused) }
+}
+
+/// The address in an `.addr.` name. As in Consul 1.8, the record is returned for any type.
+pub fn addr(setup: &Setup, ask: &QueryContext, ip: Option<IpAddr>) -> Reply {
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    reply.answers.extend(ip.map(|ip| Record::from_rdata(ask.owner.clone(), setup.config.node_ttl(), of_ip(ip))));
+    reply
+}
+
+/// Names with an address; NXDOMAIN if there are none.
+pub fn ptr(setup: &Setup, ask: &QueryContext, nodes: &[(String, String)], services: &[(String, String)]) -> Reply {
+    let names = nodes.iter().filter_map(|(node, dc)| setup.node_name(node, dc));
+    let names = names.chain(services.iter().filter_map(|(s, dc)| setup.below(&format!("{s}.service.{dc}"))));
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    reply.answers = names.map(|n| Record::from_rdata(ask.owner.clone(), 0, RData::PTR(PTR(n)))).collect();
+    if reply.answers.is_empty() { missing(setup, ask) } else { reply }
+}
+
+/// The zone's SOA record, with its name servers in the authority section.
+pub fn soa(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+    let mut reply = ns(setup, ask, servers, dc, rng);
+    reply.authorities = std::mem::replace(&mut reply.answers, vec![setup.soa(ask)]);
+    for (of, _) in &mut reply.glue {
+        *of = 0;
+    }
+    reply
+}
+
+/// The zone's name servers: up to three servers of the datacenter.
+pub fn ns(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+    let ttl = setup.config.node_ttl();
+    let domain = setup.zones.domain(&ask.owner).unwrap_or_else(|| setup.domain.clone());
+    let mut up: Vec<_> = servers.instances.iter().filter(|i| status(i) != Status::Critical).collect();
+    up.shuffle(rng);
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    for node in up.iter().filter_map(|i| i.node.as_ref()) {
+        let Some(target) = setup.node_name(&node.name.to_lowercase(), dc) else { continue };
+        if reply.answers.len() == 3 {
+            break;
+        }
+        if let Addr::Ip(ip) = parse_address(node_address(node, setup.translates(dc))) {
+            reply.glue.push((reply.answers.len(), Record::from_rdata(target.clone(), ttl, of_ip(ip))));
+        }
+        reply.answers.push(Record::from_rdata(domain.clone(), ttl, RData::NS(NS(target))));
+    }
+    reply
+}
+
+/// Records of a node.
+pub fn node(setup: &Setup, ask: &QueryContext, dc: &str, view: &NodeView) -> Reply {
+    let Some(node) = &view.node else { return missing(setup, ask) };
+    let ttl = setup.config.node_ttl();
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    if ask.qtype == RecordType::SRV {
+        return reply;
+    }
+    let wanted = |t: RecordType| ask.qtype == t || ask.qtype == RecordType::ANY;
+    let found = match setup.virtual_address(ask, dc, Kind::Node, &node.name.to_lowercase()) {
+        Some(address) => Addr::Ip(address.into()),
+        None => parse_address(node_address(node, setup.translates(dc))),
+    };
+    match found {
+        Addr::Ip(ip) if wanted(kind(ip)) => {
+            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, of_ip(ip)));
+        }
+        Addr::Host(host) if [RecordType::A, RecordType::AAAA, RecordType::CNAME].into_iter().any(wanted) => {
+            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+            reply.follow = (ask.qtype != RecordType::CNAME).then_some(host);
+        }
+        Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
+    }
+    let texts = texts(node, &ask.owner, ttl);
+    if wanted(RecordType::TXT) {
+        reply.answers.extend(texts);
+    } else if setup.config.enable_additional_node_meta_txt {
+        reply.glue.extend(texts.map(|t| (0, t)));
+    }
+    reply
+}
+
+/// The requested service.
+#[derive(Debug, Clone, Copy)]
+pub struct ServiceLookup<'a> {
+    /// Name, in lower case.
+    pub name: &'a str,
+    /// Required tag, in lower case.
+    pub tag: Option<&'a str>,
+    /// Datacenter.
+    pub dc: &'a str,
+    /// Whether TXT queries return the datacenter, because failover chose it.
+    pub tell: bool,
+}
+
+impl ServiceLookup<'_> {
+    /// The port that the tag names, if any.
+    fn named_port(&self, service: &Service) -> Option<i32> {
+        service_ports::of_tag(service, self.tag?)
+    }
+
+    fn port(&self, service: &Service) -> i32 {
+        self.named_port(service).unwrap_or(service.port)
+    }
+}
+
+/// Records of a service. `first`: index of the instance that comes first; `None`: random.
+pub fn service(
+    setup: &Setup,
+    ask: &QueryContext,
+    of: ServiceLookup<'_>,
+    view: &ServiceView,
+    first: Option<usize>,
+    rng: &mut impl RngExt,
+) -> Reply {
+    let config = &setup.config;
+    let mut picked: Vec<(usize, &ServiceHealth, Status)> = view
+        .instances
+        .iter()
+        .filter(|i| of.tag.is_none_or(|tag| has_tag(i, tag)))
+        .map(|i| (&**i, status(i)))
+        .filter(|(_, s)| *s == Status::Passing || (*s == Status::Warning && !config.only_passing))
+        .enumerate()
+        .map(|(n, (i, s))| (n, i, s))
+        .collect();
+    if picked.is_empty() {
+        return if is_above_others(of, view) { no_data(setup, ask) } else { missing(setup, ask) };
+    }
+    if of.tell && ask.qtype == RecordType::TXT {
+        let mut reply = Reply::empty(ResponseCode::NoError);
+        // Fails for texts over 255 bytes. Names of datacenters are shorter.
+        let text = TXT::try_from(format!("datacenter={}", of.dc)).ok();
+        let record = |text| Record::from_rdata(ask.owner.clone(), config.ttl_of(of.name), RData::TXT(text));
+        reply.answers.extend(text.map(record));
+        return reply;
+    }
+    if let Some(address) = setup.virtual_address(ask, of.dc, Kind::Service, of.name) {
+        return at_address(setup, ask, of, address, &picked);
+    }
+    picked.shuffle(rng);
+    if let Some(first) = first.map(|f| f % picked.len())
+        && let Some(at) = picked.iter().position(|(n, ..)| *n == first)
+    {
+        picked.swap(0, at);
+    }
+    if ask.qtype == RecordType::SRV {
+        srv(setup, ask, of, &picked, None)
+    } else {
+        addresses(setup, ask, of, &picked, None)
+    }
+}
+
+/// Records of a service with a virtual address, which serves all instances.
+fn at_address(
+    setup: &Setup,
+    ask: &QueryContext,
+    of: ServiceLookup<'_>,
+    address: Ipv4Addr,
+    picked: &[(usize, &ServiceHealth, Status)],
+) -> Reply {
+    let ttl = setup.config.ttl_of(of.name);
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    let record = RData::A(A(address));
+    match ask.qtype {
+        RecordType::A | RecordType::ANY => {
+            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, record));
+        }
+        RecordType::SRV => {
+            let Some(target) = setup.addr_name(address.into(), of.dc) else { return no_data(setup, ask) };
+            let ports = picked.iter().filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
+            for port in ports.filter(|port| *port > 0).collect::<BTreeSet<u16>>() {
+                let data = RData::SRV(SRV::new(1, 1, port, target.clone()));
+                reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, data));
+            }
+            reply.glue.push((0, Record::from_rdata(target, ttl, record)));
+        }
+        _ => return no_data(setup, ask),
+    }
+    reply
+}
+
+/// Records of a `.virtual.` name. `None`: the service cannot be connected to. If the datacenter does not tell, the response is SERVFAIL,
+/// since clients would cache NXDOMAIN.
+pub fn at_virtual_name(
+    setup: &Setup,
+    ask: &QueryContext,
+    service: &str,
+    address: Result<Option<Ipv4Addr>, UnknownTarget>,
+) -> Reply {
+    let address = match address {
+        Ok(Some(address)) => address,
+        Ok(None) => return missing(setup, ask),
+        Err(UnknownTarget) => {
+            return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
+        }
+    };
+    if !matches!(ask.qtype, RecordType::A | RecordType::ANY) {
+        return no_data(setup, ask);
+    }
+    let record = Record::from_rdata(ask.owner.clone(), setup.config.ttl_of(service), RData::A(A(address)));
+    Reply { answers: vec![record], ..Reply::empty(ResponseCode::NoError) }
+}
+
+/// Whether other names exist below this one although the service or tag does not: `_tcp.service` is above the names of RFC 2782, and
+/// `ary.web.service` above those of the tag `prim.ary`.
+fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
+    let Some(tag) = of.tag else { return of.name.starts_with('_') };
+    let ends_so = |full: &String| full.to_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
+    view.instances.iter().filter_map(|i| i.service.as_ref()).any(|service| service.tags.iter().any(ends_so))
+}
+
+/// Result of a prepared query: all instances in its order, with its TTL. If it is empty because a datacenter was unreachable, that does not
+/// prove that the name does not exist.
+pub fn prepared(setup: &Setup, ask: &QueryContext, found: &ExecuteReply) -> Reply {
+    if found.instances.is_empty() {
+        if found.unreachable {
+            return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
+        }
+        return missing(setup, ask);
+    }
+    let picked: Vec<_> = found.instances.iter().enumerate().map(|(n, i)| (n, i, status(i))).collect();
+    let name = found.service.to_lowercase();
+    let of = ServiceLookup { name: &name, tag: None, dc: &found.datacenter, tell: false };
+    let ttl = duration::parse(&found.dns_ttl).ok().map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
+    let ttl = ttl.filter(|_| !found.dns_ttl.is_empty());
+    if ask.qtype == RecordType::SRV {
+        srv(setup, ask, of, &picked, ttl)
+    } else {
+        addresses(setup, ask, of, &picked, ttl)
+    }
+}
+
+/// `ttl`: from a prepared query; `None`: as configured for the service.
+fn addresses(
+    setup: &Setup,
+    ask: &QueryContext,
+    of: ServiceLookup<'_>,
+    picked: &[(usize, &ServiceHealth, Status)],
+    ttl: Option<u32>,
+) -> Reply {
+    let config = &setup.config;
+    let ttl = ttl.unwrap_or_else(|| config.ttl_of(of.name));
+    let any = ask.qtype == RecordType::ANY;
+    let mut most = ask.most(config, MAX_ADDRESSES);
+    let limited = config.a_record_limit > 0 && config.a_record_limit <= most;
+    if limited {
+        most = config.a_record_limit;
+    }
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    let translate = setup.translates(of.dc);
+    let mut seen = HashSet::new();
+    let mut host = None;
+    for (_, instance, _) in picked {
+        let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
+        let (own, _) = service_address(service, translate);
+        match parse_address(if own.is_empty() { node_address(node, translate) } else { own }) {
+            Addr::Ip(ip) if (any || kind(ip) == ask.qtype) && seen.insert(ip) => {
+                if reply.answers.len() == most {
+                    reply.cut = !limited;
+                    break;
+                }
+                reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, of_ip(ip)));
+            }
+            Addr::Host(name) if host.is_none() => host = Some(name),
+            Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
+        }
+    }
+    let addresses = [RecordType::A, RecordType::AAAA, RecordType::ANY, RecordType::CNAME];
+    if reply.answers.is_empty()
+        && addresses.contains(&ask.qtype)
+        && let Some(host) = host
+    {
+        reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+        reply.follow = (ask.qtype != RecordType::CNAME).then_some(host);
+    }
+    if reply.answers.is_empty() { no_data(setup, ask) } else { reply }
+}
+
+fn srv(
+    setup: &Setup,
+    ask: &QueryContext,
+    of: ServiceLookup<'_>,
+    picked: &[(usize, &ServiceHealth, Status)],
+    ttl: Option<u32>,
+) -> Reply {
+    let config = &setup.config;
+    let (ttl, node_ttl) = ttl.map_or_else(|| (config.ttl_of(of.name), config.node_ttl()), |ttl| (ttl, ttl));
+    let most = ask.most(config, MAX_SRV);
+    let mut reply = Reply::empty(ResponseCode::NoError);
+    let translate = setup.translates(of.dc);
+    let mut seen = HashSet::new();
+    let mut glued = HashSet::new();
+    for (_, instance, status) in picked {
+        let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
+        if !seen.insert((&node.name, &service.address, of.port(service))) {
+            continue;
+        }
+        let (own, port) = service_address(service, translate);
+        let port = of.named_port(service).unwrap_or(port);
+        let (target, glue) = if own.is_empty() {
+            match parse_address(node_address(node, translate)) {
+                // A node whose name is not a DNS name has a name made from its address.
+                Addr::Ip(ip) => (setup.node_name(&node.name, of.dc).or_else(|| setup.addr_name(ip, of.dc)), Some(ip)),
+                Addr::Host(host) => (Some(host), None),
+                Addr::Nowhere => (None, None),
+            }
+        } else {
+            match parse_address(own) {
+                Addr::Ip(ip) => (setup.addr_name(ip, of.dc), Some(ip)),
+                Addr::Host(host) => (Some(host), None),
+                Addr::Nowhere => (None, None),
+            }
+        };
+        let Some(target) = target else { continue };
+        if reply.answers.len() == most {
+            reply.cut = true;
+            break;
+        }
+        let at = reply.answers.len();
+        let port = u16::try_from(port).unwrap_or(0);
+        let data = SRV::new(1, weight(service.weights.as_ref(), *status), port, target.clone());
+        reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::SRV(data)));
+        if let Some(ip) = glue
+            && glued.insert(target.clone())
+        {
+            reply.glue.push((at, Record::from_rdata(target, node_ttl, of_ip(ip))));
+        }
+        if config.enable_additional_node_meta_txt
+            && !node.meta.is_empty()
+            && let Some(name) = setup.node_name(&node.name, of.dc)
+            && glued.insert(Name::from_ascii("txt").ok().and_then(|t| t.append_domain(&name).ok()).unwrap_or_default())
+        {
+            reply.glue.extend(texts(node, &name, node_ttl).map(|t| (at, t)));
+        }
+    }
+    if reply.answers.is_empty() { no_data(setup, ask) } else { reply }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Status {
+    Passing,
+    Warning,
+    Critical,
+}
+
+fn status(instance: &ServiceHealth) -> Status {
+    let worst = instance.checks.iter().map(|c| match c.status.as_str() {
+        "passing" => Status::Passing,
+        "warning" => Status::Warning,
+        _ => Status::Critical,
+    });
+    worst.max().unwrap_or(Status::Passing)
+}
+
+fn has_tag(instance: &ServiceHealth, tag: &str) -> bool {
+    instance.service.as_ref().is_some_and(|service| service_ports::answers_to(service, tag))
+}
+
+fn weight(weights: Option<&causeway_proto::catalog::Weights>, status: Status) -> u16 {
+    let weight = match (weights, status) {
+        (None, _) => 1,
+        (Some(w), Status::Warning) => w.warning,
+        (Some(w), _) => w.passing,
+    };
+    u16::try_from(weight.clamp(0, i32::from(u16::MAX))).unwrap_or(1)
+}
+
+enum Addr {
+    Ip(IpAddr),
+    Host(Name),
+    Nowhere,
+}
+
+fn parse_address(address: &str) -> Addr {
+    if let Ok(ip) = address.parse::<IpAddr>() {
+        return Addr::Ip(ip);
+    }
+    let plain = address.trim_end_matches('.');
+    if !is_dns(plain) {
+        return Addr::Nowhere;
+    }
+    match Name::from_ascii(plain) {
+        Ok(mut name) => {
+            name.set_fqdn(true);
+            Addr::Host(name)
+        }
+        Err(_) => Addr::Nowhere,
+    }
+}
+
+fn kind(ip: IpAddr) -> RecordType {
+    if ip.is_ipv4() { RecordType::A } else { RecordType::AAAA }
+}
+
+fn of_ip(ip: IpAddr) -> RData {
+    match ip {
+        IpAddr::V4(ip) => RData::A(A(ip)),
+        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
+    }
+}
+
+/// A node's metadata as TXT records. The version is left out: it takes space in every response and helps no client.
+fn texts<'a>(node: &'a Node, owner: &'a Name, ttl: u32) -> impl Iterator<Item = Record> + 'a {
+    node.meta.iter().filter(|(key, _)| *key != VERSION_META).filter_map(move |(key, value)| {
+        let text = if key.starts_with("rfc1035-") { value.clone() } else { rfc1464(key, value) };
+        // Maximum length of a string in a TXT record.
+        let parts: Vec<&[u8]> = if text.is_empty() { vec![b""] } else { text.as_bytes().chunks(255).collect() };
+        let text = TXT::try_new(parts.into_iter()).ok()?;
+        Some(Record::from_rdata(owner.clone(), ttl, RData::TXT(text)))
+    })
+}
+
+/// `key=value`, with backquotes before special characters (RFC 1464).
+fn rfc1464(key: &str, value: &str) -> String {
+    let mut text = String::with_capacity(key.len() + value.len() + 1);
+    let inner = key.trim_matches([' ', '\t']);
+    let start = key.find(inner).unwrap_or(0);
+    for (at, c) in key.char_indices() {
+        let outer = at < start || at >= start + inner.len();
+        if c == '`' || c == '=' || (outer && matches!(c, ' ' | '\t')) {
+            text.push('`');
+        }
+        text.push(c);
+    }
+    text.push('=');
+    text.push_str(&value.replace('`', "``"));
+    text
+}

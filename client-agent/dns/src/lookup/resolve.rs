@@ -1,0 +1,464 @@
+//! Resolves a question: from views in memory, or after waiting for them.
+
+use std::time::Instant;
+
+use causeway_agent::failover::{Failover, FailoverQuery, Guard, Selection};
+use causeway_agent::tunnel::Reach;
+use causeway_agent::tunnel::host::{Host, Kind};
+use causeway_agent::views::{LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views};
+use causeway_proto::name::ANY;
+use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, Name, RecordType};
+use rand::RngExt;
+
+use super::answer::{self, QueryContext, ServiceLookup, Setup};
+use super::question::{Question, parse};
+use super::recursor;
+use crate::message::reply::{Reply, ede};
+
+/// Maximum length of CNAME chains in this agent's zones (as in Consul).
+const MAX_LEVELS: usize = 3;
+/// Maximum TTL, in seconds, of a response that may be out of date (RFC 8767, section 4).
+const STALE_TTL: u32 = 30;
+/// The service whose instances are the servers.
+const SERVERS: &str = "consul";
+
+/// The data that a reply was made from. Tells whether the reply is still valid.
+#[derive(Debug)]
+pub struct Source {
+    /// Current version of the view.
+    pub view_version: std::sync::Arc<ViewVersion>,
+    /// Version of the view when the reply was made.
+    pub version: u64,
+    /// Number of instances that can come first.
+    pub orders: usize,
+    /// The choice of datacenter by failover, which may change.
+    pub guard: Option<Guard>,
+    /// Addressing of services in other datacenters, with its version when the reply was made.
+    pub ways: Option<(std::sync::Arc<ViewVersion>, u64)>,
+}
+
+impl Source {
+    /// Whether the reply is still valid.
+    pub fn is_current(&self) -> bool {
+        self.view_version.version() == self.version
+            && self.guard.as_ref().is_none_or(Guard::holds)
+            && self.ways.as_ref().is_none_or(|(ways, version)| ways.version() == *version)
+    }
+
+    /// Whether the view's stream is silent, so that a reply must say how old it is.
+    pub fn is_silent(&self, now: Instant) -> bool {
+        self.view_version.silence(now).is_some()
+    }
+
+    /// Marks the view and the choice of failover as used.
+    pub fn touch(&self, now: Instant) {
+        self.view_version.touch(now);
+        if let Some(guard) = &self.guard {
+            guard.touch(now);
+        }
+    }
+}
+
+/// A reply made from memory.
+#[derive(Debug)]
+pub struct ImmediateReply {
+    /// The reply.
+    pub reply: Reply,
+    /// Set if the reply may be cached until the source changes.
+    pub source: Option<Source>,
+}
+
+impl From<Reply> for ImmediateReply {
+    fn from(reply: Reply) -> Self {
+        Self { reply, source: None }
+    }
+}
+
+fn dc<'a>(setup: &'a Setup, dc: Option<&'a str>) -> &'a str {
+    dc.unwrap_or(&setup.config.datacenter)
+}
+
+/// Whether a view may be used: it is connected, or not too old.
+fn usable<T>(setup: &Setup, live: &LiveValue<T>, now: Instant) -> bool {
+    let config = &setup.config;
+    live.up || (config.allow_stale && live.age(now).is_none_or(|age| age <= config.max_stale))
+}
+
+fn too_old() -> Reply {
+    Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) }
+}
+
+/// The content of a view, or the reason for its absence.
+type LookupResult<T> = Result<LiveValue<T>, ViewError>;
+
+/// The content in memory; `None`: the query must wait for it.
+fn in_memory<T>(look: Lookup<T>) -> Option<LookupResult<T>> {
+    match look {
+        Lookup::Warm(live) => Some(Ok(live)),
+        Lookup::Failed(error) => Some(Err(error)),
+        Lookup::Cold => None,
+    }
+}
+
+fn from_live<T>(
+    setup: &Setup,
+    live: LiveValue<T>,
+    now: Instant,
+    orders: usize,
+    make: impl FnOnce(&T) -> Reply,
+) -> ImmediateReply {
+    if !usable(setup, &live, now) {
+        return too_old().into();
+    }
+    let mut reply = make(&live.value);
+    if let Some(age) = live.age(now) {
+        let why = if live.up { "are silent" } else { "cannot be reached now" };
+        let text = format!("its servers {why}; last heard from {} s ago", age.as_secs());
+        // The name may exist by now. After a failure, clients ask their next name server; after NXDOMAIN they do not.
+        if reply.code == ResponseCode::NXDomain {
+            let code = ResponseCode::ServFail;
+            return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ede_text: text, ..Reply::empty(code) }.into();
+        }
+        if reply.ede.is_none() {
+            (reply.ede, reply.ede_text) = (Some(ede::STALE_ANSWER), text);
+        }
+        let records = reply.answers.iter_mut().chain(&mut reply.authorities);
+        for record in records.chain(reply.glue.iter_mut().map(|(_, record)| record)) {
+            record.ttl = record.ttl.min(STALE_TTL);
+        }
+        return reply.into();
+    }
+    let lasting = reply.code == ResponseCode::NoError && reply.authorities.is_empty() && reply.follow.is_none();
+    let source = lasting.then_some(Source {
+        view_version: live.view_version,
+        version: live.version,
+        orders,
+        guard: None,
+        ways: None,
+    });
+    ImmediateReply { reply, source }
+}
+
+/// Input for failover; `None`: the question names a datacenter.
+fn query_of<'a>(setup: &Setup, name: &'a str, tags: &'a [String], dc: Option<&str>) -> Option<FailoverQuery<'a>> {
+    let any = dc == Some(ANY);
+    (any || dc.is_none()).then_some(FailoverQuery { name, tags, strict: setup.config.only_passing, any })
+}
+
+/// The service, with the datacenter to ask.
+fn lookup<'a>(setup: &'a Setup, question: &'a Question, pick: Option<&'a Selection>) -> Option<ServiceLookup<'a>> {
+    let Question::Service { name, tag, dc: named } = question else { return None };
+    let site = pick.and_then(|pick| pick.site.as_deref());
+    let named = named.as_deref().filter(|_| pick.is_none());
+    let tell = pick.is_some_and(|pick| pick.turn.is_some());
+    Some(ServiceLookup { name, tag: tag.as_deref(), dc: dc(setup, site.or(named)), tell })
+}
+
+/// Connections to other datacenters, if the client runs on this machine and the name exists there.
+fn reach<'a, T>(
+    setup: &'a Setup,
+    ask: &QueryContext,
+    dc: &str,
+    found: &LookupResult<T>,
+    exists: impl Fn(&T) -> bool,
+) -> Option<&'a Reach> {
+    let any = found.as_ref().is_ok_and(|live| exists(&live.value));
+    setup.reach.as_ref().filter(|_| ask.local && any && dc != setup.config.datacenter)
+}
+
+fn has_instances(view: &ServiceView) -> bool {
+    !view.instances.is_empty()
+}
+
+fn is_there(view: &NodeView) -> bool {
+    view.node.is_some()
+}
+
+/// Version of the addressing that a reply depends on.
+fn ways(reach: Option<&Reach>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
+    reach.map(|reach| (reach.view_version().clone(), reach.view_version().version()))
+}
+
+/// Makes the reply for a service. `first`: see [`answer::service`].
+fn service(
+    setup: &Setup,
+    ask: &QueryContext,
+    of: ServiceLookup<'_>,
+    found: LookupResult<ServiceView>,
+    now: Instant,
+    first: Option<usize>,
+    rng: &mut impl RngExt,
+) -> ImmediateReply {
+    match found {
+        Ok(live) => {
+            let orders = live.value.instances.len();
+            from_live(setup, live, now, orders, |view| answer::service(setup, ask, of, view, first, rng))
+        }
+        Err(error) => answer::failed(setup, ask, &error).into(),
+    }
+}
+
+/// Makes the reply for a node.
+fn node(setup: &Setup, ask: &QueryContext, dc: &str, found: LookupResult<NodeView>, now: Instant) -> ImmediateReply {
+    match found {
+        Ok(live) => from_live(setup, live, now, 1, |view| answer::node(setup, ask, dc, view)),
+        Err(error) => answer::failed(setup, ask, &error).into(),
+    }
+}
+
+/// Makes the reply for the zone. Without a view of the servers, only the SOA record is available.
+fn zone(
+    setup: &Setup,
+    ask: &QueryContext,
+    question: &Question,
+    servers: LookupResult<ServiceView>,
+    now: Instant,
+    rng: &mut impl RngExt,
+) -> ImmediateReply {
+    let dc = &setup.config.datacenter;
+    let mut make = |servers: &ServiceView| match question {
+        Question::Soa => answer::soa(setup, ask, servers, dc, rng),
+        _ => answer::ns(setup, ask, servers, dc, rng),
+    };
+    match servers {
+        Ok(live) => from_live(setup, live, now, 1, make).reply.into(),
+        Err(_) => make(&ServiceView::default()).into(),
+    }
+}
+
+/// Makes a reply from memory; `None`: the query must wait. `first`: see [`answer::service`].
+pub fn cached(
+    setup: &Setup,
+    views: &Views,
+    failover: Option<&Failover>,
+    ask: &QueryContext,
+    now: Instant,
+    first: Option<usize>,
+    rng: &mut impl RngExt,
+) -> Option<ImmediateReply> {
+    let question = parse(&ask.owner, ask.qtype, &setup.zones);
+    if let Some(reply) = without_views(setup, ask, &question) {
+        return reply.map(ImmediateReply::from);
+    }
+    let ready = match &question {
+        Question::Service { name, tag, dc: in_dc } => {
+            let asked = failover.and_then(|f| Some((f, query_of(setup, name, tag.as_slice(), in_dc.as_deref())?)));
+            let pick = match asked {
+                None => None,
+                Some((failover, asked)) => Some(failover.look(asked, now)?),
+            };
+            let of = lookup(setup, &question, pick.as_ref())?;
+            let found = in_memory(views.look_service(of.dc, name))?;
+            let reach = reach(setup, ask, of.dc, &found, has_instances);
+            let ways = ways(reach);
+            if reach.is_some_and(|reach| reach.look(of.dc, Kind::Service, name).is_none()) {
+                return None;
+            }
+            let mut ready = service(setup, ask, of, found, now, first, rng);
+            ready.source = ready.source.map(|source| Source { ways, ..source });
+            match pick.map(|pick| pick.guard) {
+                // Not cacheable.
+                Some(None) => ready.source = None,
+                Some(guard) => ready.source = ready.source.map(|source| Source { guard, ..source }),
+                None => {}
+            }
+            ready
+        }
+        Question::Node { name, dc: in_dc } => {
+            let dc = dc(setup, in_dc.as_deref());
+            let found = in_memory(views.look_node(dc, name))?;
+            let reach = reach(setup, ask, dc, &found, is_there);
+            let ways = ways(reach);
+            if reach.is_some_and(|reach| reach.look(dc, Kind::Node, name).is_none()) {
+                return None;
+            }
+            let mut ready = node(setup, ask, dc, found, now);
+            ready.source = ready.source.map(|source| Source { ways, ..source });
+            ready
+        }
+        Question::Soa | Question::Ns => {
+            let servers = in_memory(views.look_service(&setup.config.datacenter, SERVERS))?;
+            zone(setup, ask, &question, servers, now, rng)
+        }
+        _ => return None,
+    };
+    if ready.reply.follow.as_ref().is_some_and(|target| can_follow(setup, target, ask.qtype)) {
+        return None;
+    }
+    Some(ready)
+}
+
+/// Replies without views; `Some(None)`: the query must wait.
+fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Option<Option<Reply>> {
+    if matches!(ask.qtype, RecordType::AXFR | RecordType::IXFR) && !matches!(question, Question::Outside) {
+        return Some(Some(Reply::empty(ResponseCode::NotImp)));
+    }
+    Some(match question {
+        Question::Missing => Some(answer::missing(setup, ask)),
+        Question::Empty { dc } if dc.as_ref().is_none_or(|dc| *dc == setup.config.datacenter || dc == ANY) => {
+            Some(answer::no_data(setup, ask))
+        }
+        Question::Empty { .. } => None,
+        Question::Addr(ip) => Some(answer::addr(setup, ask, *ip)),
+        Question::AboveAddresses if setup.config.recursors.is_empty() => Some(answer::no_data(setup, ask)),
+        Question::Outside if setup.config.recursors.is_empty() => Some(answer::refused()),
+        Question::Outside | Question::AboveAddresses | Question::Ptr(_) => None,
+        Question::Query { .. } | Question::Virtual { .. } => None,
+        Question::Service { .. } | Question::Node { .. } | Question::Soa | Question::Ns => return None,
+    })
+}
+
+fn can_follow(setup: &Setup, target: &Name, qtype: RecordType) -> bool {
+    !setup.config.recursors.is_empty() || !matches!(parse(target, qtype, &setup.zones), Question::Outside)
+}
+
+/// Resolves a question until the deadline; SERVFAIL if the data is not available by then.
+pub async fn resolve(
+    setup: &Setup,
+    views: &Views,
+    failover: Option<&Failover>,
+    ask: &QueryContext,
+    tcp: bool,
+    deadline: Instant,
+    clock: fn() -> Instant,
+) -> Reply {
+    let mut reply = step(setup, views, failover, ask, tcp, deadline, clock).await;
+    let mut level = 0;
+    while let Some(target) = reply.follow.take() {
+        level += 1;
+        let next = QueryContext { owner: target, ..ask.clone() };
+        if level > MAX_LEVELS || !can_follow(setup, &next.owner, next.qtype) {
+            break;
+        }
+        let more = Box::pin(step(setup, views, failover, &next, tcp, deadline, clock)).await;
+        let most = if ask.edns || tcp { usize::MAX } else { recursor::MAX_CHAIN };
+        reply.answers.extend(more.answers.into_iter().take(most));
+        reply.follow = more.follow;
+    }
+    reply
+}
+
+async fn step(
+    setup: &Setup,
+    views: &Views,
+    failover: Option<&Failover>,
+    ask: &QueryContext,
+    tcp: bool,
+    deadline: Instant,
+    clock: fn() -> Instant,
+) -> Reply {
+    let question = parse(&ask.owner, ask.qtype, &setup.zones);
+    if let Some(Some(reply)) = without_views(setup, ask, &question) {
+        return reply;
+    }
+    let failed = |error: ViewError| answer::failed(setup, ask, &error);
+    match &question {
+        Question::Service { name, tag, dc: in_dc } => {
+            let asked = failover.and_then(|f| Some((f, query_of(setup, name, tag.as_slice(), in_dc.as_deref())?)));
+            let pick = match asked {
+                None => None,
+                Some((failover, asked)) => Some(failover.decide(asked, deadline).await),
+            };
+            let Some(of) = lookup(setup, &question, pick.as_ref()) else { return answer::missing(setup, ask) };
+            let found = views.live_service(of.dc, name, deadline).await;
+            if let Some(reach) = reach(setup, ask, of.dc, &found, has_instances) {
+                // The reply looks up the result.
+                let _ = reach.decide(&Host::new(of.dc, Kind::Service, name), deadline).await;
+            }
+            service(setup, ask, of, found, clock(), None, &mut rng(ask, clock())).reply
+        }
+        Question::Node { name, dc: in_dc } => {
+            let dc = dc(setup, in_dc.as_deref());
+            let found = views.live_node(dc, name, deadline).await;
+            if let Some(reach) = reach(setup, ask, dc, &found, is_there) {
+                let _ = reach.decide(&Host::new(dc, Kind::Node, name), deadline).await;
+            }
+            node(setup, ask, dc, found, clock()).reply
+        }
+        Question::Soa | Question::Ns => {
+            let servers = views.live_service(&setup.config.datacenter, SERVERS, deadline).await;
+            zone(setup, ask, &question, servers, clock(), &mut rng(ask, clock())).reply
+        }
+        Question::Virtual { name, dc } => {
+            let found = views.live_service(dc, name, deadline).await;
+            let address = match reach(setup, ask, dc, &found, has_instances) {
+                Some(reach) => reach.virtual_address(&Host::new(dc, Kind::Service, name), deadline).await,
+                None => Ok(None),
+            };
+            match found {
+                Ok(live) => {
+                    from_live(setup, live, clock(), 1, |_| answer::at_virtual_name(setup, ask, name, address)).reply
+                }
+                Err(error) => failed(error),
+            }
+        }
+        Question::Query { name, dc: in_dc } => {
+            let in_dc = in_dc.as_deref().filter(|dc| *dc != setup.config.datacenter);
+            match views.prepared(in_dc, name, (&setup.config.node_name, ask.from), clock(), deadline).await {
+                Ok(Some(reply)) => {
+                    Reply { by_client: !reply.instances.is_empty(), ..answer::prepared(setup, ask, &reply) }
+                }
+                Ok(None) => answer::missing(setup, ask),
+                Err(error) => failed(error),
+            }
+        }
+        Question::Empty { dc } => match views.service_names(dc.as_deref(), deadline).await {
+            Err(
+                error @ (ViewError::NoPath(_) | ViewError::Deadline | ViewError::Stopped | ViewError::Other { .. }),
+            ) => failed(error),
+            // An unreachable datacenter exists as well.
+            Ok(_) | Err(ViewError::Unreachable(_) | ViewError::TooOld { .. } | ViewError::Denied) => {
+                answer::no_data(setup, ask)
+            }
+        },
+        Question::Ptr(ip) => match views.reverse_lookup(*ip, deadline).await {
+            Ok(owners) if !owners.is_empty() => {
+                let in_dc = |names: &[String]| -> Vec<(String, String)> {
+                    names.iter().map(|n| (n.clone(), setup.config.datacenter.clone())).collect()
+                };
+                answer::ptr(setup, ask, &in_dc(&owners.nodes), &in_dc(&owners.services))
+            }
+            Ok(_) if setup.config.recursors.is_empty() => answer::missing(setup, ask),
+            Err(error) if setup.config.recursors.is_empty() => failed(error),
+            Ok(_) => recurse(setup, ask, tcp, deadline).await,
+            Err(error) => match recurse(setup, ask, tcp, deadline).await {
+                // No other resolver knows the addresses of this datacenter.
+                reply if reply.code == ResponseCode::NXDomain => failed(error),
+                reply => reply,
+            },
+        },
+        Question::AboveAddresses => match recurse(setup, ask, tcp, deadline).await {
+            // Resolvers that query one label at a time would conclude that no address exists below it (RFC 8020).
+            reply if reply.code == ResponseCode::NXDomain => answer::no_data(setup, ask),
+            reply => reply,
+        },
+        _ => recurse(setup, ask, tcp, deadline).await,
+    }
+}
+
+/// Seeds the shuffle. It needs no cryptographic randomness.
+fn rng(ask: &QueryContext, now: Instant) -> rand::rngs::SmallRng {
+    use std::hash::{BuildHasher, RandomState};
+
+    use rand::SeedableRng;
+    rand::rngs::SmallRng::seed_from_u64(RandomState::new().hash_one((ask.unix, now)))
+}
+
+async fn recurse(setup: &Setup, ask: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
+    let mut query = Query::query(ask.owner.clone(), ask.qtype);
+    query.set_query_class(DNSClass::IN);
+    let payload = ask.udp.filter(|_| ask.edns).and_then(|size| u16::try_from(size).ok());
+    let asked = recursor::ask(&setup.config, &setup.connections, &query, payload, ask.dnssec, tcp);
+    let answer = tokio::time::timeout_at(deadline.into(), asked).await.ok().flatten();
+    let mut reply = Reply { authoritative: false, ..Reply::empty(ResponseCode::ServFail) };
+    if let Some(answer) = answer {
+        reply.code = answer.metadata.response_code;
+        reply.cut = answer.metadata.truncation;
+        reply.authentic = answer.metadata.authentic_data;
+        reply.answers = answer.answers;
+        reply.authorities = answer.authorities;
+        reply.glue = answer.additionals.into_iter().map(|r| (0, r)).collect();
+    }
+    reply
+}

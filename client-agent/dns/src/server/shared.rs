@@ -1,0 +1,185 @@
+//! State shared by all DNS workers. Also answers queries over streams: TCP, TLS, HTTPS or QUIC.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use arc_swap::ArcSwap;
+use causeway_agent::failover::Failover;
+use causeway_agent::views::Views;
+use causeway_proto::trace::Trace;
+use hickory_proto::op::ResponseCode;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::sync::Semaphore;
+use tracing::Instrument;
+
+use super::metrics::DnsMetrics;
+use super::worker::{PendingQuery, early_error, parse_error, parse_query};
+use crate::lookup::answer::{QueryContext, Setup};
+use crate::lookup::resolve;
+use crate::message::packet;
+use crate::message::packet::Packet;
+use crate::message::padding::{is_padded, pad};
+use crate::message::reply::Reply;
+use crate::response_limit::ResponseLimiter;
+
+/// Sources of time and randomness.
+#[derive(Debug, Clone, Copy)]
+pub struct Clock {
+    /// Monotonic time.
+    pub now: fn() -> Instant,
+    /// Wall-clock time.
+    pub unix: fn() -> SystemTime,
+    /// An unpredictable random number.
+    pub chance: fn() -> u64,
+}
+
+impl Clock {
+    /// Seconds since 1970.
+    pub fn seconds(&self) -> u64 {
+        (self.unix)().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
+    }
+}
+
+/// State shared by all DNS workers.
+#[derive(Debug)]
+pub struct Shared {
+    /// Views of the catalog.
+    pub views: Views,
+    /// Failover between datacenters; `None`: off.
+    pub failover: Option<Failover>,
+    /// The configuration.
+    pub setup: ArcSwap<Setup>,
+    /// Limits the number of waiting queries.
+    pub waiting: Arc<Semaphore>,
+    /// Sources of time and randomness.
+    pub clock: Clock,
+    /// Metrics.
+    pub metrics: DnsMetrics,
+    /// Response rate limiting over UDP.
+    pub limiter: ResponseLimiter,
+    /// Origin of the limiter's time.
+    pub began: Instant,
+}
+
+/// Response to a query over a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    /// The message.
+    pub message: Vec<u8>,
+    /// Time to live in seconds: the minimum among its records.
+    pub ttl: u32,
+}
+
+/// A query over a stream that must wait.
+#[derive(Debug)]
+pub struct StreamQuery {
+    asked: PendingQuery,
+    setup: Arc<Setup>,
+    /// Whether the client padded the query, so that the response is padded too.
+    padded: bool,
+}
+
+/// First result of a message over a stream.
+#[derive(Debug)]
+pub enum StreamOutcome {
+    /// The message gets no response.
+    Ignored,
+    /// The response.
+    Answered(Answer),
+    /// The query must wait: call [`Shared::finish`].
+    Waits(Box<StreamQuery>),
+}
+
+impl Shared {
+    /// Resolves a question that must wait, under a new trace that all its calls carry.
+    pub async fn resolve(&self, setup: &Setup, ask: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
+        let chance = self.clock.chance;
+        let began = (self.clock.now)();
+        let trace = Trace::begin((u128::from(chance()) << 64) | u128::from(chance()), chance());
+        let (id, own) = (trace.id(), trace.span());
+        let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %ask.owner, kind = %ask.qtype);
+        let views = self.views.under(trace);
+        let work = resolve::resolve(setup, &views, self.failover.as_ref(), ask, tcp, deadline, self.clock.now)
+            .instrument(span.clone());
+        let late = || Reply::empty(ResponseCode::ServFail);
+        let reply = tokio::time::timeout_at(deadline.into(), work).await.unwrap_or_else(|_| late());
+        let took = (self.clock.now)().saturating_duration_since(began);
+        self.metrics.waited(took);
+        let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        span.in_scope(|| tracing::debug!(ms, code = %reply.code, answers = reply.answers.len(), "DNS query answered"));
+        reply
+    }
+
+    /// Timeout of a query: the configured one, or the sum of the recursors' timeouts if that is longer, up to 10 s.
+    pub fn patience(&self, setup: &Setup) -> Duration {
+        let recursors = u32::try_from(setup.config.recursors.len()).unwrap_or(u32::MAX);
+        let recursion = setup.config.recursor_timeout.saturating_mul(recursors);
+        recursion.min(Duration::from_secs(10)).max(setup.config.patience)
+    }
+
+    /// Answers a message over a stream; `None`: it gets no response. `encrypted`: pads the response if the client asks for that.
+    pub async fn over_stream(&self, bytes: &[u8], from: IpAddr, encrypted: bool) -> Option<Answer> {
+        match self.begin(bytes, from, encrypted) {
+            StreamOutcome::Ignored => None,
+            StreamOutcome::Answered(answer) => Some(answer),
+            StreamOutcome::Waits(query) => self.finish(*query).await,
+        }
+    }
+
+    /// Handles a message over a stream, and answers it if that needs no waiting.
+    pub fn begin(&self, bytes: &[u8], from: IpAddr, encrypted: bool) -> StreamOutcome {
+        if matches!(packet::read(bytes), Packet::Ignore) {
+            return StreamOutcome::Ignored;
+        }
+        let setup = self.setup.load_full();
+        let Some(mut asked) = parse_query(bytes, self.clock.seconds()) else {
+            let code = parse_error(bytes);
+            self.metrics.answered(&[(code.low(), 1)]);
+            let bare = packet::bare(bytes, code.low());
+            return bare.map_or(StreamOutcome::Ignored, |bare| {
+                StreamOutcome::Answered(Answer { message: bare.to_vec(), ttl: 0 })
+            });
+        };
+        asked.ask.local = from.to_canonical().is_loopback();
+        (asked.ask.udp, asked.ask.from) = (None, asked.ask.from.or(Some(from)));
+        let padded = encrypted && is_padded(bytes);
+        let reply = match early_error(&asked.head, &asked.query) {
+            Some(code) => Some(Reply { authoritative: false, ..Reply::empty(code) }),
+            None => {
+                let mut rng = SmallRng::seed_from_u64((self.clock.chance)());
+                let (failover, now) = (self.failover.as_ref(), (self.clock.now)());
+                resolve::cached(&setup, &self.views, failover, &asked.ask, now, None, &mut rng).map(|ready| ready.reply)
+            }
+        };
+        let query = StreamQuery { asked, setup, padded };
+        match reply {
+            Some(reply) => self.answered(&query, &reply).map_or(StreamOutcome::Ignored, StreamOutcome::Answered),
+            None => StreamOutcome::Waits(Box::new(query)),
+        }
+    }
+
+    /// Answers a query that must wait.
+    pub async fn finish(&self, query: StreamQuery) -> Option<Answer> {
+        let reply = match self.waiting.try_acquire() {
+            Err(_) => Reply::empty(ResponseCode::ServFail),
+            Ok(_permit) => {
+                let deadline = (self.clock.now)() + self.patience(&query.setup);
+                self.resolve(&query.setup, &query.asked.ask, true, deadline).await
+            }
+        };
+        self.answered(&query, &reply)
+    }
+
+    fn answered(&self, query: &StreamQuery, reply: &Reply) -> Option<Answer> {
+        let StreamQuery { asked, setup, padded } = query;
+        self.metrics.answered(&[(reply.code.low(), 1)]);
+        let most = usize::from(u16::MAX);
+        let mut message = reply.encode(&asked.head, Some(&asked.query), setup.style(), most).ok()?;
+        if *padded {
+            pad(&mut message);
+        }
+        Some(Answer { message, ttl: reply.ttl() })
+    }
+}

@@ -1,0 +1,186 @@
+//! Limits connections of all transports, and serves queries over TCP and TLS.
+#![allow(clippy::disallowed_methods, reason = "reads the clock for the deadlines of connections")]
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use metrics::{Counter, Gauge, counter, gauge};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{BATCH, ConnectionTable, MAX_IN_FLIGHT, QUERY_TIMEOUT, WRITE_TIMEOUT, next_query};
+use crate::server::shared::{Shared, StreamOutcome};
+
+/// Limits the connections of all listeners.
+pub(crate) struct ConnectionLimit {
+    table: Mutex<ConnectionTable<CancellationToken>>,
+    open: Gauge,
+    closed: Counter,
+    refused: Counter,
+}
+
+impl std::fmt::Debug for ConnectionLimit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ConnectionLimit")
+    }
+}
+
+impl Default for ConnectionLimit {
+    fn default() -> Self {
+        Self {
+            table: Mutex::default(),
+            open: gauge!("causeway_dns_tcp_connections"),
+            closed: counter!("causeway_dns_tcp_closed_for_others_total"),
+            refused: counter!("causeway_dns_tcp_refused_total"),
+        }
+    }
+}
+
+impl ConnectionLimit {
+    fn table(&self) -> MutexGuard<'_, ConnectionTable<CancellationToken>> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a slot for a connection; `None`: all slots are in use.
+    pub(crate) fn admit(self: &Arc<Self>, shared: &Shared, ip: IpAddr, stop: &CancellationToken) -> Option<Slot> {
+        let limits = shared.setup.load().config.tcp;
+        let end = stop.child_token();
+        let mut table = self.table();
+        if let Some(limit) = table.limit_reached(ip, &limits) {
+            // Either this connection is refused, or an idle one is closed for it.
+            causeway_rpc::serve::dropped_at_limit("dns", limit, Some(ip));
+        }
+        let Some((id, gone)) = table.admit(Instant::now(), ip, &limits, end.clone()) else {
+            self.refused.increment(1);
+            return None;
+        };
+        self.open.set(table.len() as f64);
+        drop(table);
+        self.closed.increment(gone.len() as u64);
+        for end in gone {
+            end.cancel();
+        }
+        Some(Slot { limit: self.clone(), id, end, idle: limits.idle })
+    }
+}
+
+/// The slot of a connection, released when dropped.
+pub(crate) struct Slot {
+    limit: Arc<ConnectionLimit>,
+    id: u64,
+    end: CancellationToken,
+    /// Idle timeout of the connection.
+    pub(crate) idle: Duration,
+}
+
+impl Slot {
+    /// Cancelled when the connection loses its slot.
+    pub(crate) fn end(&self) -> CancellationToken {
+        self.end.clone()
+    }
+
+    /// Sets whether the client is waiting for a response.
+    pub(crate) fn set_busy(&self, waited: bool) {
+        self.limit.table().set_busy(Instant::now(), self.id, waited);
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut table = self.limit.table();
+        table.leave(self.id);
+        self.limit.open.set(table.len() as f64);
+    }
+}
+
+/// Answers the queries of a connection until it is idle for too long or either side closes it.
+pub(crate) async fn serve_connection(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    from: IpAddr,
+    shared: &Shared,
+    slot: &Slot,
+    encrypted: bool,
+) {
+    let mut came: Vec<u8> = Vec::with_capacity(512);
+    // Immediate responses are sent together: a system call for each would cost more than the responses.
+    let mut ready: Vec<u8> = Vec::new();
+    let mut working = FuturesUnordered::new();
+    let (mut since, mut heard_all) = (Instant::now(), false);
+    loop {
+        while working.len() < MAX_IN_FLIGHT {
+            let Ok(next) = next_query(&came) else { return };
+            let Some((asked, taken)) = next else { break };
+            match shared.begin(asked, from, encrypted) {
+                // After a message that gets no response, no further queries are read. Earlier ones are still answered.
+                StreamOutcome::Ignored => {
+                    heard_all = true;
+                    came.clear();
+                    break;
+                }
+                StreamOutcome::Answered(answer) => append(&mut ready, &answer.message),
+                StreamOutcome::Waits(query) => working.push(shared.finish(*query)),
+            }
+            came.drain(..taken);
+            since = Instant::now();
+            if ready.len() > BATCH {
+                break;
+            }
+        }
+        if !ready.is_empty() {
+            slot.set_busy(true);
+            let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &ready)).await else { return };
+            ready.clear();
+            if came.is_empty() {
+                since = Instant::now();
+            }
+            continue;
+        }
+        let waits = !working.is_empty();
+        slot.set_busy(waits);
+        if heard_all && !waits {
+            return;
+        }
+        // Waiting queries have timeouts of their own.
+        let deadline = match (came.is_empty(), waits) {
+            (false, _) if working.len() < MAX_IN_FLIGHT => Some(since + QUERY_TIMEOUT),
+            (true, false) => Some(since + slot.idle),
+            _ => None,
+        };
+        let begins = came.is_empty();
+        tokio::select! {
+            biased;
+            Some(answer) = working.next(), if waits => match answer {
+                Some(answer) => append(&mut ready, &answer.message),
+                None => return,
+            },
+            read = reader.read_buf(&mut came), if working.len() < MAX_IN_FLIGHT && !heard_all => match read {
+                Ok(0) => heard_all = true,
+                // The timeout of a query starts with its first byte.
+                Ok(_) if begins => since = Instant::now(),
+                Ok(_) => {}
+                Err(_) => return,
+            },
+            () = async { match deadline { Some(at) => sleep_until(at.into()).await, None => std::future::pending().await } } => return,
+        }
+    }
+}
+
+/// Appends a response with its length.
+fn append(to: &mut Vec<u8>, answer: &[u8]) {
+    // Never fails: responses are encoded within this limit.
+    let Ok(length) = u16::try_from(answer.len()) else { return };
+    to.extend_from_slice(&length.to_be_bytes());
+    to.extend_from_slice(answer);
+}
+
+async fn write(to: &mut (impl AsyncWriteExt + Unpin), answers: &[u8]) -> io::Result<()> {
+    to.write_all(answers).await?;
+    // TLS may have buffered data.
+    to.flush().await
+}

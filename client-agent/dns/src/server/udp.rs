@@ -1,0 +1,121 @@
+//! Answers packets from UDP sockets.
+#![allow(clippy::disallowed_methods, reason = "reads clocks, draws seeds and starts tasks for queries that wait")]
+
+mod socket;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use causeway_util::tasks::Tasks;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::socket::AnswerSocket;
+use self::socket::{Batch, QueryAddresses};
+use super::metrics::Tally;
+use super::shared::Shared;
+use super::worker::{Outcome, PendingQuery, Worker};
+use crate::response_limit;
+use crate::response_limit::ClientLimit;
+
+/// Number of packets after which other tasks run.
+const TURN: usize = 64;
+
+/// Runs a worker. It reads packets in batches, and answers most of them immediately.
+pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: Tasks, stop: CancellationToken) {
+    let rng = SmallRng::seed_from_u64(rand::random());
+    let mut worker = Worker::failing_over(shared.views.clone(), shared.failover.clone(), shared.setup.load_full(), rng);
+    let (mut queries, mut responses) = (Batch::default(), Batch::default());
+    let mut turn = 0;
+    loop {
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            // Fails only while the runtime shuts down.
+            ready = socket.readable() => if ready.is_err() {
+                return;
+            }
+        }
+        let setup = shared.setup.load();
+        worker.reload(&setup);
+        let limits = &setup.config.udp;
+        let (now, unix) = (Instant::now(), shared.clock.seconds());
+        let mut codes = Tally::default();
+        socket.try_recv(&mut queries);
+        for (packet, ends) in queries.packets() {
+            let from = ends.client;
+            if !response_limit::is_client_port(from.port()) {
+                continue;
+            }
+            worker.set_local_clients(setup.reach.is_some() && from.ip().to_canonical().is_loopback());
+            let (outcome, client_limit) = if limits.trusts(from.ip()) {
+                (worker.take(packet, now, unix), None)
+            } else {
+                let since = now.saturating_duration_since(shared.began);
+                let (entry, client_limit) = shared.limiter.admit(packet, from.ip(), since, unix, limits);
+                (worker.admit(entry, &client_limit, packet, now, unix), Some(client_limit))
+            };
+            if let Outcome::Limited(why) = outcome {
+                shared.metrics.limited(why);
+            }
+            match outcome {
+                Outcome::Answered | Outcome::Limited(_) => {}
+                Outcome::Ignored => continue,
+                Outcome::Wait(mut waiting) => match shared.waiting.clone().try_acquire_owned() {
+                    Ok(permit) => {
+                        let client = waiting.ask.from.get_or_insert(from.ip());
+                        *client = client.to_canonical();
+                        let (socket, shared, stop) = (socket.clone(), shared.clone(), stop.clone());
+                        let client_limit = client_limit.map(|client_limit| (client_limit, packet.to_vec()));
+                        tasks.spawn(async move {
+                            wait(&socket, &shared, ends, &waiting, client_limit, &stop).await;
+                            drop(permit);
+                        });
+                        continue;
+                    }
+                    Err(_) => {
+                        worker.shed(&waiting);
+                    }
+                },
+            }
+            if let Some(why) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
+                shared.metrics.limited(why);
+            }
+            responses.push(worker.answer(), ends);
+            codes.add(worker.answer());
+        }
+        socket.try_send_all(&mut responses);
+        shared.metrics.batch(&codes, now.elapsed());
+        // A read without packets counts too, since it may fail again at once.
+        turn += queries.packets().count().max(1);
+        if turn >= TURN {
+            turn = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Answers a query that must wait. `client_limit`: for untrusted sources, with the packet.
+async fn wait(
+    socket: &AnswerSocket,
+    shared: &Shared,
+    ends: QueryAddresses,
+    waiting: &PendingQuery,
+    client_limit: Option<(ClientLimit, Vec<u8>)>,
+    stop: &CancellationToken,
+) {
+    let setup = shared.setup.load_full();
+    let deadline = Instant::now() + shared.patience(&setup);
+    let reply = tokio::select! {
+        () = stop.cancelled() => return,
+        reply = Box::pin(shared.resolve(&setup, &waiting.ask, false, deadline)) => reply,
+    };
+    shared.metrics.answered(&[(reply.code.low(), 1)]);
+    if let Some(mut message) = waiting.encode(&setup, &reply) {
+        if let Some(why) = client_limit.and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message)) {
+            shared.metrics.limited(why);
+        }
+        let _ = socket.send(&message, ends).await;
+    }
+}

@@ -1,0 +1,83 @@
+#![allow(clippy::disallowed_methods, reason = "a test's clock")]
+//! Failover over the fake catalogs of three datacenters, for tests.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
+use causeway_proto::rejection::Reason;
+use futures::FutureExt as _;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{Failover, FailoverQuery, Selection, Site};
+use crate::views::fake::{Fake, check, instance};
+use crate::views::{Limits, Lookup, Views};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub struct Stage {
+    pub fake: Fake,
+    pub views: Views,
+    pub failover: Failover,
+    _stop: tokio_util::sync::DropGuard,
+}
+
+pub fn site(dc: &str, rtt_us: u64) -> Site {
+    Site { datacenter: dc.into(), rtt_us: Some(rtt_us), linked: true }
+}
+
+pub fn entry(name: &str, dcs: &[&str], nearest: bool, hysteresis: &str) -> Entry {
+    let datacenters = dcs.iter().map(|dc| (*dc).to_owned()).collect();
+    let failover = Some(Definition { datacenters, nearest });
+    let resolver = ServiceResolver { failover, hysteresis: hysteresis.into(), ..ServiceResolver::default() };
+    Entry { kind: "service-resolver".into(), name: name.into(), resolver: Some(resolver), ..Entry::default() }
+}
+
+pub fn stage() -> Stage {
+    let fake = Fake::new();
+    let stop = CancellationToken::new();
+    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let failover = Failover::idle(fake.door(), views.clone(), stop.clone());
+    failover.learn_sites(vec![site("dc2", 80_000), site("dc3", 5_000)]);
+    for (dc, port) in [("dc1", 81), ("dc2", 82), ("dc3", 83)] {
+        fake.put(dc, instance("n1", "10.0.0.1", "w", "web", port));
+    }
+    Stage { fake, views, failover, _stop: stop.drop_guard() }
+}
+
+pub fn plain(name: &str) -> FailoverQuery<'_> {
+    FailoverQuery { name, tags: &[], strict: false, any: false }
+}
+
+pub fn at(pick: &Selection) -> &str {
+    pick.site.as_deref().unwrap_or("own")
+}
+
+impl Stage {
+    pub async fn decide(&self, asked: FailoverQuery<'_>) -> Selection {
+        self.failover.decide(asked, Instant::now() + PATIENCE).await
+    }
+
+    /// Waits until the lookup selects this datacenter, and runs the ticks.
+    pub async fn until(&self, asked: FailoverQuery<'_>, site: &str) {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let now = Instant::now();
+            self.failover.look_around(now);
+            let pick = self.decide(asked).await;
+            if at(&pick) == site {
+                return;
+            }
+            assert!(now < end, "not from {site}: {pick:?}");
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    pub fn set(&self, dc: &str, port: i32, status: &str) {
+        let mut changed = instance("n1", "10.0.0.1", "w", "web", port);
+        changed.checks.push(check(status));
+        self.fake.put(dc, changed);
+    }
+}

@@ -1,0 +1,194 @@
+#![allow(clippy::disallowed_methods, reason = "a test's clock")]
+//! Tests decisions with real views and catalogs of several datacenters in this process.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
+use causeway_proto::rejection::Reason;
+use futures::FutureExt as _;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::fake::{at, entry, plain, site, stage};
+use super::{Failover, FailoverQuery, Selection, Site};
+use crate::PATIENCE;
+use crate::views::fake::{Fake, check, instance};
+use crate::views::{Limits, Lookup, Views};
+
+#[tokio::test]
+async fn nothing_defined_stays_here() {
+    let s = stage();
+    let pick = s.decide(plain("web")).await;
+    assert_eq!((at(&pick), pick.turn), ("own", None));
+    assert!(s.views.is_empty(), "no view is opened for it");
+    let guard = pick.guard.unwrap();
+    assert!(guard.holds());
+    s.failover.define(&[entry("web", &[], true, "")]);
+    assert!(!guard.holds(), "what was kept is decided anew");
+}
+
+#[tokio::test]
+async fn the_nearest_takes_over_and_gives_back() {
+    let s = stage();
+    s.failover.define(&[entry("web", &[], true, "300ms")]);
+    let pick = s.decide(plain("web")).await;
+    assert_eq!((at(&pick), pick.turn), ("own", Some(0)));
+    // Meanwhile the views of the other datacenters stay open.
+    let end = Instant::now() + PATIENCE;
+    while s.views.peek_service("dc3", "web").is_none() || s.views.peek_service("dc2", "web").is_none() {
+        s.failover.look_around(Instant::now());
+        assert!(Instant::now() < end);
+        sleep(Duration::from_millis(5)).await;
+    }
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc3").await;
+    assert!(!pick.guard.unwrap().holds());
+    // It takes over again only after the hysteresis.
+    let back = Instant::now();
+    s.set("dc1", 81, "passing");
+    s.until(plain("web"), "own").await;
+    assert!(back.elapsed() >= Duration::from_millis(300), "{:?}", back.elapsed());
+    // The last instance is removed, and dc3 becomes unreachable.
+    s.fake.remove("dc1", "n1", "w");
+    s.until(plain("web"), "dc3").await;
+    s.fake.refuse("dc3", Some(Reason::Unreachable));
+    s.until(plain("web"), "dc2").await;
+}
+
+#[tokio::test]
+async fn a_question_falls_over_when_nothing_would_do_for_it() {
+    let s = stage();
+    s.failover.define(&[entry("*", &["dc2"], false, "")]);
+    let mut tagged = instance("n1", "10.0.0.1", "w", "web", 82);
+    tagged.service.as_mut().unwrap().tags = vec!["V1".into()];
+    s.fake.put("dc2", tagged);
+    s.set("dc1", 81, "warning");
+    let tags = ["v1".to_owned()];
+    assert_eq!(at(&s.decide(plain("web")).await), "own");
+    assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
+    assert_eq!(at(&s.decide(FailoverQuery { tags: &tags, ..plain("web") }).await), "dc2");
+    // A service that exists nowhere stays here, and no choice is kept for it.
+    let pick = s.decide(plain("none")).await;
+    assert_eq!((at(&pick), pick.turn), ("own", None));
+    assert!(pick.guard.is_none());
+    // It exists only elsewhere.
+    s.fake.put("dc2", instance("n2", "10.0.0.2", "d", "db", 5432));
+    s.until(plain("db"), "dc2").await;
+}
+
+/// As DNS and HTTP do, when one of them requires passing checks.
+#[tokio::test]
+async fn questions_for_one_service_are_answered_from_one_datacenter() {
+    let s = stage();
+    s.failover.learn_sites(vec![site("dc2", 5_000), site("dc3", 5_100)]);
+    s.failover.define(&[entry("web", &[], true, "")]);
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc2").await;
+    // Round trip times fluctuate.
+    s.failover.learn_sites(vec![site("dc2", 5_000), site("dc3", 4_900)]);
+    assert_eq!(at(&s.decide(plain("web")).await), "dc2");
+    assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
+}
+
+#[tokio::test]
+async fn any_asks_the_own_first_then_the_nearest() {
+    let s = stage();
+    let any = FailoverQuery { any: true, ..plain("web") };
+    assert_eq!(at(&s.decide(any).await), "own");
+    s.set("dc1", 81, "critical");
+    s.until(any, "dc3").await;
+    s.failover.learn_sites(vec![site("dc2", 1_000), site("dc3", 5_000)]);
+    s.until(any, "dc2").await;
+    s.set("dc1", 81, "passing");
+    s.until(any, "own").await;
+    assert_eq!(at(&s.decide(plain("web")).await), "own", "nothing is defined");
+}
+
+#[tokio::test]
+async fn services_that_others_answer_for_are_listed() {
+    let s = stage();
+    s.failover.define(&[entry("web", &[], true, "0s"), entry("db", &["dc2"], false, "0s")]);
+    s.fake.put("dc1", instance("n2", "10.0.0.2", "d", "db", 5432));
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc3").await;
+    s.until(plain("db"), "own").await;
+    let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+    assert_eq!((shown.found, shown.unasked), (vec![("web".to_owned(), Arc::from("dc3"))], vec![]));
+}
+
+/// However often the report is requested, it opens views of other datacenters only for a limited number of services.
+#[tokio::test]
+async fn looking_at_failover_leaves_other_datacenters_alone() {
+    let s = stage();
+    let names: Vec<String> = (0..100).map(|n| format!("s{n:02}")).collect();
+    s.failover.define(&names.iter().map(|name| entry(name, &["dc2"], false, "0s")).collect::<Vec<_>>());
+    for (name, port) in names.iter().zip(1000..) {
+        s.fake.put("dc2", instance("n1", "10.0.0.1", name, name, port));
+    }
+    let open = || names.iter().filter(|name| !matches!(s.views.look_service("dc2", name), Lookup::Cold)).count();
+    for _ in 0..3 {
+        let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+        assert_eq!((shown.found.len(), shown.unasked.len(), open()), (32, 68, 32));
+        s.failover.look_around(Instant::now());
+    }
+    // A service that was looked up is always reported.
+    s.until(plain("s99"), "dc2").await;
+    let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+    assert!(shown.found.iter().any(|(name, site)| name == "s99" && **site == *"dc2"), "{shown:?}");
+}
+
+/// The view of another datacenter may be opened only when it is needed.
+#[tokio::test]
+async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
+    let s = stage();
+    s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
+    s.fake.hold(Some("dc2"));
+    let pick = s.decide(plain("web")).await;
+    assert_eq!((at(&pick), pick.turn), ("own", Some(0)));
+    s.set("dc1", 81, "critical");
+    let index = *s.fake.version.borrow();
+    s.views.wait_for_service("dc1", "web", |live| live.index >= index).await;
+    let mut taken_over = pin!(s.failover.settle(plain("web"), &pick, index, Instant::now() + PATIENCE));
+    assert!(futures::poll!(&mut taken_over).is_pending(), "dc2 may have an instance");
+    s.fake.hold(None);
+    assert_eq!(at(&taken_over.await), "dc2");
+    // A refusal is an answer.
+    s.fake.refuse("dc2", Some(Reason::Denied));
+    s.until(plain("web"), "own").await;
+    let pick = s.decide(plain("web")).await;
+    let settled = s.failover.settle(plain("web"), &pick, index, Instant::now() + 2 * PATIENCE);
+    assert_eq!(at(&tokio::time::timeout(PATIENCE, settled).await.unwrap()), "own");
+}
+
+/// The servers know of a change before the agent's view does.
+#[tokio::test]
+async fn a_view_older_than_the_response_is_waited_for() {
+    let s = stage();
+    s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
+    let pick = s.decide(plain("web")).await;
+    let index = *s.fake.version.borrow();
+    let settle = |index| s.failover.settle(plain("web"), &pick, index, Instant::now() + PATIENCE);
+    let same = settle(index).now_or_never().expect("the view is as new as the response");
+    assert_eq!(at(&same), "own");
+    let mut taken_over = pin!(settle(index + 1));
+    assert!(futures::poll!(&mut taken_over).is_pending(), "the view is older");
+    s.set("dc1", 81, "critical");
+    assert_eq!(at(&taken_over.await), "dc2");
+}
+
+#[tokio::test]
+async fn who_waits_is_told() {
+    let s = stage();
+    s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
+    let pick = s.decide(plain("web")).await;
+    let failover = s.failover.clone();
+    let waiting = tokio::spawn(async move { failover.moved(plain("web"), &pick).await });
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc2").await;
+    tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    let pick = s.decide(plain("web")).await;
+    s.failover.define(&[]);
+    tokio::time::timeout(PATIENCE, s.failover.moved(plain("web"), &pick)).await.unwrap();
+}
