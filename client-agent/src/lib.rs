@@ -6,7 +6,6 @@ pub mod coordinates;
 pub mod events;
 pub mod exec;
 pub mod failover;
-pub mod http;
 pub mod metrics;
 mod process;
 pub mod registry;

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_agent::http::fuzz::body(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| causeway_http::fuzz::body(data));

@@ -1,7 +1,7 @@
 //! Protocol of Causeway: messages, the method table, names, and rules that both ends of a call share.
 //!
 //! This crate does no I/O and knows no role. The prost messages serve as values in the store, in views and on the wire, so that there is
-//! one conversion only, from and to JSON, in `client-agent/src/http`.
+//! one conversion only, from and to JSON, in `client-agent/http/src`.
 //!
 //! A call carries its [`meta`] (datacenter, token, consistency, index, wait, deadline) in headers only, so that routers and gateways
 //! never decode a body. A [`door`] is anything that takes a request for a method.

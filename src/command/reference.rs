@@ -42,7 +42,7 @@ pub static HTTP: Command = Command {
     flags: &[],
     http: false,
     run: |_: &Input| {
-        print_out(&causeway_agent::http::router::reference::page());
+        print_out(&causeway_http::router::reference::page());
         ExitCode::SUCCESS
     },
 };
@@ -115,7 +115,7 @@ mod tests {
             ("commands", page(crate::command::COMMANDS)),
             ("config", options::page()),
             ("dns", dns_page()),
-            ("http", causeway_agent::http::router::reference::page()),
+            ("http", causeway_http::router::reference::page()),
         ];
         for (name, page) in pages {
             let path = format!("{}/docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use causeway_agent::http::snapshot_document;
 use causeway_api::archive;
 use causeway_api::archive::Meta;
+use causeway_http::snapshot_document;
 use causeway_proto::command::SnapshotRecord;
 use causeway_proto::command::snapshot_record::Record;
 use causeway_util::files;

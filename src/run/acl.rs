@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::acl as agent;
-use causeway_agent::http::call::backend::{Action, TokenBackend};
 use causeway_agent::sync::AntiEntropy;
 use causeway_agent::views::Views;
+use causeway_http::call::backend::{Action, TokenBackend};
 use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens};
 use causeway_proto::door::{Door, Request};
 use causeway_proto::meta::TOKEN;

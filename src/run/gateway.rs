@@ -4,9 +4,6 @@ mod lan_port;
 
 use std::sync::Arc;
 
-use causeway_agent::http::call::backend::{
-    BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose, TokenRequest,
-};
 use causeway_agent::servers::Servers;
 use causeway_certs::authority::Authority;
 use causeway_certs::material::Material;
@@ -16,6 +13,9 @@ use causeway_gateway::federation::join::{CreateError, Purpose};
 use causeway_gateway::federation::membership::{GatewayError, Readmission};
 use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
 use causeway_gossip::Gossip;
+use causeway_http::call::backend::{
+    BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose, TokenRequest,
+};
 use causeway_proto::access::Tokens;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::federation::SitesReply;

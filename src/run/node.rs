@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::checks::Checks;
-use causeway_agent::http::call::backend::Action;
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
+use causeway_http::call::backend::Action;
 use causeway_proto::member::Member;
 use causeway_server::server::Server;
 use tokio::signal::unix::{Signal, SignalKind, signal};

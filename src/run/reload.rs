@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
-use causeway_agent::http::call::backend::Action;
 use causeway_agent::metrics::Metrics;
 use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::servers::Servers;
 use causeway_agent::watches::Watches;
 use causeway_gateway::Gateway;
+use causeway_http::call::backend::Action;
 use causeway_server::access::exports::enforcer::Exports;
 use causeway_server::replicate::keys::ReplicatedPrefixes;
 use tokio::sync::watch;

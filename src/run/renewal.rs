@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use causeway_agent::http::call::backend::Notice;
 use causeway_certs::agents::renewal;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
+use causeway_http::call::backend::Notice;
 use causeway_proto::door::Door;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{RenewRequest, SitesRequest};

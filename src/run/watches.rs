@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use causeway_agent::http::Api;
 use causeway_agent::watches::{Answer, SendRequest, Watches};
+use causeway_http::Api;
 use http::Request;
 use http_body_util::{BodyExt, Full};
 

@@ -28,7 +28,7 @@ const UNSEEN: &[(&str, &str)] = &[
     ("client-agent/gossip/src/runtime.rs", "connections of gossip"),
     ("client-agent/gossip/src/envelope.rs", "encrypted gossip"),
     ("client-agent/gossip/src/event.rs", "user events, which the simulation of gossip has"),
-    ("client-agent/src/http/", "HTTP"),
+    ("client-agent/http/src/", "HTTP"),
     ("client-agent/src/tunnel/destination.rs", "addresses of instances, and the networks of exports"),
     ("client-agent/src/tunnel/runtime/", "sockets of connections, and the names that they ask for"),
     ("client-agent/src/tunnel/grants.rs", "exports"),

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_agent::http::call::backend::{BackendError, CachedReads, CachedService, LocalMembers, LocalRegistry};
 use causeway_agent::registry::{ChangeError, Local, RegisterError, Registry};
 use causeway_agent::sync::{AntiEntropy, Writer};
 use causeway_agent::views::Views;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use causeway_gossip::Gossip;
+use causeway_http::call::backend::{BackendError, CachedReads, CachedService, LocalMembers, LocalRegistry};
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::Members;
 use futures::future::BoxFuture;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use causeway_agent::http::Info;
 use causeway_api::render::Setting;
+use causeway_http::Info;
 use serde_json::Value;
 
 use crate::options::{Settings, table as t};

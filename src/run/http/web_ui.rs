@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use causeway_agent::http::web_ui::Settings;
+use causeway_http::web_ui::Settings;
 
 use crate::options::{ConfigError, table as t};
 use crate::plan::Plan;

@@ -68,7 +68,7 @@ fn ways_in() -> Vec<(&'static str, Vec<String>)> {
         let start = ["cache", "saved", "last_"].iter().filter_map(|word| path.find(word)).min()?;
         Some(path[start..].find('/').map_or_else(|| path.clone(), |end| path[..start + end].to_owned()))
     };
-    let (acl, endpoints) = ("dc-server/src/access/acl/authorize.rs", "client-agent/src/http/router/endpoints.rs");
+    let (acl, endpoints) = ("dc-server/src/access/acl/authorize.rs", "client-agent/http/src/router/endpoints.rs");
     let rules = code(endpoints);
     let rules = rules.split("Right::").skip(1).map(|rest| rest.chars().take_while(char::is_ascii_alphabetic).collect());
     let streams = everywhere("\"/causeway.")

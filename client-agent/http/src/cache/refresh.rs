@@ -1,0 +1,236 @@
+#![allow(clippy::disallowed_methods, reason = "the clock, chance and tasks of answers that are renewed")]
+//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does: a blocking read waits for the
+//! next change. While it fails, the cached response is still served, with its age.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_agent::views::view::backoff;
+use causeway_proto::meta::AnswerMeta;
+use futures::future::BoxFuture;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use crate::message::failure::Failure;
+
+/// A response that no client requested for this long is no longer refreshed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of refreshed responses. The one not requested for the longest time is evicted.
+const MAX_RESPONSES: usize = 64;
+/// Pause between refreshes, for data that changes constantly.
+const REFRESH_PAUSE: Duration = Duration::from_millis(25);
+
+/// Reads the response: at once if the index is 0, else as soon as the data has a newer index.
+pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, AnswerMeta), Failure>> + Send + Sync>;
+
+struct CachedResponse<T> {
+    value: Arc<(T, AnswerMeta)>,
+    /// Since when refreshing it has failed.
+    lost: Option<Instant>,
+    /// When a client last requested it.
+    asked: Instant,
+    task: Option<AbortHandle>,
+}
+
+struct Entries<T>(Mutex<BTreeMap<String, CachedResponse<T>>>);
+
+impl<T> Entries<T> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedResponse<T>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
+    fn get(&self, key: &str, now: Instant, most: Option<Duration>) -> Option<(Arc<(T, AnswerMeta)>, Duration)> {
+        let mut entries = self.lock();
+        let held = entries.get_mut(key)?;
+        held.asked = now;
+        let age = held.lost.map_or(Duration::ZERO, |lost| now.saturating_duration_since(lost));
+        // `max-age=0` bypasses the cache.
+        most.is_none_or(|most| age < most).then(|| (Arc::clone(&held.value), age))
+    }
+
+    /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and it is dropped.
+    fn wanted(&self, key: &str, now: Instant) -> Option<u64> {
+        let mut entries = self.lock();
+        let held = entries.get(key)?;
+        if now.saturating_duration_since(held.asked) < IDLE_TIMEOUT {
+            return Some(held.value.1.index);
+        }
+        entries.remove(key);
+        None
+    }
+
+    fn renewed(&self, key: &str, answer: Result<Arc<(T, AnswerMeta)>, Instant>) {
+        let mut entries = self.lock();
+        let Some(held) = entries.get_mut(key) else { return };
+        match answer {
+            Ok(value) => (held.value, held.lost) = (value, None),
+            Err(now) => held.lost = held.lost.or(Some(now)),
+        }
+    }
+}
+
+/// Responses of one endpoint, by request, refreshed in the background.
+pub(crate) struct Refreshed<T> {
+    entries: Arc<Entries<T>>,
+    /// Aborted when this is dropped.
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl<T> Default for Refreshed<T> {
+    fn default() -> Self {
+        Self { entries: Arc::new(Entries(Mutex::default())), tasks: Mutex::default() }
+    }
+}
+
+impl<T: Send + Sync + 'static> Refreshed<T> {
+    /// The cached response if it is not older than `most`, with its age; otherwise a response from `fetch`, which is cached and refreshed
+    /// from then on.
+    pub(crate) async fn get(
+        &self,
+        key: String,
+        most: Option<Duration>,
+        fetch: Fetch<T>,
+    ) -> Result<(Arc<(T, AnswerMeta)>, Option<Duration>), Failure> {
+        if let Some((value, age)) = self.entries.get(&key, Instant::now(), most) {
+            return Ok((value, Some(age)));
+        }
+        let value = Arc::new(fetch(0).await?);
+        self.keep(key, Arc::clone(&value), fetch);
+        Ok((value, None))
+    }
+
+    fn keep(&self, key: String, value: Arc<(T, AnswerMeta)>, fetch: Fetch<T>) {
+        let now = Instant::now();
+        let mut entries = self.entries.lock();
+        if let Some(held) = entries.get_mut(&key) {
+            // Another request cached it first, or refreshing it fails: its task continues.
+            (held.value, held.asked) = (value, now);
+            return;
+        }
+        if entries.len() >= MAX_RESPONSES
+            && let Some(oldest) = entries.iter().min_by_key(|(_, held)| held.asked).map(|(key, _)| key.clone())
+            && let Some(task) = entries.remove(&oldest).and_then(|held| held.task)
+        {
+            task.abort();
+        }
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        while tasks.try_join_next().is_some() {}
+        let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
+        entries.insert(key, CachedResponse { value, lost: None, asked: now, task: Some(task) });
+    }
+}
+
+async fn renew<T>(entries: Arc<Entries<T>>, key: String, fetch: Fetch<T>) {
+    let mut failures = 0;
+    while let Some(index) = entries.wanted(&key, Instant::now()) {
+        match fetch(index).await {
+            Ok(answer) => {
+                failures = 0;
+                entries.renewed(&key, Ok(Arc::new(answer)));
+                sleep(REFRESH_PAUSE).await;
+            }
+            Err(_) => {
+                failures += 1;
+                entries.renewed(&key, Err(Instant::now()));
+                sleep(backoff(failures, rand::random())).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+    use tokio::sync::watch;
+
+    use super::*;
+
+    fn answer(index: u64) -> (u64, AnswerMeta) {
+        (index, AnswerMeta { index, known_leader: true, ..AnswerMeta::default() })
+    }
+
+    async fn until<F: Future<Output = bool>>(what: &str, mut good: impl FnMut() -> F) {
+        let end = Instant::now() + crate::PATIENCE;
+        while !good().await {
+            assert!(Instant::now() < end, "{what}");
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_kept_is_what_there_is() {
+        let (change, now) = watch::channel(1_u64);
+        let (reads, broken) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let fetch: Fetch<u64> = {
+            let (reads, broken) = (Arc::clone(&reads), Arc::clone(&broken));
+            Arc::new(move |index| {
+                let (mut now, reads, broken) = (now.clone(), Arc::clone(&reads), Arc::clone(&broken));
+                Box::pin(async move {
+                    reads.fetch_add(1, Ordering::SeqCst);
+                    let found = now.wait_for(|now| *now > index).await.map(|now| *now);
+                    match found {
+                        Ok(index) if !broken.load(Ordering::SeqCst) => Ok(answer(index)),
+                        _ => Err(Failure::internal("no")),
+                    }
+                })
+            })
+        };
+        let kept = Refreshed::default();
+        let get = |most| kept.get("k".into(), most, Arc::clone(&fetch));
+        assert!(matches!(get(None).await.unwrap(), (value, None) if value.0 == 1), "the first is no hit");
+        assert!(matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero()));
+        change.send_replace(2);
+        until("the change", || async { matches!(get(None).await.unwrap(), (value, Some(_)) if value.0 == 2) }).await;
+        assert!(matches!(get(Some(Duration::ZERO)).await.unwrap(), (value, None) if value.0 == 2), "max-age=0 asks");
+        // The first read, its refresh, the refresh after the change, and the one that `max-age=0` made.
+        until("the next wait", || async { reads.load(Ordering::SeqCst) == 4 }).await;
+
+        broken.store(true, Ordering::SeqCst);
+        change.send_replace(3);
+        until("an age", || async { get(None).await.unwrap().1.is_some_and(|age| !age.is_zero()) }).await;
+        assert_eq!(get(None).await.unwrap().0.0, 2, "what was known goes on being given");
+        assert!(get(Some(Duration::from_nanos(1))).await.is_err(), "but not to whom it is too old");
+        broken.store(false, Ordering::SeqCst);
+        until("the end of it", || async {
+            matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 3 && age.is_zero())
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn there_is_a_bound() {
+        let fetch: Fetch<u64> = Arc::new(|index| {
+            Box::pin(async move {
+                if index > 0 {
+                    std::future::pending::<()>().await;
+                }
+                Ok(answer(1))
+            })
+        });
+        let kept = Refreshed::default();
+        for n in 0..MAX_RESPONSES + 3 {
+            kept.get(format!("{n:03}"), None, Arc::clone(&fetch)).await.unwrap();
+        }
+        assert_eq!(kept.entries.lock().len(), MAX_RESPONSES);
+        assert!(!kept.entries.lock().contains_key("000"), "the one asked for longest ago went");
+        until("their tasks went", || async {
+            let mut tasks = kept.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            while tasks.try_join_next().is_some() {}
+            tasks.len() == MAX_RESPONSES
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn nobody_asks_any_more() {
+        let entries = Entries(Mutex::default());
+        let asked = Instant::now();
+        entries.lock().insert("k".into(), CachedResponse { value: Arc::new(answer(7)), lost: None, asked, task: None });
+        assert_eq!(entries.wanted("k", asked + IDLE_TIMEOUT / 2), Some(7));
+        assert_eq!(entries.wanted("k", asked + IDLE_TIMEOUT), None);
+        assert!(entries.lock().is_empty());
+    }
+}

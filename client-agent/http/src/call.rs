@@ -1,0 +1,433 @@
+//! One request as its handler sees it: parameters, client, token, and calls to the servers.
+
+pub mod backend;
+pub(crate) mod view;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use causeway_agent::acl::{AclError, TokenIdentity};
+use causeway_agent::tunnel::host::{Host, Kind};
+use causeway_agent::tunnel::{Addressing, Reach};
+use causeway_api::filter_fields::Shape;
+use causeway_api::render::{Seq, Site};
+use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
+use causeway_proto::door::Door;
+use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
+use causeway_proto::rejection::Reason;
+use causeway_proto::trace::Trace;
+use causeway_proto::{member, registration};
+use futures::future::BoxFuture;
+use http::{HeaderMap, Method, StatusCode};
+use serde::Serialize;
+
+use self::backend::Context;
+use super::message::failure::Failure;
+use super::message::filter::Filter;
+use super::message::params::{self, CALL_TIMEOUT, Options, Params};
+use super::message::reply::{EndSignal, FILTERED, Reply};
+
+/// Maximum size of a server's response.
+pub(crate) const MAX_RESPONSE: usize = 256 << 20;
+
+/// The handler of an endpoint.
+#[derive(Clone, Copy)]
+pub(crate) enum Handler {
+    /// Answers from this agent's memory.
+    Now(fn(&Call<'_>) -> Result<Reply, Failure>),
+    /// Asks a server or waits.
+    Later(for<'a> fn(&'a Call<'a>) -> BoxFuture<'a, Result<Reply, Failure>>),
+}
+
+impl Handler {
+    pub(crate) async fn run(self, call: &Call<'_>) -> Result<Reply, Failure> {
+        let mut reply = match self {
+            Self::Now(answer) => answer(call),
+            Self::Later(answer) => answer(call).await,
+        }?;
+        // As in Consul: with this header, filters would tell a client without a token what exists.
+        if reply.headers.contains_key(FILTERED) && !call.meta().is_ok_and(|meta| meta.token.is_some()) {
+            reply.headers.remove(FILTERED);
+        }
+        Ok(reply)
+    }
+}
+
+/// One request in flight.
+pub(crate) struct Call<'a> {
+    pub(crate) ctx: &'a Context,
+    pub(crate) method: &'a Method,
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) params: Params,
+    /// The rest of the path, decoded.
+    pub(crate) rest: String,
+    pub(crate) body: Bytes,
+    /// When the request arrived.
+    pub(crate) now: Instant,
+    pub(crate) trace: Trace,
+    /// Address of the client; `None`: a process of this machine, by a UNIX socket.
+    pub(crate) from: Option<IpAddr>,
+    /// The client's identity; `None`: access control is off, or the servers check the token.
+    pub(crate) who: Option<Arc<TokenIdentity>>,
+    /// Whether it reads the catalog or health, to which `discovery_max_stale` applies.
+    pub(crate) discovery: bool,
+    /// Time left of a blocking read that is retried; `None`: as its parameters say.
+    pub(crate) left: Option<Duration>,
+}
+
+impl Call<'_> {
+    pub(crate) fn pretty(&self) -> bool {
+        self.params.has("pretty")
+    }
+
+    pub(crate) fn json<T: Serialize + ?Sized>(&self, value: &T) -> Result<Reply, Failure> {
+        Reply::json(value, self.pretty())
+    }
+
+    pub(crate) fn door(&self) -> Door {
+        self.ctx.door.clone()
+    }
+
+    /// The ID of the request's trace.
+    pub(crate) fn trace_id(&self) -> String {
+        self.trace.id().to_string()
+    }
+
+    /// Metadata of a call that is not a read: datacenter, token and trace.
+    pub(crate) fn meta(&self) -> Result<Meta, Failure> {
+        let meta = params::meta(&self.params, self.headers, &self.ctx.info.datacenter)?;
+        Ok(Meta { trace: Some(self.trace), token: self.or_default(meta.token), timeout: self.timeout(), ..meta })
+    }
+
+    /// The configured timeout of calls that do not block; `None`: the default one.
+    fn timeout(&self) -> Option<Duration> {
+        Some(self.ctx.reads.call_timeout).filter(|timeout| *timeout != CALL_TIMEOUT)
+    }
+
+    /// The client's token, else the agent's default token.
+    fn or_default(&self, token: Option<String>) -> Option<String> {
+        let default = || self.ctx.tokens.as_ref()?.tokens.of(TokenKind::Default).map(|token| token.to_string());
+        token.or_else(default)
+    }
+
+    /// Refuses a write to this datacenter that needs this feature level while a server runs an earlier release. If that server leads, it
+    /// drops the fields that it does not know, without an error.
+    pub(crate) fn require_level(&self, meta: &Meta, level: u32) -> Result<(), Failure> {
+        let members = self.ctx.members.members();
+        match member::earlier(&members, level).filter(|_| meta.datacenter.is_none()) {
+            None => Ok(()),
+            Some(server) => Err(Failure::internal(format!(
+                "this needs feature level {level} of all servers, and {} runs an earlier release: upgrade it",
+                server.name
+            ))),
+        }
+    }
+
+    /// Registers in the catalog. Fields that a server of an earlier release does not know are left out, so that programs can still register
+    /// during an upgrade. Also returns a notice for the client if that happened.
+    pub(crate) async fn register<T, A, W>(
+        &self,
+        meta: &Meta,
+        request: T,
+        reduce: impl Fn(&T) -> Option<T>,
+        write: impl Fn(T) -> W,
+    ) -> Result<(A, Option<String>), Failure>
+    where
+        W: Future<Output = Result<A, Failure>>,
+    {
+        let Some(reduced) = reduce(&request) else { return Ok((write(request).await?, None)) };
+        let members = self.ctx.members.members();
+        let why = match member::earlier(&members, registration::LEVEL).filter(|_| meta.datacenter.is_none()) {
+            // As leader it would drop the fields without an error.
+            Some(server) => format!("{} runs an earlier release: upgrade it", server.name),
+            // A server that is down may return with its earlier release, and this agent does not know the servers of other datacenters.
+            None => match write(request).await {
+                Err(refused) if refused.reason == Some(Reason::Refused.as_str()) => refused.text,
+                answer => return Ok((answer?, None)),
+            },
+        };
+        let answer = write(reduced).await?;
+        let text = "localities, named ports and TLS settings of checks were left out";
+        Ok((answer, Some(format!("{text}: {why}, then register again"))))
+    }
+
+    /// Whether the client's token allows this, for data of this agent.
+    pub(crate) fn may(&self, rule: impl FnOnce(&Authorizer) -> bool) -> bool {
+        self.who.as_ref().is_none_or(|who| rule(&who.authorizer))
+    }
+
+    /// Refuses a client whose token lacks this permission.
+    pub(crate) fn must(&self, needed: Permission<'_>) -> Result<(), Failure> {
+        self.who.as_ref().map_or(Ok(()), |who| allowed(&who.authorizer, needed))
+    }
+
+    /// [`Self::must`] for reading a service.
+    pub(crate) fn must_read_service(&self, name: &str) -> Result<(), Failure> {
+        self.must(Permission::Of(access::Kind::Service, name, Access::Read))
+    }
+
+    /// [`Self::must`] for changing a service.
+    pub(crate) fn must_write_service(&self, name: &str) -> Result<(), Failure> {
+        self.must(Permission::Of(access::Kind::Service, name, Access::Write))
+    }
+
+    /// [`Self::must`] for changing this node.
+    pub(crate) fn must_write_node(&self) -> Result<(), Failure> {
+        self.must(Permission::Of(access::Kind::Node, &self.ctx.info.node_name, Access::Write))
+    }
+
+    /// Waits while the client's token is valid and allows `still`. Returns the outcome and the client's current identity, whose rights may
+    /// have changed.
+    pub(crate) async fn while_allowed<T>(
+        &self,
+        wait: impl Future<Output = T>,
+        still: impl Fn(&Authorizer) -> Result<(), Failure>,
+    ) -> Result<(T, Option<Arc<TokenIdentity>>), Failure> {
+        let (Some(acls), Some(who)) = (&self.ctx.acls, &self.who) else { return Ok((wait.await, None)) };
+        let secret = self.meta()?.token;
+        let mut who = who.clone();
+        let mut wait = std::pin::pin!(wait);
+        tracing::trace!("blocking query started");
+        loop {
+            let done = tokio::select! {
+                biased;
+                done = &mut wait => Some(done),
+                () = acls.revoked(secret.as_deref(), &who) => None,
+            };
+            who = acls.resolve(secret.as_deref()).await.map_err(acl_failure)?;
+            still(&who.authorizer)?;
+            if let Some(done) = done {
+                return Ok((done, Some(who)));
+            }
+        }
+    }
+
+    /// Completes when the client's token is revoked or changed; `None`: access control is off.
+    pub(crate) fn revoked(&self) -> Result<Option<EndSignal>, Failure> {
+        let (Some(acls), Some(who)) = (self.ctx.acls.clone(), self.who.clone()) else { return Ok(None) };
+        let secret = self.meta()?.token;
+        tracing::trace!("blocking query started");
+        Ok(Some(EndSignal(Box::pin(async move { acls.revoked(secret.as_deref(), &who).await }))))
+    }
+
+    /// Address of the client: the one that a proxy forwarded, else that of the connection.
+    pub(crate) fn client(&self) -> Option<IpAddr> {
+        let forwarded = self.headers.get("x-forwarded-for").and_then(|v| v.to_str().ok());
+        match forwarded.and_then(|list| list.split(',').next()) {
+            Some(first) => first.trim().parse().ok(),
+            None => self.from,
+        }
+    }
+
+    /// The node to sort by distance from (`near`); empty: none. Only prepared queries know `_ip`.
+    pub(crate) fn near(&self) -> String {
+        match self.params.get("near") {
+            "_agent" => self.ctx.info.node_name.clone(),
+            node => node.to_owned(),
+        }
+    }
+
+    /// Runs a handler on a copy of this request, in a future that another task can own.
+    pub(crate) fn detached(
+        &self,
+        ctx: Arc<Context>,
+        handler: Handler,
+    ) -> impl Future<Output = Result<Reply, Failure>> + Send + use<> {
+        let (method, headers) = (self.method.clone(), self.headers.clone());
+        let (params, rest, body, who) = (self.params.clone(), self.rest.clone(), self.body.clone(), self.who.clone());
+        let Call { now, trace, from, discovery, left, .. } = *self;
+        async move {
+            let (ctx, method, headers) = (&*ctx, &method, &headers);
+            let call = Call { ctx, method, headers, params, rest, body, now, trace, from, who, discovery, left };
+            handler.run(&call).await
+        }
+    }
+
+    /// Options of a read.
+    pub(crate) fn options(&self) -> Result<Options, Failure> {
+        let ctx = self.ctx;
+        let mut options =
+            params::options(&self.params, self.headers, &ctx.info.datacenter, &ctx.reads, self.discovery)?;
+        options.meta.trace = Some(self.trace);
+        options.meta.timeout = self.timeout().filter(|_| options.meta.min_index == 0);
+        options.meta.token = self.or_default(options.meta.token.take());
+        if let Some(left) = self.left.filter(|_| options.meta.min_index > 0) {
+            options.meta.wait = Some(left);
+            // Calls count milliseconds, and 0 means the default.
+            if left < Duration::from_millis(1) {
+                options.meta.min_index = 0;
+            }
+        }
+        Ok(options)
+    }
+
+    /// The name in the path, or Consul's refusal if it is missing.
+    pub(crate) fn named(&self, missing: &str) -> Result<&str, Failure> {
+        if self.rest.is_empty() { Err(Failure::bad(missing)) } else { Ok(&self.rest) }
+    }
+
+    /// How to show nodes and services of the requested datacenter.
+    pub(crate) fn site<'b>(&'b self, meta: &'b Meta) -> Site<'b> {
+        Site {
+            datacenter: meta.datacenter.as_deref().unwrap_or(&self.ctx.info.datacenter),
+            translate: meta.datacenter.is_some() && self.ctx.translate_wan_addrs,
+            virtual_address: None,
+        }
+    }
+
+    /// Connections to services of other datacenters; `None`: there are none, or the client runs on another machine, where virtual addresses
+    /// lead nowhere.
+    pub(crate) fn reach(&self) -> Option<&Reach> {
+        let is_here = self.from.is_none_or(|from| from.to_canonical().is_loopback());
+        self.ctx.reach.as_ref().filter(|_| is_here)
+    }
+
+    /// [`Self::site`] for the instances of one service, with its virtual address if it has one. `any`: whether it has instances.
+    pub(crate) async fn site_of<'b>(&'b self, meta: &'b Meta, service: &str, any: bool) -> Site<'b> {
+        let virtual_address = match (self.reach().filter(|_| any), meta.datacenter.as_deref()) {
+            (Some(reach), Some(datacenter)) if datacenter != self.ctx.info.datacenter => {
+                let host = Host::new(datacenter, Kind::Service, service);
+                // Has timeouts of its own.
+                match reach.decide(&host, self.now + MAX_WAIT * 2).await {
+                    Addressing::Virtual(address) => Some(address),
+                    Addressing::Direct => None,
+                }
+            }
+            _ => None,
+        };
+        Site { virtual_address, ..self.site(meta) }
+    }
+
+    /// Renders the entries that pass the filter. Without a filter, no JSON value is built.
+    pub(crate) fn list<I>(&self, entries: I, filter: Option<&Filter>, shape: &Shape) -> Result<Reply, Failure>
+    where
+        I: Iterator + Clone,
+        I::Item: Serialize,
+    {
+        match filter {
+            None => self.json(&Seq(entries)),
+            Some(filter) => {
+                filter.check(shape)?;
+                self.json(&filtered(entries, filter)?)
+            }
+        }
+    }
+}
+
+/// The entries that pass the filter, as JSON values.
+fn filtered<I>(entries: I, filter: &Filter) -> Result<Vec<serde_json::Value>, Failure>
+where
+    I: Iterator,
+    I::Item: Serialize,
+{
+    let mut all = Vec::new();
+    for entry in entries {
+        let value = serde_json::to_value(entry)
+            .map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
+        if filter.matches(&value) {
+            all.push(value);
+        }
+    }
+    Ok(all)
+}
+
+/// The entries of an object that pass the filter, with their names.
+pub(crate) fn filtered_by_name<'a, I, V>(
+    entries: I,
+    filter: &Filter,
+) -> Result<Vec<(&'a String, serde_json::Value)>, Failure>
+where
+    I: Iterator<Item = (&'a String, V)>,
+    V: Serialize,
+{
+    let mut all = Vec::new();
+    for (name, entry) in entries {
+        all.extend(filtered(std::iter::once(entry), filter)?.pop().map(|value| (name, value)));
+    }
+    Ok(all)
+}
+
+/// Makes one call with a timeout, which a blocking read has in addition to its `wait`.
+pub(crate) async fn once<T, F>(meta: &Meta, call: F) -> Result<(T, AnswerMeta), Failure>
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let deadline = match meta.min_index {
+        0 => meta.timeout.unwrap_or(CALL_TIMEOUT),
+        _ => meta.wait_time(1.0).min(MAX_WAIT + MAX_WAIT / 16) + CALL_TIMEOUT,
+    };
+    match tokio::time::timeout(deadline, call).await {
+        Ok(Ok(response)) => {
+            let answer = AnswerMeta::of(&response);
+            Ok((response.into_inner(), answer))
+        }
+        Ok(Err(status)) => Err(Failure::from_status(&status, meta.datacenter.is_some())),
+        Err(_) => Err(timed_out(deadline)),
+    }
+}
+
+pub(crate) fn timed_out(deadline: Duration) -> Failure {
+    let text = format!("rpc error: deadline exceeded: no answer within {} s", deadline.as_secs_f64());
+    Failure::of(Reason::Deadline, text)
+}
+
+/// Makes a read. If a stale response is older than `max_stale`, repeats the read at the leader.
+pub(crate) async fn current<T, F, Fut>(options: &mut Options, call: F) -> Result<(T, AnswerMeta), Failure>
+where
+    F: Fn(Meta) -> Fut,
+    Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let (reply, answer) = once(&options.meta, call(options.meta.clone())).await?;
+    if options.meta.consistency == Consistency::Stale && options.max_stale.is_some_and(|max| answer.last_contact > max)
+    {
+        options.meta.consistency = Consistency::Default;
+        return once(&options.meta, call(options.meta.clone())).await;
+    }
+    Ok((reply, answer))
+}
+
+/// Refuses a token that lacks this permission.
+pub(crate) fn allowed(who: &Authorizer, needed: Permission<'_>) -> Result<(), Failure> {
+    if who.allows(needed) { Ok(()) } else { Err(Failure::new(StatusCode::FORBIDDEN, who.refusal(needed))) }
+}
+
+/// The failure for a token that cannot be resolved.
+pub(crate) fn acl_failure(error: AclError) -> Failure {
+    let code = match error {
+        AclError::NotFound | AclError::NotBootstrapped => StatusCode::FORBIDDEN,
+        AclError::Disabled => StatusCode::UNAUTHORIZED,
+        AclError::Unanswered(reason, text) => return Failure::of(reason, text),
+    };
+    Failure::new(code, error.to_string())
+}
+
+/// Adds the headers of reads of the catalog and of health.
+pub(crate) fn headed(reply: Reply, answer: &AnswerMeta, options: &Options) -> Reply {
+    reply.meta(answer).effective(options.meta.consistency)
+}
+
+/// Calls a method of a generated client as a read, with [`current`].
+macro_rules! read {
+    ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
+        let request = $request;
+        $crate::http::call::current($options, |meta| {
+            let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::http::call::MAX_RESPONSE);
+            let request = meta.request(request.clone());
+            // Boxed, since each layer of timeouts above it would hold a copy of its size.
+            Box::pin(async move { client.$method(request).await })
+        })
+        .await
+    }};
+}
+/// Calls a method of a generated client once, with [`once`].
+macro_rules! ask {
+    ($call:expr, $meta:expr, $client:ty, $method:ident, $request:expr) => {{
+        let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::http::call::MAX_RESPONSE);
+        let request = $meta.request($request);
+        $crate::http::call::once(&$meta, client.$method(request)).await
+    }};
+}
+pub(crate) use ask;
+pub(crate) use read;

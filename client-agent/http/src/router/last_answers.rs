@@ -1,0 +1,151 @@
+//! Last responses to reads of other datacenters, served to `?stale` reads while those cannot be reached.
+//!
+//! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data but count errors, and some exit after a
+//! few. Reads that must be current are refused at once.
+
+pub(crate) mod store;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use causeway_agent::acl::Permissions;
+
+use super::coalesce::QueryKey;
+use crate::message::reply::BufferedReply;
+
+/// Limits on the stored responses, in bytes and in number. The least recently used one is evicted.
+const MAX_BYTES: usize = 16 << 20;
+const MAX_ANSWERS: usize = 4096;
+
+struct Entry {
+    answer: BufferedReply,
+    /// Permissions that it was read with; `None`: access control is off.
+    who: Option<Permissions>,
+    at: Instant,
+    /// Sequence number of its last use; the key in `by_use`.
+    used: u64,
+}
+
+/// Responses by read, least recently used first in `by_use`. Every read of another datacenter passes here, so no operation scans them all.
+#[derive(Default)]
+struct Answers {
+    entries: HashMap<Arc<QueryKey>, Entry>,
+    by_use: BTreeMap<u64, Arc<QueryKey>>,
+    uses: u64,
+    bytes: usize,
+}
+
+impl Answers {
+    fn remove(&mut self, read: &QueryKey) {
+        if let Some(entry) = self.entries.remove(read) {
+            self.by_use.remove(&entry.used);
+            self.bytes -= entry.answer.size();
+        }
+    }
+
+    /// The stored response, whoever may read it.
+    fn peek(&self, read: &QueryKey) -> Option<BufferedReply> {
+        self.entries.get(read).map(|entry| entry.answer.clone())
+    }
+
+    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, who: Option<Permissions>) {
+        self.remove(&read);
+        if answer.size() > MAX_BYTES / 4 {
+            return;
+        }
+        self.bytes += answer.size();
+        self.uses += 1;
+        let read = Arc::new(read);
+        self.by_use.insert(self.uses, Arc::clone(&read));
+        self.entries.insert(read, Entry { answer, who, at: now, used: self.uses });
+        while self.bytes > MAX_BYTES || self.entries.len() > MAX_ANSWERS {
+            let Some(oldest) = self.by_use.first_key_value().map(|(_, read)| Arc::clone(read)) else { return };
+            self.remove(&oldest);
+        }
+    }
+
+    /// The last response with its age, if it is no older than `most` and was read with the same rights.
+    fn get(
+        &mut self,
+        now: Instant,
+        read: &QueryKey,
+        who: Option<&Permissions>,
+        most: Duration,
+    ) -> Option<(BufferedReply, Duration)> {
+        let entry = self.entries.get_mut(read).filter(|entry| match (&entry.who, who) {
+            (Some(then), Some(now)) => then.are_same(now),
+            (then, now) => then.is_none() && now.is_none(),
+        })?;
+        let age = now.saturating_duration_since(entry.at);
+        self.uses += 1;
+        if let Some(read) = self.by_use.remove(&entry.used) {
+            self.by_use.insert(self.uses, read);
+        }
+        entry.used = self.uses;
+        (age <= most).then(|| (entry.answer.clone(), age))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "any instant does")]
+mod tests {
+    use causeway_proto::access::ResolvedToken;
+    use causeway_proto::acl::ResolveReply;
+
+    use super::*;
+    use crate::message::params::Params;
+    use crate::message::reply::Reply;
+
+    fn read(key: &str) -> QueryKey {
+        QueryKey::test("/v1/kv/", key, Params::parse("dc=dc2&stale"))
+    }
+
+    fn answer(size: usize) -> BufferedReply {
+        Reply::text("x".repeat(size)).whole().unwrap()
+    }
+
+    #[test]
+    fn an_answer_is_for_the_same_rights_and_not_for_ever() {
+        let (mut answers, t) = (Answers::default(), Instant::now());
+        let who = |accessor: &str| {
+            let token = Arc::new(ResolvedToken::new(ResolveReply {
+                accessor_id: accessor.to_owned(),
+                ..ResolveReply::default()
+            }));
+            Permissions { here: Arc::clone(&token), elsewhere: token }
+        };
+        answers.keep(t, read("a"), answer(1), Some(who("ann")));
+        let later = t + Duration::from_secs(60);
+        let mut get = |who: Option<&Permissions>, most| {
+            answers.get(later, &read("a"), who, Duration::from_secs(most)).map(|(_, age)| age.as_secs())
+        };
+        assert_eq!(get(Some(&who("ann")), 60), Some(60));
+        assert_eq!(get(Some(&who("ann")), 59), None);
+        assert_eq!((get(Some(&who("bob")), 60), get(None, 60)), (None, None));
+    }
+
+    #[test]
+    fn the_least_recently_used_is_evicted() {
+        let (mut answers, mut now) = (Answers::default(), Instant::now());
+        let size = MAX_BYTES / 8;
+        for n in 0..8 {
+            now += Duration::from_secs(1);
+            answers.keep(now, read(&n.to_string()), answer(size), None);
+        }
+        now += Duration::from_secs(1);
+        assert!(answers.get(now, &read("0"), None, Duration::MAX).is_some());
+        answers.keep(now, read("8"), answer(size), None);
+        assert!(answers.get(now, &read("0"), None, Duration::MAX).is_some(), "it was used");
+        assert!(answers.get(now, &read("1"), None, Duration::MAX).is_none());
+        assert_eq!(answers.bytes, 8 * size);
+        answers.keep(now, read("9"), answer(MAX_BYTES), None);
+        assert_eq!(answers.bytes, 8 * size, "what would evict most of the others is not kept");
+        for n in 0..2 * MAX_ANSWERS {
+            answers.keep(now, read(&n.to_string()), answer(1), None);
+        }
+        assert_eq!((answers.entries.len(), answers.by_use.len()), (MAX_ANSWERS, MAX_ANSWERS));
+        assert!(answers.get(now, &read(&(MAX_ANSWERS - 1).to_string()), None, Duration::MAX).is_none());
+        assert!(answers.get(now, &read(&MAX_ANSWERS.to_string()), None, Duration::MAX).is_some());
+    }
+}

@@ -1,0 +1,61 @@
+#![allow(clippy::disallowed_methods, reason = "the clock of last answers")]
+//! Stores responses, and serves them in place of refusals.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use causeway_agent::acl::{AclError, Permissions};
+use causeway_proto::rejection::Reason;
+
+use super::Answers;
+use crate::call::{Call, view};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+use crate::router::coalesce::QueryKey;
+
+#[derive(Default)]
+pub(crate) struct LastAnswers(Mutex<Answers>);
+
+impl LastAnswers {
+    /// Returns the response unchanged, or the last one if the datacenter is unreachable and the client accepts a stale one.
+    pub(crate) async fn or_last(
+        &self,
+        call: &Call<'_>,
+        endpoint: &'static str,
+        answer: Result<Reply, Failure>,
+    ) -> Result<Reply, Failure> {
+        let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else { return answer };
+        let answers = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // A token that this datacenter cannot resolve neither stores nor gets a response.
+        match answer {
+            Ok(reply) => {
+                let Some(whole) = reply.whole().filter(|_| reply.is_current()) else { return Ok(reply) };
+                // New content may be due to new permissions, which the agent's cache of tokens does not have yet.
+                let stored = call.ctx.acls.as_ref().and_then(|_| answers().peek(&read));
+                let is_repeated = stored.is_some_and(|stored| stored.has_same_body(&whole));
+                let max_age = if is_repeated { Duration::MAX } else { Duration::ZERO };
+                if let Ok(who) = permissions(call, &read, max_age).await {
+                    answers().keep(Instant::now(), read, whole, who);
+                }
+                Ok(reply)
+            }
+            Err(failure) if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) => {
+                if answers().peek(&read).is_none() {
+                    return Err(failure);
+                }
+                let Ok(who) = permissions(call, &read, Duration::ZERO).await else { return Err(failure) };
+                let limit = call.ctx.views.as_ref().map_or(Duration::ZERO, |views| views.stale_limit());
+                let last = answers().get(Instant::now(), &read, who.as_ref(), oldest.min(limit));
+                last.map_or(Err(failure), |(whole, age)| Ok(view::aged(whole.into(), age)))
+            }
+            refused => refused,
+        }
+    }
+}
+
+/// The permissions of a read's token, as of at most `max_age` ago; `None`: access control is off.
+async fn permissions(call: &Call<'_>, read: &QueryKey, max_age: Duration) -> Result<Option<Permissions>, AclError> {
+    let Some(acls) = &call.ctx.acls else { return Ok(None) };
+    // Boxed to keep the future of every request small.
+    Box::pin(acls.permissions(read.token(), max_age)).await.map(Some)
+}

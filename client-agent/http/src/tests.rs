@@ -1,0 +1,1080 @@
+//! Tests of the API from outside: recorded responses of Consul 1.8.7, refusals, real sockets.
+#![allow(clippy::disallowed_methods, reason = "tests use sockets, tasks and clocks")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use causeway_api::render::{NodeJson, ServiceJson, ServiceNodeJson, Site};
+use causeway_proto::access::{TokenKind, Tokens};
+use causeway_proto::door::Door;
+use causeway_proto::meta::Consistency;
+use causeway_proto::rejection::Reason;
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use http_body_util::{BodyExt, Full};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::sync::CancellationToken;
+
+use super::testing::{FakeMembers, FakeRegistry, SESSION, Servers, context, ext_service};
+use super::{Api, Limits, Listener, serve};
+use crate::PATIENCE;
+
+type Body = Full<Bytes>;
+
+/// The recovery token of [`Agent::with_acls`].
+const RECOVERY: &str = "mend";
+
+struct Agent {
+    router: Api,
+    servers: Servers,
+    registry: Arc<FakeRegistry>,
+}
+
+struct Answer {
+    code: StatusCode,
+    headers: HeaderMap,
+    body: Vec<u8>,
+}
+
+impl Answer {
+    fn text(&self) -> &str {
+        std::str::from_utf8(&self.body).unwrap()
+    }
+    fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.text()))
+    }
+    fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |v| v.to_str().unwrap())
+    }
+}
+
+impl Agent {
+    fn new() -> Self {
+        let servers = Servers::new();
+        let (context, registry) = context(&servers);
+        Self { router: Api::new(context), servers, registry }
+    }
+
+    /// An agent whose servers run this release.
+    fn upgraded() -> Self {
+        let servers = Servers::new();
+        let (mut context, registry) = context(&servers);
+        context.members = Arc::new(FakeMembers::new(true));
+        Self { router: Api::new(context), servers, registry }
+    }
+
+    /// An agent with access control.
+    fn with_acls() -> Self {
+        let servers = Servers::new();
+        let (mut context, registry) = context(&servers);
+        let tokens = Tokens::default();
+        tokens.set(TokenKind::Recovery, RECOVERY);
+        let settings = causeway_agent::acl::Settings {
+            datacenter: "dc1".into(),
+            node: "s1".into(),
+            down: causeway_agent::acl::DownPolicy::Extend,
+            ttl: std::time::Duration::from_secs(30),
+            tokens,
+        };
+        context.acls = Some(causeway_agent::acl::Acls::new(servers.door(), settings));
+        Self { router: Api::new(context), servers, registry }
+    }
+
+    /// An agent with access control and without servers.
+    fn alone(default_policy: &str) -> Self {
+        let servers = Servers::new();
+        let (mut context, registry) = context(&servers);
+        context.door = Door::from_fn(|_: causeway_proto::door::Request| async {
+            Ok(Reason::NoLeader.status("No known Consul servers").into_http())
+        });
+        let settings = causeway_agent::acl::Settings {
+            datacenter: "dc1".into(),
+            node: "s1".into(),
+            down: causeway_agent::acl::DownPolicy::Extend,
+            ttl: Duration::from_secs(30),
+            tokens: causeway_proto::access::Tokens::default(),
+        };
+        context.acls = Some(causeway_agent::acl::Acls::new(context.door.clone(), settings));
+        context.info =
+            Arc::new(super::Info { acl_default_policy: default_policy.into(), ..super::Info::clone(&context.info) });
+        Self { router: Api::new(context), servers, registry }
+    }
+
+    async fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
+        self.send(Request::builder().method(method).uri(path).body(Body::from(body.to_owned())).unwrap()).await
+    }
+
+    /// Checks requests (method, path, body) against their status codes and texts.
+    async fn answers(&self, table: &[(&str, &str, &str, u16, &str)]) {
+        for (method, path, body, code, text) in table {
+            let answer = self.ask(method, path, body).await;
+            assert_eq!((answer.code.as_u16(), answer.text()), (*code, *text), "{method} {path} {body}");
+        }
+    }
+
+    async fn send(&self, request: Request<Body>) -> Answer {
+        let (parts, body) = self.router.answer(request).await.into_parts();
+        let body = body.collect().await.unwrap().to_bytes().to_vec();
+        Answer { code: parts.status, headers: parts.headers, body }
+    }
+}
+
+const EXT_NODE: &str = r#"{"ID":"","Node":"ext","Address":"192.0.2.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":{"a":"b"},"CreateIndex":60,"ModifyIndex":60}"#;
+const EXT_SERVICE: &str = r#"{"ID":"e1","Service":"exts","Tags":["t"],"Address":"192.0.2.9","Meta":{"m":"1"},"Port":5,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":60,"ModifyIndex":60}"#;
+const EXT_CHECK: &str = r#"{"Node":"ext","CheckID":"service:e1","Name":"chk","Status":"passing","Notes":"","Output":"","ServiceID":"e1","ServiceName":"exts","ServiceTags":["t"],"Type":"tcp","Definition":{"Interval":"5s","TCP":"a:1"},"CreateIndex":60,"ModifyIndex":60}"#;
+const SESSION_JSON: &str = r#"[{"ID":"a108edd5-0ebc-9ae5-40ef-28bbb287887c","Name":"s","Node":"s1","LockDelay":15000000000,"Behavior":"release","TTL":"10s","NodeChecks":["serfHealth"],"ServiceChecks":null,"CreateIndex":68,"ModifyIndex":68}]"#;
+
+#[tokio::test]
+async fn calls_have_the_configured_timeout() {
+    let servers = Servers::new();
+    let (mut context, registry) = context(&servers);
+    let (told, timeouts) = std::sync::mpsc::channel();
+    context.door = Door::from_fn(move |request: causeway_proto::door::Request| {
+        told.send(causeway_proto::meta::grpc_timeout(request.headers())).unwrap();
+        std::future::pending()
+    });
+    context.reads.call_timeout = Duration::from_millis(50);
+    let agent = Agent { router: Api::new(context), servers, registry };
+    let late = "rpc error: deadline exceeded: no answer within 0.05 s";
+    agent.answers(&[("GET", "/v1/kv/a", "", 500, late), ("PUT", "/v1/kv/a", "x", 500, late)]).await;
+    assert_eq!(timeouts.try_iter().collect::<Vec<_>>(), [Some(Duration::from_millis(50)); 2]);
+}
+
+/// Byte for byte the responses of Consul 1.8.7.
+#[tokio::test]
+async fn recorded_replies() {
+    let agent = Agent::new();
+    let health = format!("[{{\"Node\":{EXT_NODE},\"Service\":{EXT_SERVICE},\"Checks\":[{EXT_CHECK}]}}]");
+    for (method, path, body, wanted) in [
+        ("GET", "/v1/status/leader", "", r#""127.0.0.1:18300""#),
+        ("GET", "/v1/status/peers", "", r#"["127.0.0.1:18300"]"#),
+        ("GET", "/v1/catalog/datacenters", "", r#"["dc1","dc3","dc2"]"#),
+        ("GET", "/v1/catalog/nodes", "", &format!("[{EXT_NODE}]")),
+        ("GET", "/v1/catalog/nodes?filter=Meta.a==b", "", &format!("[{EXT_NODE}]")),
+        ("GET", "/v1/catalog/nodes?filter=Meta.a==c", "", "[]"),
+        ("GET", "/v1/catalog/services", "", r#"{"consul":[],"exts":["t"]}"#),
+        ("GET", "/v1/catalog/services?filter=ServiceName==exts", "", r#"{"exts":["t"]}"#),
+        ("GET", "/v1/catalog/services?filter=NodeMeta.a==b", "", r#"{"exts":["t"]}"#),
+        ("GET", "/v1/catalog/services?filter=Node==none", "", "{}"),
+        ("GET", "/v1/catalog/services?filter=Service.Port==1", "", r#"{"consul":[],"exts":["t"]}"#),
+        (
+            "GET",
+            "/v1/catalog/services?filter=Nme==exts",
+            "",
+            r#"Failed to create boolean expression evaluator: Selector "Nme" is not valid"#,
+        ),
+        (
+            "GET",
+            "/v1/catalog/service/exts",
+            "",
+            r#"[{"ID":"","Node":"ext","Address":"192.0.2.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":{"a":"b"},"ServiceKind":"","ServiceID":"e1","ServiceName":"exts","ServiceTags":["t"],"ServiceAddress":"192.0.2.9","ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{"m":"1"},"ServicePort":5,"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":60,"ModifyIndex":60}]"#,
+        ),
+        ("GET", "/v1/catalog/service/exts?tag=t&tag=zz", "", "[]"),
+        ("GET", "/v1/catalog/node/ext", "", &format!("{{\"Node\":{EXT_NODE},\"Services\":{{\"e1\":{EXT_SERVICE}}}}}")),
+        ("GET", "/v1/catalog/node/nosuch", "", "null"),
+        ("GET", "/v1/catalog/node-services/ext", "", &format!("{{\"Node\":{EXT_NODE},\"Services\":[{EXT_SERVICE}]}}")),
+        ("GET", "/v1/catalog/node-services/nosuch", "", r#"{"Node":null,"Services":null}"#),
+        ("GET", "/v1/health/node/ext", "", &format!("[{EXT_CHECK}]")),
+        ("GET", "/v1/health/checks/exts", "", &format!("[{EXT_CHECK}]")),
+        ("GET", "/v1/health/service/exts", "", &health),
+        ("GET", "/v1/health/service/exts?passing=false", "", &health),
+        ("GET", "/v1/health/service/exts?passing", "", &health),
+        ("GET", "/v1/health/service/exts?filter=Service.Meta.m==%221%22", "", &health),
+        ("GET", "/v1/health/service/nosuch", "", "[]"),
+        ("GET", "/v1/health/state/critical", "", "[]"),
+        ("GET", &format!("/v1/session/info/{SESSION}"), "", SESSION_JSON),
+        ("GET", "/v1/session/info/b108edd5-0ebc-9ae5-40ef-28bbb287887c", "", "[]"),
+        ("GET", "/v1/session/list", "", SESSION_JSON),
+        ("GET", "/v1/session/node/s1", "", SESSION_JSON),
+        ("PUT", &format!("/v1/session/renew/{SESSION}"), "", SESSION_JSON),
+        ("PUT", &format!("/v1/session/destroy/{SESSION}"), "", "true"),
+        ("PUT", "/v1/session/create", "", r#"{"ID":"a108edd5-0ebc-9ae5-40ef-28bbb287887c"}"#),
+        (
+            "PUT",
+            "/v1/txn",
+            r#"[{"KV":{"Verb":"set","Key":"t1","Value":"dg=="}},{"KV":{"Verb":"get","Key":"t1"}}]"#,
+            r#"{"Results":[{"KV":{"LockIndex":0,"Key":"t1","Flags":0,"Value":null,"CreateIndex":77,"ModifyIndex":77}},{"KV":{"LockIndex":0,"Key":"t1","Flags":0,"Value":"dg==","CreateIndex":77,"ModifyIndex":77}}],"Errors":null}"#,
+        ),
+        (
+            "PUT",
+            "/v1/txn",
+            r#"[{"KV":{"Verb":"bogus","Key":"t1"}}]"#,
+            r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"unknown KV verb \"bogus\""}],"Index":0,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":""}"#,
+        ),
+        (
+            "GET",
+            "/v1/operator/raft/configuration",
+            "",
+            r#"{"Servers":[{"ID":"88133ad3","Node":"s1","Address":"127.0.0.1:18300","Leader":true,"ProtocolVersion":"3","Voter":true,"LastIndex":7}],"Index":0}"#,
+        ),
+        ("PUT", "/v1/catalog/deregister", r#"{"Node":"ext"}"#, "true"),
+        ("GET", "/", "", "Consul Agent"),
+    ] {
+        let answer = agent.ask(method, path, body).await;
+        assert_eq!(answer.text(), wanted, "{method} {path}");
+    }
+}
+
+#[tokio::test]
+async fn key_value_entries() {
+    let agent = Agent::new();
+    agent
+        .answers(&[
+            ("GET", "/v1/kv/a/b", "", 404, ""),
+            ("PUT", "/v1/kv/a/b?flags=42", "v1", 200, "true"),
+            ("PUT", "/v1/kv/a/b?cas=0", "v2", 200, "false"),
+            (
+                "GET",
+                "/v1/kv/a/b",
+                "",
+                200,
+                r#"[{"LockIndex":0,"Key":"a/b","Flags":42,"Value":"djE=","CreateIndex":61,"ModifyIndex":61}]"#,
+            ),
+            ("GET", "/v1/kv/a/b?raw", "", 200, "v1"),
+            (
+                "GET",
+                "/v1/kv/a?recurse",
+                "",
+                200,
+                r#"[{"LockIndex":0,"Key":"a/b","Flags":42,"Value":"djE=","CreateIndex":61,"ModifyIndex":61}]"#,
+            ),
+            ("GET", "/v1/kv/a?keys", "", 200, r#"["a/b"]"#),
+            ("GET", "/v1/kv/nosuch?keys", "", 404, ""),
+            ("PUT", "/v1/kv/sp%20ace%2Fx", "", 200, "true"),
+            (
+                "GET",
+                "/v1/kv/sp%20ace/x",
+                "",
+                200,
+                r#"[{"LockIndex":0,"Key":"sp ace/x","Flags":0,"Value":null,"CreateIndex":62,"ModifyIndex":62}]"#,
+            ),
+            ("PUT", "/v1/kv/a/b?cas=zz", "x", 500, "strconv.ParseUint: parsing \"zz\": invalid syntax"),
+            ("PUT", "/v1/kv/a?flags=-1", "x", 500, "strconv.ParseUint: parsing \"-1\": invalid syntax"),
+            ("PUT", "/v1/kv/a?cas=0&acquire=x", "y", 400, "Conflicting flags: acquire=x&cas=0"),
+            ("PUT", "/v1/kv/a?acquire=x", "y", 500, "invalid session \"x\""),
+            ("PUT", "/v1/kv/", "x", 400, "Missing key name"),
+            ("GET", "/v1/kv/", "", 400, "Missing key name"),
+            ("DELETE", "/v1/kv/a/b?cas=1", "", 200, "false"),
+            ("DELETE", "/v1/kv/?recurse&cas=1", "", 400, "Conflicting flags: cas=1&recurse="),
+            ("DELETE", "/v1/kv/a/b", "", 200, "true"),
+            ("DELETE", "/v1/kv/a?recurse", "", 200, "true"),
+            ("POST", "/v1/kv/a", "", 405, "method POST not allowed"),
+            ("GET", "/v1/kv/%ff", "", 400, "Invalid path: not UTF-8, or a damaged %-escape"),
+        ])
+        .await;
+    let absent = agent.ask("GET", "/v1/kv/nosuch", "").await;
+    assert_eq!(absent.header("x-consul-index"), "64");
+    let big = agent.ask("PUT", "/v1/kv/big", &"x".repeat(524_289)).await;
+    assert_eq!(big.code, StatusCode::PAYLOAD_TOO_LARGE);
+}
+
+#[tokio::test]
+async fn headers_of_reads() {
+    let agent = Agent::new();
+    let answer = agent.ask("GET", "/v1/catalog/nodes?stale", "").await;
+    assert_eq!(answer.header("x-consul-index"), "60");
+    assert_eq!(answer.header("x-consul-knownleader"), "true");
+    assert_eq!(answer.header("x-consul-lastcontact"), "0");
+    assert_eq!(answer.header("x-consul-effective-consistency"), "stale");
+    assert_eq!(answer.header("content-type"), "application/json");
+    assert_eq!(answer.header("x-consul-translate-addresses"), "");
+    let answer = agent.ask("GET", "/v1/session/list", "").await;
+    assert_eq!((answer.header("x-consul-index"), answer.header("x-consul-effective-consistency")), ("60", ""));
+    let answer = agent.ask("GET", "/v1/catalog/datacenters", "").await;
+    assert_eq!(answer.header("x-consul-index"), "");
+    let answer = agent.ask("GET", "/v1/catalog/services?pretty", "").await;
+    assert_eq!(answer.text(), "{\n    \"consul\": [],\n    \"exts\": [\n        \"t\"\n    ]\n}\n");
+    let answer = agent.ask("OPTIONS", "/v1/kv/a", "").await;
+    assert_eq!((answer.code.as_u16(), answer.header("allow")), (200, "OPTIONS,GET,PUT,DELETE"));
+    let answer = agent.ask("GET", "/v1/health/service/old?cached", "").await;
+    assert_eq!((answer.header("x-cache"), answer.header("age")), ("HIT", "7"));
+    assert_eq!(answer.json()[0]["Node"]["Node"], "ext");
+    let answer = agent.ask("GET", "/v1/health/service/exts?cached&tag=zz", "").await;
+    assert_eq!(answer.text(), "[]");
+}
+
+#[tokio::test]
+async fn what_a_request_says_travels_with_the_call() {
+    let agent = Agent::new();
+    let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let request = Request::get("/v1/catalog/nodes?consistent&near=_agent")
+        .header("x-consul-token", "secret")
+        .header("traceparent", trace)
+        .body(Body::default())
+        .unwrap();
+    assert_eq!(agent.send(request).await.code, StatusCode::OK);
+    let seen = agent.servers.seen.lock().unwrap().pop().unwrap();
+    assert_eq!((seen.token.as_deref(), seen.trace.map(|t| t.to_string()).as_deref()), (Some("secret"), Some(trace)));
+    assert_eq!((seen.consistency, seen.datacenter), (Consistency::Consistent, None));
+}
+
+#[tokio::test]
+async fn refusals() {
+    let agent = Agent::new();
+    agent
+        .answers(&[
+            ("GET", "/v1/catalog/nodes?dc=nosuch", "", 500, "No path to datacenter"),
+            ("GET", "/v1/catalog/nodes?dc=mute", "", 500, "rpc error making call: No cluster leader"),
+            ("GET", "/v1/catalog/nodes?index=x", "", 400, "Invalid index"),
+            (
+                "GET",
+                "/v1/catalog/nodes?filter=Foo==a",
+                "",
+                500,
+                "Failed to create boolean expression evaluator: Selector \"Foo\" is not valid",
+            ),
+            ("GET", "/v1/health/service/exts?passing=xx", "", 400, "Invalid value for ?passing"),
+            ("GET", "/v1/health/service/", "", 400, "Missing service name"),
+            ("GET", "/v1/health/state/", "", 400, "Missing check state"),
+            ("GET", "/v1/catalog/node/", "", 400, "Missing node name"),
+            (
+                "PUT",
+                "/v1/catalog/register",
+                r#"{"Node":"x"}"#,
+                500,
+                "Must provide address if SkipNodeUpdate is not set",
+            ),
+            ("PUT", "/v1/catalog/register", r#"{"Address":"1.2.3.4"}"#, 500, "Must provide node"),
+            ("PUT", "/v1/catalog/register", "{", 400, "Request decode failed: unexpected EOF"),
+            ("PUT", "/v1/catalog/deregister", r#"{"Node":""}"#, 500, "Must provide node"),
+            (
+                "PUT",
+                "/v1/session/renew/b108edd5-0ebc-9ae5-40ef-28bbb287887c",
+                "",
+                404,
+                "Session id 'b108edd5-0ebc-9ae5-40ef-28bbb287887c' not found",
+            ),
+            ("PUT", "/v1/session/destroy/", "", 400, "Missing session"),
+            ("GET", "/v1/agent/service/nosuch", "", 404, "unknown service ID: nosuch"),
+            ("GET", "/v1/agent/health/service/name/nosuch", "", 404, "[]"),
+            ("PUT", "/v1/agent/check/pass/nosuch", "", 500, "CheckID \"nosuch\" does not have associated TTL"),
+            ("PUT", "/v1/agent/maintenance", "", 400, "Missing value for enable"),
+            ("PUT", "/v1/agent/maintenance?enable=xx", "", 400, "Invalid value for enable: \"xx\""),
+            ("PUT", "/v1/agent/service/maintenance/zz?enable=true", "", 404, "No service registered with ID \"zz\""),
+            ("PUT", "/v1/agent/service/register", r#"{"Name":""}"#, 400, "Missing service name"),
+            (
+                "PUT",
+                "/v1/agent/service/register",
+                r#"{"Name":"x","Address":"0.0.0.0"}"#,
+                400,
+                "Invalid service address",
+            ),
+            (
+                "PUT",
+                "/v1/agent/service/register",
+                r#"{"Name":"x","Check":{"Status":"bogus"}}"#,
+                400,
+                "Status for checks must 'passing', 'warning', 'critical'",
+            ),
+            ("PUT", "/v1/agent/check/register", "{}", 400, "Missing check name"),
+            ("PUT", "/v1/agent/check/register", r#"{"Name":"c","TTL":"9s","Status":"zz"}"#, 400, "Bad check status"),
+            (
+                "PUT",
+                "/v1/agent/check/register",
+                r#"{"Name":"c","TTL":"9s","ServiceID":"nosuch"}"#,
+                500,
+                "ServiceID \"nosuch\" does not exist",
+            ),
+            ("PUT", "/v1/agent/check/update/c", r#"{"Status":"zz"}"#, 400, "Invalid check status: 'zz'"),
+            ("PUT", "/v1/agent/check/update/c", "", 400, "Request decode failed: EOF"),
+            ("PUT", "/v1/agent/service/deregister/", "", 500, "ServiceID missing"),
+            ("PUT", "/v1/agent/force-leave/nosuch", "", 500, "agent: No node found with name 'nosuch'"),
+            ("PUT", "/v1/agent/join/127.0.0.9", "", 500, "Failed to join 127.0.0.9: connection refused"),
+            ("GET", "/v1/acl/tokens", "", 401, "ACL support disabled"),
+            ("GET", "/v1/foo", "", 404, "/v1/foo is not an endpoint of this agent\n"),
+            ("PUT", "/v1/agent/self", "", 405, "method PUT not allowed"),
+        ])
+        .await;
+    let answer = agent.ask("GET", "/v1/catalog/nodes?dc=nosuch", "").await;
+    assert_eq!(answer.header("x-causeway-reason"), "no-path");
+}
+
+#[tokio::test]
+async fn registrations_with_the_catalog() {
+    let agent = Agent::new();
+    let body = r#"{"Datacenter":"dc1","Node":"ext","Address":"192.0.2.1","NodeMeta":{"a":"b"},"Service":{"ID":"e1","Service":"exts","Tags":["t"]},"Check":{"CheckID":"service:e1","Name":"chk","ServiceID":"e1","Definition":{"TCP":"a:1","Interval":"5s"}},"SkipNodeUpdate":false}"#;
+    assert_eq!(agent.ask("PUT", "/v1/catalog/register", body).await.text(), "true");
+    let request = agent.servers.registered.lock().unwrap().pop().unwrap();
+    let check = &request.checks[0];
+    assert_eq!((check.node.as_str(), check.status.as_str(), check.r#type.as_str()), ("ext", "critical", "tcp"));
+    assert_eq!((check.service_name.as_str(), check.service_tags.len()), ("exts", 1));
+    assert_eq!(request.node.unwrap().meta["a"], "b");
+    let elsewhere =
+        agent.ask("PUT", "/v1/catalog/register", r#"{"Datacenter":"dc9","Node":"x","Address":"1.1.1.1"}"#).await;
+    assert_eq!(elsewhere.text(), "No path to datacenter");
+}
+
+#[tokio::test]
+async fn services_and_checks_of_the_agent() {
+    let agent = Agent::new();
+    let body = r#"{"ID":"w","Name":"web","Port":90,"Address":"10.1.0.1","Check":{"TTL":"30s"}}"#;
+    assert_eq!(agent.ask("PUT", "/v1/agent/service/register", body).await.code, StatusCode::OK);
+    let w = r#"{"ID":"w","Service":"web","Tags":[],"Meta":{},"Port":90,"Address":"10.1.0.1","TaggedAddresses":{"lan_ipv4":{"Address":"10.1.0.1","Port":90},"wan_ipv4":{"Address":"10.1.0.1","Port":90}},"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false}"#;
+    let listed = format!("{{\"w\":{},\"Datacenter\":\"dc1\"}}}}", w.strip_suffix('}').unwrap());
+    assert_eq!(agent.ask("GET", "/v1/agent/services", "").await.text(), listed);
+    assert_eq!(agent.ask("GET", "/v1/agent/services?filter=Service==web", "").await.text(), listed);
+    assert_eq!(agent.ask("GET", "/v1/agent/services?filter=Service==x", "").await.text(), "{}");
+    assert_eq!(
+        agent.ask("GET", "/v1/agent/checks", "").await.text(),
+        r#"{"service:w":{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"critical","Notes":"","Output":"","ServiceID":"w","ServiceName":"web","ServiceTags":[],"Type":"ttl","Definition":{},"CreateIndex":0,"ModifyIndex":0}}"#
+    );
+    let answer = agent.ask("GET", "/v1/agent/health/service/id/w", "").await;
+    assert_eq!((answer.code.as_u16(), answer.header("x-consul-reason")), (503, "critical"));
+    assert_eq!(agent.ask("PUT", "/v1/agent/check/pass/service:w?note=ok", "").await.code, StatusCode::OK);
+    let run = agent.ask("PUT", "/v1/agent/check/run/service:w", "").await;
+    assert_eq!(run.text(), r#"{"Status":"warning","Output":"hm"}"#);
+    let answer = agent.ask("GET", "/v1/agent/health/service/id/w", "").await;
+    let check = r#"{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"passing","Notes":"","Output":"ok","ServiceID":"w","ServiceName":"web","ServiceTags":null,"Type":"","Definition":{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSSkipVerify":false,"TCP":""},"CreateIndex":0,"ModifyIndex":0}"#;
+    assert_eq!(answer.text(), format!("{{\"AggregatedStatus\":\"passing\",\"Service\":{w},\"Checks\":[{check}]}}"));
+    assert_eq!(agent.ask("GET", "/v1/agent/health/service/name/web?format=text", "").await.text(), "passing");
+    agent.ask("PUT", "/v1/agent/maintenance?enable=true&reason=x", "").await;
+    assert_eq!(agent.ask("GET", "/v1/agent/health/service/id/w?format=text", "").await.text(), "maintenance");
+    agent.ask("PUT", "/v1/agent/maintenance?enable=false", "").await;
+    let answer = agent.ask("PUT", "/v1/agent/check/update/service:w", r#"{"Status":"warning","Output":"o"}"#).await;
+    assert_eq!(answer.code, StatusCode::OK);
+    assert_eq!(agent.ask("GET", "/v1/agent/health/service/id/w", "").await.code.as_u16(), 429);
+    assert_eq!(agent.ask("PUT", "/v1/agent/service/deregister/w", "").await.code, StatusCode::OK);
+    assert_eq!(agent.ask("GET", "/v1/agent/services", "").await.text(), "{}");
+    // Go's clients read this field of a proxy without checking that it exists.
+    agent.ask("PUT", "/v1/agent/service/register", r#"{"Name":"p","Kind":"connect-proxy"}"#).await;
+    assert!(agent.ask("GET", "/v1/agent/services", "").await.json()["p"]["Proxy"].is_object());
+}
+
+#[tokio::test]
+async fn a_service_is_watched_by_its_hash() {
+    let agent = Agent::new();
+    agent.ask("PUT", "/v1/agent/service/register", r#"{"Name":"web","Port":1}"#).await;
+    let first = agent.ask("GET", "/v1/agent/service/web", "").await;
+    let hash = first.header("x-consul-contenthash").to_owned();
+    assert!(!hash.is_empty() && first.json()["ContentHash"].as_str() == Some(hash.as_str()), "{hash}");
+    let path = format!("/v1/agent/service/web?hash={hash}&wait=600s");
+    let watch = agent.ask("GET", &path, "");
+    let change = async {
+        agent.registry.change(|local| {
+            let service = local.services.get_mut("web").map(Arc::make_mut).unwrap();
+            service.service.port = 2;
+        });
+    };
+    let (second, ()) = tokio::time::timeout(PATIENCE, futures::future::join(watch, change)).await.unwrap();
+    assert_eq!(second.json()["Port"], 2);
+    let unchanged = agent
+        .ask("GET", &format!("/v1/agent/service/web?hash={}&wait=10ms", second.header("x-consul-contenthash")), "")
+        .await;
+    assert_eq!(unchanged.json()["Port"], 2);
+}
+
+#[tokio::test]
+async fn what_the_agent_says_of_itself() {
+    let agent = Agent::new();
+    let this = agent.ask("GET", "/v1/agent/self", "").await.json();
+    assert_eq!(
+        this["Config"].to_string(),
+        r#"{"BuildDate":"","Datacenter":"dc1","NodeName":"s1","NodeID":"88133ad3-f8d9-e86f-d3f8-ea3a36ae09aa","Revision":"","Server":true,"Version":"1.8.7"}"#
+    );
+    assert_eq!(this["DebugConfig"].to_string(), r#"{"DNSPort":8600,"ACLToken":"hidden"}"#);
+    assert_eq!(
+        (this["Member"]["Addr"].as_str(), this["Stats"]["consul"]["leader"].as_str()),
+        (Some("127.0.0.1"), Some("true"))
+    );
+    let members = agent.ask("GET", "/v1/agent/members", "").await.json();
+    assert_eq!(members[0]["Tags"]["role"], "consul");
+    assert_eq!((&members[0]["Status"], &members[0]["DelegateCur"]), (&Value::from(1), &Value::from(4)));
+    let wan = agent.ask("GET", "/v1/agent/members?wan=1", "").await.json();
+    assert_eq!((wan[0]["Name"].as_str(), wan[0]["Status"].as_u64()), (Some("s1.dc1"), Some(1)));
+    let metrics = agent.ask("GET", "/v1/agent/metrics", "").await.json();
+    assert_eq!(metrics["Gauges"][0]["Name"], "a");
+    let metrics = agent.ask("GET", "/v1/agent/metrics?format=prometheus", "").await;
+    assert_eq!(metrics.text(), "# HELP a a\n# TYPE a gauge\na 1\n");
+    for path in ["/v1/agent/reload", "/v1/agent/leave"] {
+        assert_eq!(agent.ask("PUT", path, "").await.code, StatusCode::OK);
+    }
+}
+
+#[tokio::test]
+async fn large_answers_are_compressed() {
+    let agent = Agent::new();
+    let plain = agent.ask("GET", "/v1/health/service/many", "").await;
+    let request = |path: &str| Request::get(path).header("accept-encoding", "gzip").body(Body::default()).unwrap();
+    let packed = agent.send(request("/v1/health/service/many")).await;
+    assert_eq!(packed.header("content-encoding"), "gzip");
+    assert!(packed.body.len() * 10 < plain.body.len());
+    let mut unpacked = Vec::new();
+    std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(packed.body.as_slice()), &mut unpacked).unwrap();
+    assert_eq!(unpacked, plain.body);
+    assert_eq!(agent.send(request("/v1/status/leader")).await.header("content-encoding"), "");
+}
+
+/// An agent that serves a real socket.
+struct Served {
+    agent: Agent,
+    addr: std::net::SocketAddr,
+    stop: CancellationToken,
+    task: tokio::task::JoinHandle<()>,
+}
+
+async fn served(limits: Limits) -> Served {
+    let agent = Agent::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let stop = CancellationToken::new();
+    let task = tokio::spawn(serve(vec![Listener::Tcp(listener)], agent.router.clone(), limits, stop.clone()));
+    Served { agent, addr, stop, task }
+}
+
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let wait = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+}
+
+async fn to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
+    let mut text = Vec::new();
+    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut text)).await.expect("the answer ends");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[tokio::test]
+async fn a_blocked_read_ends_with_its_client() {
+    let served = served(Limits::default()).await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    client.write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    let blocked = Arc::clone(&served.agent.servers.blocked);
+    until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
+    drop(client);
+    until("the read ends", || blocked.load(Ordering::SeqCst) == 0).await;
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn a_blocked_read_returns_with_a_change() {
+    let served = served(Limits::default()).await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    client
+        .write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
+    let blocked = Arc::clone(&served.agent.servers.blocked);
+    until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
+    served.agent.ask("PUT", "/v1/kv/x", "v").await;
+    let text = to_end(&mut client).await;
+    assert!(text.contains("X-Consul-Index: 61") && text.contains("\"Value\":\"dg==\""), "{text}");
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn stopping_ends_blocked_reads() {
+    let served = served(Limits { drain: Duration::from_millis(50), ..Limits::default() }).await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    client.write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    let blocked = Arc::clone(&served.agent.servers.blocked);
+    until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
+    served.stop.cancel();
+    tokio::time::timeout(PATIENCE, served.task).await.expect("the blocked read holds up the stop").unwrap();
+}
+
+/// Between requests the idle timeout applies, not the one for heads.
+#[tokio::test]
+async fn idle_connections_end() {
+    let (header_timeout, idle_timeout) = (Duration::from_millis(500), Duration::from_millis(1500));
+    let served = served(Limits { header_timeout, idle_timeout, ..Limits::default() }).await;
+    let mut stream = TcpStream::connect(served.addr).await.unwrap();
+    let asked = std::time::Instant::now();
+    stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    let answer = to_end(&mut stream).await;
+    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+    let took = asked.elapsed();
+    assert!(took >= idle_timeout, "{took:?}");
+    served.stop.cancel();
+    served.task.await.unwrap();
+}
+
+#[tokio::test]
+async fn slow_heads_are_cut_off_and_idle_connections_are_not() {
+    let served = served(Limits { header_timeout: Duration::from_secs(1), ..Limits::default() }).await;
+    let mut slow = TcpStream::connect(served.addr).await.unwrap();
+    slow.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHo").await.unwrap();
+    let mut idle = TcpStream::connect(served.addr).await.unwrap();
+    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    let mut some = [0u8; 4096];
+    assert!(idle.read(&mut some).await.unwrap() > 0);
+    // The slow connection is closed after the timeout. By then the idle one has waited longer, and still works.
+    to_end(&mut slow).await;
+    // The timeout applies to every request, not only to the first.
+    let mut later = TcpStream::connect(served.addr).await.unwrap();
+    later.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    assert!(later.read(&mut some).await.unwrap() > 0);
+    later.write_all(b"GET /v1/st").await.unwrap();
+    to_end(&mut later).await;
+    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+    assert!(to_end(&mut idle).await.contains("127.0.0.1:18300"));
+    served.stop.cancel();
+}
+
+/// Clients that do not read their responses have a shorter timeout than idle ones.
+#[tokio::test]
+async fn who_takes_no_answer_is_cut_off() {
+    let served = served(Limits { answer_timeout: Duration::from_millis(300), ..Limits::default() }).await;
+    let client = TcpStream::connect(served.addr).await.unwrap();
+    let asked = b"GET /v1/health/service/many HTTP/1.1\r\nHost: a\r\n\r\n".repeat(2000);
+    let mut sent = 0;
+    until("the client to be cut off", || {
+        let rest = asked.get(sent..).filter(|rest| !rest.is_empty()).unwrap_or(b"G");
+        match client.try_write(rest) {
+            Ok(n) => sent += n,
+            Err(e) => return e.kind() != std::io::ErrorKind::WouldBlock,
+        }
+        false
+    })
+    .await;
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn too_large_bodies_are_refused_before_they_are_kept() {
+    let served = served(Limits::default()).await;
+    let mut client = TcpStream::connect(served.addr).await.unwrap();
+    client
+        .write_all(b"PUT /v1/kv/big HTTP/1.1\r\nHost: a\r\nContent-Length: 600000\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
+    client.write_all(&vec![b'x'; 600_000]).await.unwrap();
+    let text = to_end(&mut client).await;
+    assert!(text.starts_with("HTTP/1.1 413"), "{text}");
+    assert!(text.ends_with("Request body(600000 bytes) too large, max size: 524288 bytes. See https://www.consul.io/docs/agent/options.html#kv_max_value_size."), "{text}");
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn clients_have_a_limit_of_connections() {
+    let served = served(Limits { max_connections_per_client: 1.into(), ..Limits::default() }).await;
+    let mut first = TcpStream::connect(served.addr).await.unwrap();
+    first.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    let mut some = [0u8; 4096];
+    assert!(first.read(&mut some).await.unwrap() > 0);
+    let mut second = TcpStream::connect(served.addr).await.unwrap();
+    assert!(to_end(&mut second).await.starts_with("HTTP/1.1 429"));
+    drop(first);
+    let addr = served.addr;
+    let again = async {
+        loop {
+            let mut third = TcpStream::connect(addr).await.unwrap();
+            let _ = third.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await;
+            if to_end(&mut third).await.starts_with("HTTP/1.1 200") {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(PATIENCE, again).await.expect("the place is given back");
+    served.stop.cancel();
+}
+
+#[tokio::test]
+async fn a_socket_in_the_file_system() {
+    let path = std::env::temp_dir().join(format!("causeway-http-{}.sock", std::process::id()));
+    let _ = std::fs::remove_file(&path);
+    let agent = Agent::new();
+    let listener = UnixListener::bind(&path).unwrap();
+    let stop = CancellationToken::new();
+    let task =
+        tokio::spawn(serve(vec![Listener::Unix(listener)], agent.router.clone(), Limits::default(), stop.clone()));
+    let mut client = UnixStream::connect(&path).await.unwrap();
+    client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+    assert!(to_end(&mut client).await.contains("127.0.0.1:18300"));
+    stop.cancel();
+    task.await.unwrap();
+    let _ = std::fs::remove_file(&path);
+}
+
+/// Texts and fields are those of Consul 1.8.7.
+#[tokio::test]
+async fn user_events() {
+    let agent = Agent::new();
+    let none = agent.ask("GET", "/v1/event/list", "").await;
+    assert_eq!((none.code, none.text(), none.header("x-consul-index")), (StatusCode::OK, "[]", "1"));
+    assert_eq!(none.header("x-consul-knownleader"), "", "no server was asked");
+    let fired = agent.ask("PUT", "/v1/event/fire/deploy?service=web&tag=v1&node=s", "payload").await;
+    let id = fired.json()["ID"].as_str().unwrap().to_owned();
+    let shape = |ltime| {
+        format!(
+            r#"{{"ID":"{id}","Name":"deploy","Payload":"cGF5bG9hZA==","NodeFilter":"s","ServiceFilter":"web","TagFilter":"v1","Version":1,"LTime":{ltime}}}"#
+        )
+    };
+    assert_eq!(fired.text(), shape(0));
+    let first = agent.ask("GET", "/v1/event/list?index=1&wait=10s", "").await;
+    assert_eq!(first.text(), format!("[{}]", shape(1)));
+    let empty = agent.ask("POST", "/v1/event/fire/a/b%20c", "").await.json();
+    assert_eq!((&empty["Name"], &empty["Payload"]), (&Value::from("a/b c"), &Value::Null));
+    let second =
+        agent.ask("GET", &format!("/v1/event/list?index={}&wait=10s", first.header("x-consul-index")), "").await;
+    assert_eq!(second.json().as_array().unwrap().len(), 2);
+    let named = agent.ask("GET", "/v1/event/list?name=deploy&node=zzz&dc=dc9&stale&consistent&filter=(", "").await;
+    assert_eq!(named.text(), first.text(), "Consul knows no other filter");
+    agent
+        .answers(&[
+            ("PUT", "/v1/event/fire/", "", 400, "Missing name"),
+            ("PUT", "/v1/event/fire/x?tag=b", "", 500, "Cannot provide tag filter without service filter"),
+            (
+                "PUT",
+                "/v1/event/fire/x?node=(",
+                "",
+                500,
+                "Invalid node filter: error parsing regexp: missing closing ): `(`",
+            ),
+            ("PUT", "/v1/event/fire/x?dc=dc9", "", 500, "No path to datacenter"),
+            ("PUT", "/v1/event/list", "", 405, "method PUT not allowed"),
+            ("GET", "/v1/event/fire/x", "", 405, "method GET not allowed"),
+            ("GET", "/v1/event/list?index=x", "", 400, "Invalid index"),
+            ("GET", "/v1/event/list?wait=x", "", 400, "Invalid wait time"),
+        ])
+        .await;
+}
+
+/// Endpoints with modes refuse two at once; the others ignore them.
+#[tokio::test]
+async fn the_table_is_true_of_modes_and_namespaces() {
+    let agent = Agent::new();
+    let guarded = Agent::with_acls();
+    for row in super::router::endpoints::TABLE.iter().filter(|row| row.modes) {
+        let (agent, name) = match row.path {
+            "/v1/acl/" => (&guarded, "tokens"),
+            pattern => (&agent, if pattern.ends_with('/') { "x" } else { "" }),
+        };
+        let answer = agent.ask("GET", &format!("{}{name}?stale&consistent", row.path), "").await;
+        let reads = row.methods.contains(&"GET");
+        let text = "Cannot specify ?stale with ?consistent, conflicting semantics.";
+        assert!(
+            !reads || (answer.code, answer.text()) == (StatusCode::BAD_REQUEST, text),
+            "{}: {}",
+            row.path,
+            answer.text()
+        );
+    }
+    for row in super::router::endpoints::TABLE {
+        let name = if row.path.ends_with('/') { "x" } else { "" };
+        let method = row.methods[0];
+        if matches!(row.path, "/v1/agent/leave" | "/v1/agent/metrics/stream" | "/v1/agent/monitor") {
+            continue;
+        }
+        let answer = agent.ask(method, &format!("{}{name}?ns=a", row.path), "").await;
+        let refused = answer.text().contains("Namespaces are a Consul Enterprise feature");
+        assert_eq!(refused, row.spaced, "{}: {}", row.path, answer.text());
+    }
+    let answer = guarded.ask("GET", "/v1/acl/tokens?ns=a", "").await;
+    assert!(answer.text().contains("Namespaces are a Consul Enterprise feature"), "{}", answer.text());
+}
+
+/// A datacenter without a gateway has no history of links, so a blocking query waits for a gateway. Its retries are bounded by the real
+/// clock, which the paused clock of this test does not advance: so `wait` is short.
+#[tokio::test(start_paused = true)]
+async fn who_follows_links_waits_for_a_gateway() {
+    let servers = Servers::new();
+    let (mut context, registry) = context(&servers);
+    let (members, asked) = (Arc::new(FakeMembers::new(true)), Arc::new(AtomicUsize::new(0)));
+    context.members = members.clone();
+    let count = asked.clone();
+    context.door = Door::from_fn(move |_| {
+        count.fetch_add(1, Ordering::SeqCst);
+        async { Ok(Reason::NoPath.status("No path to datacenter").into_http()) }
+    });
+    let agent = Agent { router: Api::new(context), servers, registry };
+    let comes = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(asked.load(Ordering::SeqCst), 1, "the question is held, and not asked again and again");
+        members.becomes_a_gateway();
+    };
+    let (answer, ()) = tokio::join!(agent.ask("GET", "/v1/changes?kind=link&index=1&wait=2s", ""), comes);
+    assert_eq!((answer.code, answer.json()["Changes"].as_array().map(Vec::len)), (StatusCode::OK, Some(0)));
+    assert!(asked.load(Ordering::SeqCst) > 1, "the gateway is asked once it is there");
+}
+
+/// Consul's text, by which its clients go on without a mesh.
+#[tokio::test]
+async fn a_mesh_that_is_switched_off_is_told_to_whoever_asks() {
+    let servers = Servers::new();
+    let (mut context, registry) = context(&servers);
+    Arc::get_mut(&mut context.info).unwrap().mesh_is_off = true;
+    let agent = Agent { router: Api::new(context), servers, registry };
+    let text = "Connect must be enabled in order to use this endpoint";
+    agent
+        .answers(&[
+            ("GET", "/v1/connect/ca/roots", "", 500, text),
+            ("GET", "/v1/agent/connect/ca/roots", "", 500, text),
+            ("GET", "/v1/discovery-chain/web", "", 500, text),
+            ("GET", "/v1/connect/intentions", "", 200, "[]"),
+        ])
+        .await;
+}
+
+/// Consul's UI and clients read the mesh whether there is one or not.
+#[tokio::test]
+async fn an_empty_mesh_is_read_and_not_changed() {
+    let agent = Agent::new();
+    let roots = agent.ask("GET", "/v1/agent/connect/ca/roots", "").await.json();
+    assert_eq!((roots["Roots"].as_array().unwrap().len(), &roots["Roots"][0]["ID"]), (1, &roots["ActiveRootID"]));
+    for path in ["catalog/connect/web", "health/connect/web", "connect/intentions"] {
+        let answer = agent.ask("GET", &format!("/v1/{path}"), "").await;
+        assert_eq!((answer.code.as_u16(), answer.text(), answer.header("x-consul-index")), (200, "[]", "1"), "{path}");
+    }
+    let chain = agent.ask("GET", "/v1/discovery-chain/web", "").await.json();
+    assert_eq!(chain["Chain"]["StartNode"], "resolver:web.default.dc1");
+    for (path, code, text) in [
+        ("match?by=source&name=web", 200, r#"{"web":null}"#),
+        ("match?by=source", 500, "required query parameter 'name' not set"),
+        ("check?source=web&destination=db", 200, r#"{"Allowed":true}"#),
+        ("hello", 400, "Bad request: failed intention lookup: index error: UUID must be 36 characters"),
+        ("11111111-2222-3333-4444-555555555555", 404, "Intention not found"),
+    ] {
+        let answer = agent.ask("GET", &format!("/v1/connect/intentions/{path}"), "").await;
+        assert_eq!((answer.code.as_u16(), answer.text()), (code, text), "{path}");
+    }
+    let refused = agent.ask("POST", "/v1/connect/intentions", "{}").await;
+    assert_eq!((refused.code.as_u16(), refused.text()), (500, "Causeway has no service mesh: nothing was changed"));
+}
+
+/// Localities are stored as registered, and shown where they were registered.
+#[tokio::test]
+async fn places_of_nodes_and_services() {
+    let agent = Agent::upgraded();
+    let body = r#"{"Node":"n","Address":"192.0.2.1","Locality":{"Region":"eu","Zone":""},
+        "Service":{"Service":"web","Locality":{"Region":"us","Zone":"us-1"}}}"#;
+    assert_eq!(agent.ask("PUT", "/v1/catalog/register", body).await.code, StatusCode::OK);
+    let request = agent.servers.registered.lock().unwrap().pop().unwrap();
+    let (node, service) = (request.node.unwrap(), request.service.unwrap());
+    let site = Site { datacenter: "dc1", translate: false, virtual_address: None };
+    let there = json!({ "Region": "us", "Zone": "us-1" });
+    let shown = serde_json::to_value(NodeJson(&node, site)).unwrap();
+    assert_eq!(shown["Locality"], json!({ "Region": "eu" }));
+    let shown = serde_json::to_value(ServiceNodeJson(&node, &service, site)).unwrap();
+    assert_eq!(shown["ServiceLocality"], there);
+    let show = |service| serde_json::to_value(ServiceJson { service, site, tags_null: false }).unwrap();
+    assert_eq!(show(&service)["Locality"], there);
+    assert!(show(&ext_service()).get("Locality").is_none());
+}
+
+/// A linked datacenter is a peer in the terms of Consul's cluster peering.
+#[tokio::test]
+async fn a_peer_is_a_datacenter() {
+    let agent = Agent::new();
+    agent.ask("GET", "/v1/health/service/web?peer=dc2", "").await;
+    let asked = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
+    assert_eq!(asked.as_deref(), Some("dc2"));
+    // An unknown peer exports nothing; an unknown datacenter is an error.
+    for (path, text) in [("health/service/web", "[]"), ("catalog/nodes", "[]"), ("catalog/services", "{}")] {
+        let empty = agent.ask("GET", &format!("/v1/{path}?peer=dc2"), "").await;
+        assert_eq!((empty.code.as_u16(), empty.text(), empty.header("x-consul-index")), (200, text, "1"), "{path}");
+        assert_eq!(agent.ask("GET", &format!("/v1/{path}?dc=dc2"), "").await.code.as_u16(), 500, "{path}");
+    }
+    // A blocking query retries until the peer is linked.
+    let asked = || agent.servers.seen.lock().unwrap().len();
+    let enough = asked() + 3;
+    let several = async {
+        while asked() < enough {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        early = agent.ask("GET", "/v1/health/service/web?peer=dc2&index=1&wait=300s", "") => panic!("{}", early.text()),
+        done = tokio::time::timeout(PATIENCE, several) => done.unwrap(),
+    }
+    // A datacenter without gateways has no peers.
+    assert_eq!(agent.ask("GET", "/v1/peerings", "").await.text(), "[]");
+    assert_eq!(agent.ask("GET", "/v1/peering/dc2", "").await.code.as_u16(), 404);
+}
+
+/// The peer's gateway may be restarting. Clients that took an empty list for a change would drop all its instances.
+#[tokio::test]
+async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
+    let agent = Agent::new();
+    let ask = async |query: &str| agent.ask("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
+    assert_eq!(ask("&index=57").await.code.as_u16(), 500, "whoever asks has seen it");
+    assert_eq!(ask("").await.text(), "[]");
+    agent.servers.linked.store(true, Ordering::SeqCst);
+    assert_eq!(ask("").await.code, StatusCode::OK);
+    agent.servers.linked.store(false, Ordering::SeqCst);
+    assert_eq!(ask("").await.code.as_u16(), 500);
+    assert_eq!(ask("&index=1").await.code.as_u16(), 500);
+}
+
+#[tokio::test]
+async fn services_that_are_read_across_datacenters_are_told() {
+    let agent = Agent::new();
+    let readers = agent.ask("GET", "/v1/internal/readers/web", "").await;
+    assert_eq!(readers.text(), r#"[{"Datacenter":"dc2","Follows":true,"AgoMs":7}]"#);
+    assert_eq!(agent.ask("GET", "/v1/internal/readers/db", "").await.text(), "[]");
+    assert_eq!(agent.ask("GET", "/v1/internal/readers/", "").await.code.as_u16(), 400);
+    assert_eq!(agent.ask("GET", "/v1/internal/elsewhere", "").await.text(), "[]");
+}
+
+/// Tools read it from `Stats`, as from Consul's.
+#[tokio::test]
+async fn an_agent_says_whether_access_control_is_on() {
+    for (agent, wanted) in [(Agent::new(), "disabled"), (Agent::with_acls(), "enabled")] {
+        let request = Request::get("/v1/agent/self").header("X-Consul-Token", RECOVERY).body(Body::default()).unwrap();
+        let this = agent.send(request).await;
+        assert_eq!(this.code, StatusCode::OK, "{}", this.text());
+        assert_eq!(this.json()["Stats"]["consul"]["acl"], wanted);
+    }
+}
+
+/// With filters, others could find out what exists.
+#[tokio::test]
+async fn only_clients_with_a_token_learn_that_results_were_left_out() {
+    let servers = Servers::new();
+    let (mut context, registry) = context(&servers);
+    let door = servers.door();
+    context.door = Door::from_fn(move |request| {
+        let door = door.clone();
+        async move {
+            let mut response = door.call(request).await?;
+            response.headers_mut().insert(causeway_proto::meta::FILTERED, HeaderValue::from_static("true"));
+            Ok(response)
+        }
+    });
+    let agent = Agent { router: Api::new(context), servers, registry };
+    for (token, wanted) in [(None, ""), (Some("secret"), "true")] {
+        let mut request = Request::get("/v1/catalog/services").body(Body::default()).unwrap();
+        if let Some(token) = token {
+            request.headers_mut().insert("x-consul-token", HeaderValue::from_static(token));
+        }
+        let answer = agent.send(request).await;
+        assert_eq!((answer.code, answer.header("x-consul-results-filtered-by-acls")), (StatusCode::OK, wanted));
+    }
+}
+
+/// A wrong method is refused first, as in Consul, even if access control is off.
+#[tokio::test]
+async fn wrong_methods_of_access_control() {
+    for agent in [Agent::new(), Agent::with_acls()] {
+        let answer = agent.ask("POST", "/v1/acl/token/x", "").await;
+        assert_eq!((answer.code.as_u16(), answer.text()), (405, "method POST not allowed"));
+        assert_eq!(answer.headers["allow"], "OPTIONS,GET,PUT,DELETE");
+        assert_eq!(agent.ask("GET", "/v1/acl/nope", "").await.code.as_u16(), 404);
+        let options = agent.ask("OPTIONS", "/v1/acl/policies", "").await;
+        assert_eq!((options.code.as_u16(), options.headers["allow"].to_str().unwrap()), (200, "OPTIONS,GET"));
+    }
+    let answer = Agent::new().ask("GET", "/v1/acl/policies", "").await;
+    assert_eq!((answer.code.as_u16(), answer.text()), (401, "ACL support disabled"));
+}
+
+/// A clone needs a body; without one, only the servers can refuse the request.
+#[tokio::test]
+async fn only_put_clones_a_token() {
+    for (method, is_refused_here) in [("PUT", true), ("GET", false), ("DELETE", false)] {
+        let answer = Agent::with_acls().ask(method, "/v1/acl/token/x/clone", "").await;
+        assert_eq!(answer.text().contains("Token decoding failed"), is_refused_here, "{method}: {}", answer.text());
+    }
+}
+
+/// They would drop the policies without an error, and the token would have no rights.
+#[tokio::test]
+async fn servers_of_an_earlier_release_are_sent_no_templated_policies() {
+    let text = "this needs feature level 3 of all servers, and s1 runs an earlier release: upgrade it";
+    Agent::with_acls()
+        .answers(&[
+            ("PUT", "/v1/acl/token", r#"{"TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#, 500, text),
+            ("PUT", "/v1/acl/role", r#"{"Name":"r","TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#, 500, text),
+        ])
+        .await;
+}
+
+/// A registration succeeds during an upgrade. The response names the fields that were left out.
+#[tokio::test]
+async fn registrations_are_reduced_beside_servers_of_an_earlier_release() {
+    let at = r#""Node":"n","Address":"192.0.2.1""#;
+    let service = r#"{"Service":"web","Port":80,"Locality":{"Region":"eu"}}"#;
+    let tls = r#"{"Name":"c","Node":"n","Definition":{"TCP":"a:1","TCPUseTLS":true,"Interval":"5s"}}"#;
+    for (agent, wanted) in [(Agent::new(), true), (Agent::upgraded(), false)] {
+        for (path, body, more) in [
+            ("/v1/catalog/register", format!("{{{at},\"Service\":{service}}}"), true),
+            ("/v1/catalog/register", format!("{{{at},\"Check\":{tls}}}"), true),
+            ("/v1/catalog/register", format!("{{{at},\"Service\":{{\"Service\":\"web\",\"Port\":80}}}}"), false),
+            ("/v1/txn", format!(r#"[{{"Service":{{"Verb":"set","Node":"n","Service":{service}}}}}]"#), true),
+        ] {
+            let answer = agent.ask("PUT", path, &body).await;
+            assert_eq!(answer.code, StatusCode::OK, "{body}: {}", answer.text());
+            let told = answer.header("x-causeway-notice").contains("s1 runs an earlier release");
+            assert_eq!(told, wanted && more, "{body}");
+        }
+        let sent = agent.servers.registered.lock().unwrap();
+        let more: Vec<bool> = sent.iter().map(causeway_proto::registration::says_more).collect();
+        assert_eq!(more, [!wanted, !wanted, false]);
+    }
+}
+
+/// A server that is stopped for its upgrade is not alive, but the leader knows that it may return with its earlier release. This agent does
+/// not know the servers of other datacenters either.
+#[tokio::test]
+async fn registrations_are_reduced_where_the_leader_refuses_them() {
+    let agent = Agent::upgraded();
+    agent.servers.earlier.store(true, Ordering::SeqCst);
+    agent.servers.linked.store(true, Ordering::SeqCst);
+    let service = r#"{"Service":"web","Port":80,"Locality":{"Region":"eu"}}"#;
+    let registration = format!(r#"{{"Node":"n","Address":"192.0.2.1","Service":{service}}}"#);
+    let txn = format!(r#"[{{"Service":{{"Verb":"set","Node":"n","Service":{service}}}}}]"#);
+    for (path, body) in [
+        ("/v1/catalog/register", &registration),
+        ("/v1/catalog/register?dc=dc2", &registration),
+        ("/v1/txn", &txn),
+        ("/v1/txn?dc=dc2", &txn),
+    ] {
+        let answer = agent.ask("PUT", path, body).await;
+        assert_eq!(answer.code, StatusCode::OK, "{path}: {}", answer.text());
+        assert!(answer.header("x-causeway-notice").contains("s9 knows 1: upgrade it, then register again"), "{path}");
+    }
+    let sent = agent.servers.registered.lock().unwrap();
+    let more: Vec<bool> = sent.iter().map(causeway_proto::registration::says_more).collect();
+    assert_eq!(more, [false, false]);
+}
+
+/// Any number of equal blocking queries cost the servers one call, and one more after the change.
+#[tokio::test]
+async fn who_waits_for_the_same_waits_together() {
+    let agent = Arc::new(Agent::new());
+    let readers: Vec<_> = (0..300)
+        .map(|n| {
+            let agent = agent.clone();
+            // Their timeouts do not matter.
+            let path = format!("/v1/kv/x?index=60&wait={}s", 200 + n);
+            tokio::spawn(async move { agent.ask("GET", &path, "").await })
+        })
+        .collect();
+    let end = tokio::time::Instant::now() + PATIENCE;
+    while agent.router.waiting() < 300 || agent.servers.blocked.load(Ordering::SeqCst) == 0 {
+        assert!(tokio::time::Instant::now() < end, "{} wait", agent.router.waiting());
+        tokio::task::yield_now().await;
+    }
+    let asked = || agent.servers.seen.lock().unwrap().len();
+    assert_eq!((agent.servers.blocked.load(Ordering::SeqCst), asked()), (1, 1));
+    assert_eq!(agent.ask("PUT", "/v1/kv/x", "new").await.text(), "true");
+    for reader in readers {
+        let answer = tokio::time::timeout(PATIENCE, reader).await.unwrap().unwrap();
+        assert_eq!((answer.header("x-consul-index"), answer.json()[0]["Value"].as_str()), ("61", Some("bmV3")));
+    }
+    assert_eq!(asked(), 3, "the first, the write, and one for all the others");
+    assert_eq!(agent.router.waiting(), 0);
+}
+
+/// Without known servers, clients are not told that their token is wrong. `doctor` answers if the default policy allows it.
+#[tokio::test]
+async fn an_agent_without_servers_says_so() {
+    for (policy, code) in [("deny", 500), ("allow", 200)] {
+        let agent = Agent::alone(policy);
+        agent.answers(&[("GET", "/v1/agent/members", "", 500, "No known Consul servers")]).await;
+        let found = agent.ask("GET", "/v1/federation/doctor/", "").await;
+        assert_eq!(found.code.as_u16(), code, "{policy}: {}", found.text());
+        assert!(found.text().contains("No known Consul servers"), "{}", found.text());
+        if code == 200 {
+            let found = found.json();
+            assert_eq!((&found[0]["Check"], &found[0]["Verdict"]), (&json!("servers"), &json!("FAIL")), "{found}");
+        }
+        let request = Request::builder().uri("/v1/federation/doctor/").header("X-Consul-Token", "made-up");
+        let with_token = agent.send(request.body(Body::default()).unwrap()).await;
+        assert_eq!((with_token.code.as_u16(), with_token.text()), (500, "No known Consul servers"));
+    }
+}

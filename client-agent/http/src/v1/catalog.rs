@@ -1,0 +1,280 @@
+//! `/v1/catalog/*`: nodes, services and datacenters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
+use causeway_api::{decode, filter_fields};
+use causeway_proto::catalog::catalog_client::CatalogClient;
+use causeway_proto::catalog::{
+    DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest, Node,
+    NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
+};
+use causeway_proto::registration;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use serde_json::json;
+
+use super::no_effect;
+use crate::cache;
+use crate::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read, view};
+use crate::message::failure::Failure;
+use crate::message::filter::Filter;
+use crate::message::params::Options;
+use crate::message::reply::{NOTICE, Reply};
+
+/// Timeout of the blocking query that refreshes a cached list.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn malformed(error: DecodeError) -> Failure {
+    Failure::bad(format!("Request decode failed: {error}"))
+}
+
+/// The datacenter of a write: from the URL, else from the body.
+fn body_datacenter(call: &Call<'_>, fields: &Fields<'_>) -> Result<Option<String>, Failure> {
+    let named = match call.params.get("dc") {
+        "" => fields.text("Datacenter").map_err(malformed)?,
+        dc => dc.to_owned(),
+    };
+    crate::message::params::datacenter(&named, &call.ctx.info.datacenter)
+}
+
+pub(crate) fn registration(fields: &Fields<'_>) -> Result<RegisterRequest, DecodeError> {
+    fields.understood(&[
+        "ID",
+        "Node",
+        "Address",
+        "TaggedAddresses",
+        "NodeMeta",
+        "Locality",
+        "Service",
+        "Check",
+        "Checks",
+        "SkipNodeUpdate",
+        "Token",
+    ])?;
+    let node = decode::catalog_node(fields, "NodeMeta")?;
+    let service = fields.object("Service")?.map(|f| decode::catalog_service(&f)).transpose()?;
+    let mut checks = Vec::new();
+    if let Some(check) = fields.object("Check")? {
+        checks.push(decode::catalog_check(&check)?);
+    }
+    for value in fields.list("Checks")? {
+        checks.push(decode::catalog_check(&Fields::of(value, false)?)?);
+    }
+    for check in &mut checks {
+        if check.node.is_empty() {
+            check.node.clone_from(&node.name);
+        }
+        if check.status.is_empty() {
+            "critical".clone_into(&mut check.status);
+        }
+        if let Some(service) = service.as_ref().filter(|s| s.id == check.service_id) {
+            check.service_name.clone_from(&service.name);
+            check.service_tags.clone_from(&service.tags);
+        }
+    }
+    Ok(RegisterRequest { node: Some(node), service, checks, skip_node_update: fields.flag("SkipNodeUpdate")? })
+}
+
+pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut meta = call.meta()?;
+    let value = decode::parse(&call.body).map_err(malformed)?;
+    let fields = Fields::of(&value, false).map_err(malformed)?;
+    meta.datacenter = body_datacenter(call, &fields)?;
+    let request = registration(&fields).map_err(malformed)?;
+    match &request.node {
+        Some(node) if node.name.is_empty() => return Err(Failure::internal("Must provide node")),
+        Some(node) if node.address.is_empty() && !request.skip_node_update => {
+            return Err(Failure::internal("Must provide address if SkipNodeUpdate is not set"));
+        }
+        _ => {}
+    }
+    let notice = fields.get("Service").and_then(no_effect::of_service);
+    let name = request.service.as_ref().filter(|_| notice.is_some()).map(|service| service.name.clone());
+    // A server in this process writes if it can, else any other one.
+    let written = async |request: RegisterRequest| {
+        if let Some(memory) = &call.ctx.memory
+            && let Some(written) = memory.register(&meta, &request).await
+        {
+            return written.map(tonic::Response::new);
+        }
+        let mut client = CatalogClient::new(call.door()).max_decoding_message_size(MAX_RESPONSE);
+        Box::pin(client.register(meta.request(request))).await
+    };
+    let write = |request| once(&meta, written(request));
+    let (_, left_out) = call.register(&meta, request, registration::as_first, write).await?;
+    let reply = call.json(&true)?;
+    let reply = match left_out {
+        Some(text) => reply.header(NOTICE, &text),
+        None => reply,
+    };
+    Ok(no_effect::report(reply, &name.unwrap_or_default(), notice))
+}
+
+pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut meta = call.meta()?;
+    let value = decode::parse(&call.body).map_err(malformed)?;
+    let fields = Fields::of(&value, false).map_err(malformed)?;
+    meta.datacenter = body_datacenter(call, &fields)?;
+    // Consul before 0.7 needed an address.
+    fields.understood(&["Node", "Address", "ServiceID", "CheckID", "Token"]).map_err(malformed)?;
+    let request = DeregisterRequest {
+        node: fields.text("Node").map_err(malformed)?,
+        service_id: fields.text("ServiceID").map_err(malformed)?,
+        check_id: fields.text("CheckID").map_err(malformed)?,
+    };
+    if request.node.is_empty() {
+        return Err(Failure::internal("Must provide node"));
+    }
+    ask!(call, meta, CatalogClient<_>, deregister, request)?;
+    call.json(&true)
+}
+
+pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
+    // Each datacenter answers with what it knows itself, so `dc` is ignored.
+    let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
+    let fresh = async { Ok(ask!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?.0.datacenters) };
+    if !call.params.has("cached") {
+        return call.json(&fresh.await?);
+    }
+    let (datacenters, age) = call.ctx.kept.datacenters(call.now, call.headers, fresh).await?;
+    Ok(cache::headed(call.json(&*datacenters)?, age))
+}
+
+pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut options = call.options()?;
+    let request = ListNodesRequest { node_meta: call.params.node_meta(), near: call.near() };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_nodes, request)?;
+    let site = call.site(&options.meta);
+    let list =
+        call.list(reply.nodes.iter().map(|n| NodeJson(n, site)), options.filter.as_ref(), &filter_fields::NODE)?;
+    Ok(headed(list, &answer, &options))
+}
+
+/// Names and tags of services with an instance that passes the filter.
+async fn services_by_instance(call: &Call<'_>, mut options: Options, filter: &Filter) -> Result<Reply, Failure> {
+    let request = InventoryRequest { node: String::new(), counts: false };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
+    let (site, node_meta) = (call.site(&options.meta), call.params.node_meta());
+    let mut found: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for row in &reply.nodes {
+        let has = |node: &Node| node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value));
+        let Some(node) = row.node.as_ref().filter(|node| has(node)) else { continue };
+        for service in &row.services {
+            let shown = serde_json::to_value(ServiceNodeJson(node, service, site));
+            let shown = shown.map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
+            if filter.matches(&shown) {
+                found.entry(&service.name).or_default().extend(service.tags.iter().map(String::as_str));
+            }
+        }
+    }
+    Ok(headed(call.json(&found)?, &answer, &options))
+}
+
+pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut options = call.options()?;
+    let request = ListServicesRequest { node_meta: call.params.node_meta() };
+    let mut filter = options.filter.take();
+    // A filter by name is applied here. Consul 1.8 does not filter this list, and its clients send the filter for `health/service`, which
+    // they read next: such a filter is ignored.
+    if let Some(filter) = filter.take_if(|filter| filter.check(&filter_fields::SERVICE_NAME).is_err()) {
+        match filter.check(&filter_fields::SERVICE_NODE) {
+            Ok(()) => return Box::pin(services_by_instance(call, options, &filter)).await,
+            Err(unknown) => filter.check(&filter_fields::SERVICE_HEALTH).or(Err(unknown))?,
+        }
+    }
+    let show = |reply: &ServicesReply| {
+        let asked = |name: &&String| filter.as_ref().is_none_or(|f| f.matches(&json!({ "ServiceName": name })));
+        let services = reply.services.iter().filter(|(name, _)| asked(name));
+        call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
+    };
+    // A cached response outlives the right to read it, so with access control the servers answer.
+    if options.cached && options.meta.min_index == 0 && call.ctx.acls.is_none() {
+        // Refreshes do not belong to the trace of this request.
+        let meta = causeway_proto::meta::Meta { trace: None, ..options.meta.clone() };
+        let key = format!("{:?} {:?} {:?} {:?}", meta.datacenter, meta.token, meta.consistency, request.node_meta);
+        let door = call.door();
+        let fetch = Arc::new(move |min_index: u64| -> BoxFuture<'static, _> {
+            // Bounded, so that a dead server is noticed.
+            let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
+            let meta = causeway_proto::meta::Meta { min_index, wait, ..meta.clone() };
+            let mut client = CatalogClient::new(door.clone()).max_decoding_message_size(MAX_RESPONSE);
+            let request = meta.request(request.clone());
+            Box::pin(async move { once(&meta, client.list_services(request)).await })
+        });
+        let (found, age) = call.ctx.kept.services(key, call.headers, fetch).await?;
+        return Ok(cache::headed(headed(show(&found.0)?, &found.1, &options), age));
+    }
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_services, request)?;
+    Ok(headed(show(&reply)?, &answer, &options))
+}
+
+pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut options = call.options()?;
+    let service = call.named("Missing service name")?.to_owned();
+    let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
+    let node_meta = call.params.node_meta();
+    if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
+        let site = call.site_of(&options.meta, &service, !found.instances.is_empty()).await;
+        let parts = found.instances.iter().filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
+        let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, site));
+        let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
+        return Ok(view::headed(list, &found, &options));
+    }
+    let request = ServiceNodesRequest { service: service.clone(), tags, node_meta, near: call.near() };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)?;
+    let site = call.site_of(&options.meta, &service, !reply.instances.is_empty()).await;
+    let entries = reply.instances.iter().filter_map(|entry| ServiceNodeJson::new(entry, site));
+    let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
+    Ok(headed(list, &answer, &options))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct NodeServices<N, T> {
+    node: N,
+    services: T,
+}
+
+pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut options = call.options()?;
+    let request = NodeServicesRequest { node: call.named("Missing node name")?.to_owned() };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, node_services, request)?;
+    let Some(node) = &reply.node else { return Ok(headed(call.json(&())?, &answer, &options)) };
+    let site = call.site(&options.meta);
+    let entries = reply.services.iter().map(|service| (&service.id, ServiceJson { service, site, tags_null: false }));
+    let node = NodeJson(node, site);
+    let body = match &options.filter {
+        None => call.json(&NodeServices { node, services: Object(entries) })?,
+        Some(filter) => {
+            filter.check(&filter_fields::SERVICE)?;
+            let kept = filtered_by_name(entries, filter)?;
+            call.json(&NodeServices { node, services: Object(kept.iter().map(|(id, value)| (id, value))) })?
+        }
+    };
+    Ok(headed(body, &answer, &options))
+}
+
+pub(crate) async fn node_services(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut options = call.options()?;
+    let request = NodeServicesRequest { node: call.named("Missing node name")?.to_owned() };
+    let (reply, answer) = read!(call, &mut options, CatalogClient<_>, node_services, request)?;
+    let Some(node) = &reply.node else {
+        return Ok(headed(call.json(&NodeServices { node: (), services: () })?, &answer, &options));
+    };
+    let site = call.site(&options.meta);
+    let entries = reply.services.iter().map(|service| (&service.id, ServiceJson { service, site, tags_null: false }));
+    let node = NodeJson(node, site);
+    let body = match &options.filter {
+        None => call.json(&NodeServices { node, services: Seq(entries.map(|(_, service)| service)) })?,
+        Some(filter) => {
+            filter.check(&filter_fields::SERVICE)?;
+            let kept = filtered_by_name(entries, filter)?;
+            call.json(&NodeServices { node, services: Seq(kept.iter().map(|(_, value)| value)) })?
+        }
+    };
+    Ok(headed(body, &answer, &options))
+}

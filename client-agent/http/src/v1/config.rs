@@ -1,0 +1,85 @@
+//! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover between datacenters. Those of the
+//! service mesh are stored unchanged, so that tools that write them work.
+
+use causeway_api::config_entry::{decoded, shown};
+use causeway_api::decode;
+use causeway_api::decode::DecodeError;
+use causeway_api::render::Seq;
+use causeway_proto::config::config_client::ConfigClient;
+use causeway_proto::config::{ApplyRequest, EntriesReply, Entry, ListRequest, Verb};
+use causeway_proto::meta::AnswerMeta;
+use http::{HeaderName, Method, StatusCode};
+
+use super::no_effect;
+use crate::call::{Call, ask, read};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+
+const PRIMARY: HeaderName = HeaderName::from_static("x-causeway-primary");
+const AGE: HeaderName = HeaderName::from_static("x-causeway-replication-age-ms");
+
+fn malformed(error: DecodeError) -> Failure {
+    Failure::bad(format!("Bad request: Request decoding failed: {error}"))
+}
+
+/// `/v1/config`.
+pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
+    let value = decode::parse(&call.body).map_err(malformed)?;
+    let entry = decoded(&value).map_err(malformed)?;
+    let cas = call.params.number("cas")?;
+    let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
+    let meta = call.meta()?;
+    let (name, notice) = (format!("{}/{}", entry.kind, entry.name), no_effect::of_config_entry(&entry));
+    let request =
+        ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index: cas.unwrap_or_default(), handed_on: false };
+    let (reply, _) = ask!(call, meta, ConfigClient<_>, apply, request)?;
+    Ok(no_effect::report(call.json(&reply.done)?, &name, notice.filter(|_| reply.done)))
+}
+
+/// Adds Consul's headers of a read, and the age of a replica.
+fn headed(reply: Reply, answer: &AnswerMeta, found: &EntriesReply) -> Reply {
+    let reply = reply.meta(answer);
+    match &found.source {
+        None => reply,
+        Some(source) => {
+            let reply = reply.header(PRIMARY, &source.datacenter);
+            if source.known { reply.header(AGE, &source.age_ms.to_string()) } else { reply }
+        }
+    }
+}
+
+/// `/v1/config/KIND` and `/v1/config/KIND/NAME`.
+pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
+    let (kind, name) = call.rest.split_once('/').unwrap_or((&call.rest, ""));
+    let (kind, name) = (kind.to_owned(), name.to_owned());
+    if call.method == Method::DELETE {
+        if kind.is_empty() || name.is_empty() {
+            return Err(Failure::not_found("Must provide both a kind and name to delete"));
+        }
+        let meta = call.meta()?;
+        let entry = Some(Entry { kind, name, ..Entry::default() });
+        let cas = call.params.number("cas")?;
+        let verb = if cas.is_some() { Verb::DeleteCas } else { Verb::Delete };
+        let request =
+            ApplyRequest { verb: verb.into(), entry, cas_index: cas.unwrap_or_default(), ..ApplyRequest::default() };
+        let (reply, _) = ask!(call, meta, ConfigClient<_>, apply, request)?;
+        return if cas.is_some() { call.json(&reply.done) } else { call.json(&serde_json::json!({})) };
+    }
+    if kind.is_empty() {
+        return Err(Failure::not_found("Must provide either a kind or both kind and name"));
+    }
+    let mut options = call.options()?;
+    let request = ListRequest { kind: kind.clone(), name: name.clone(), ..ListRequest::default() };
+    let (reply, answer) = read!(call, &mut options, ConfigClient<_>, list, request)?;
+    if name.is_empty() {
+        return Ok(headed(call.json(&Seq(reply.entries.iter().map(shown)))?, &answer, &reply));
+    }
+    match reply.entries.first() {
+        Some(entry) => Ok(headed(call.json(&shown(entry))?, &answer, &reply)),
+        // With the index, so that clients can block until the entry exists.
+        None => {
+            let text = Reply::text(format!("Config entry not found for {kind:?} / {name:?}"));
+            Ok(headed(text.status(StatusCode::NOT_FOUND), &answer, &reply))
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! `/v1/federation/*`: the datacenters that this one knows, and commands for the gateway.
+
+mod admission;
+mod connections;
+mod renewal;
+mod replicas;
+mod servers;
+
+use std::time::Duration;
+
+use causeway_api::decode;
+use causeway_api::decode::Fields;
+use causeway_api::render::Seq;
+use causeway_proto::access::Secret;
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::{ReplicationReply, ReplicationRequest};
+use causeway_proto::federation::directory_client::DirectoryClient;
+use causeway_proto::federation::{Candidate, ExamineRequest, SiteState, SiteStatus, SitesReply, SitesRequest};
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::Reason;
+use causeway_util::{duration, uuid};
+use http::Method;
+use serde::Serialize;
+use serde_json::Value;
+use tonic::Status;
+
+use crate::call::backend::{FederationBackend, Finding, TokenPurpose, TokenRequest};
+use crate::call::{Call, ask};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+
+/// Maximum number of ACL tokens for a new datacenter: for its operators, its servers, and replication.
+const MAX_TOKENS: usize = 3;
+/// Timeout of a gateway's checks, which have timeouts of their own.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+/// Timeout for servers to report their replication.
+const SERVERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct SiteJson<'a> {
+    datacenter: &'a str,
+    local: bool,
+    /// `linked`, `unreachable` or `left`.
+    state: &'static str,
+    /// Milliseconds in this state.
+    since_ms: u64,
+    /// Round trip; 0: not measured.
+    rtt_us: u64,
+    clock_skew_ms: i64,
+    path: &'a str,
+    last_error: &'a str,
+    gateways: Vec<GatewayJson<'a>>,
+    servers: Vec<&'a str>,
+    /// Datacenters with a direct link to it.
+    neighbours: &'a [String],
+    /// Summary of its catalog; absent: none has arrived yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    catalogue: Option<CatalogueJson>,
+    /// Candidate paths, the chosen one first.
+    candidates: Vec<CandidateJson<'a>>,
+    /// Warnings for operators.
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    warnings: &'a [String],
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct CatalogueJson {
+    /// Index of its last change, as in `X-Consul-Index`.
+    index: u64,
+    /// Equal if the names are equal, and the numbers of passing, warning and critical instances of each.
+    digest: String,
+    /// Number of names.
+    services: u32,
+    instances: u32,
+    passing: u32,
+    warning: u32,
+    critical: u32,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct CandidateJson<'a> {
+    path: &'a str,
+    via: &'a str,
+    gateway: &'a str,
+    rtt_us: u64,
+    /// Number of links on the path; 1: direct, 0: unknown.
+    links: u32,
+    chosen: bool,
+    reason: &'a str,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct GatewayJson<'a> {
+    name: &'a str,
+    addresses: &'a [String],
+}
+
+pub(crate) fn state(state: SiteState) -> &'static str {
+    match state {
+        SiteState::Linked => "linked",
+        SiteState::Left => "left",
+        SiteState::Unreachable | SiteState::Unspecified => "unreachable",
+    }
+}
+
+pub(crate) fn shown(status: &SiteStatus) -> Option<SiteJson<'_>> {
+    let site = status.site.as_ref()?;
+    Some(SiteJson {
+        datacenter: &site.datacenter,
+        local: status.local,
+        state: if status.local { "linked" } else { state(status.state()) },
+        since_ms: status.since_ms,
+        rtt_us: status.rtt_us,
+        clock_skew_ms: status.clock_skew_ms,
+        path: &status.path,
+        last_error: &status.last_error,
+        gateways: site.gateways.iter().map(|g| GatewayJson { name: &g.name, addresses: &g.addresses }).collect(),
+        servers: site.servers.iter().map(|s| s.name.as_str()).collect(),
+        neighbours: &site.neighbours,
+        catalogue: site.catalog.map(|c| CatalogueJson {
+            index: c.index,
+            digest: format!("{:016x}", c.digest),
+            services: c.services,
+            instances: c.instances,
+            passing: c.passing,
+            warning: c.warning,
+            critical: c.critical,
+        }),
+        candidates: status.candidates.iter().map(candidate).collect(),
+        warnings: &status.warnings,
+    })
+}
+
+fn candidate(c: &Candidate) -> CandidateJson<'_> {
+    CandidateJson {
+        path: &c.path,
+        via: &c.via,
+        gateway: &c.gateway,
+        rtt_us: c.rtt_us,
+        links: c.links,
+        chosen: c.chosen,
+        reason: &c.reason,
+    }
+}
+
+/// Asks the gateway in this process, else one of this datacenter.
+async fn ask_sites(call: &Call<'_>) -> Result<SitesReply, Failure> {
+    if let Some(port) = &call.ctx.federation {
+        return Ok(port.sites());
+    }
+    let meta = Meta { datacenter: None, ..call.meta()? };
+    Ok(ask!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0)
+}
+
+pub(crate) async fn sites(call: &Call<'_>) -> Result<Reply, Failure> {
+    let reply = ask_sites(call).await?;
+    call.json(&Seq(reply.sites.iter().filter_map(shown)))
+}
+
+fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure> {
+    call.ctx.federation.as_deref().ok_or_else(|| {
+        Failure::bad("this agent is no gateway: ask one (-http-addr of a process with a \"gateway\" block)")
+    })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TokenJson {
+    token: String,
+    datacenter: String,
+    /// Unix seconds by the gateway's clock.
+    expires: u64,
+    addresses: Vec<String>,
+}
+
+pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
+    let port = gateway(call)?;
+    let malformed = |e: decode::DecodeError| Failure::bad(format!("Request decode failed: {e}"));
+    let none = Value::Object(serde_json::Map::new());
+    let body = if call.body.is_empty() { none } else { decode::parse(&call.body).map_err(malformed)? };
+    let fields = Fields::of(&body, false).map_err(malformed)?;
+    let datacenter = fields.text("Datacenter").map_err(malformed)?;
+    if datacenter.is_empty() {
+        return Err(Failure::bad("Missing Datacenter: the name that the new datacenter will have"));
+    }
+    admission::must_certify(call, &datacenter).await?;
+    let lifetime = match fields.text("Expires").map_err(malformed)?.as_str() {
+        "" => None,
+        text => Some(duration::parse(text).map_err(|e| Failure::bad(format!("Expires {text:?}: {e}")))?),
+    };
+    let addresses = fields.texts("Addresses").map_err(malformed)?;
+    let purpose = match fields.text("For").map_err(malformed)?.as_str() {
+        "" => TokenPurpose::Datacenter,
+        "gateway" => TokenPurpose::Gateway,
+        "renewal" => TokenPurpose::Renewal,
+        other => return Err(Failure::bad(format!("For {other:?}: a token is for a \"gateway\" or a \"renewal\""))),
+    };
+    let tokens = fields.texts("Tokens").map_err(malformed)?;
+    if tokens.len() > MAX_TOKENS || !tokens.iter().all(|token| uuid::is_valid(token)) {
+        return Err(Failure::bad(format!("Tokens: {MAX_TOKENS} secrets of tokens at most, each a UUID")));
+    }
+    let tokens = tokens.into_iter().map(Secret).collect();
+    let forgotten = fields.flag("Forgotten").map_err(malformed)?;
+    let made = port.create_token(TokenRequest { datacenter, purpose, forgotten, lifetime, addresses, tokens }).await?;
+    call.json(&TokenJson {
+        token: made.token,
+        datacenter: made.datacenter,
+        expires: made.expires,
+        addresses: made.addresses,
+    })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RemovedJson {
+    /// Whether it is signed with the authority's key and so valid at every gateway. Otherwise it is valid at this one only.
+    everywhere: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReadmittedJson {
+    everywhere: bool,
+    /// Certificates issued before this time (Unix seconds) are refused; absent: none is refused for its age.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    issued_after: Option<u64>,
+}
+
+pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
+    let port = gateway(call)?;
+    let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
+    let everywhere = port.remove(datacenter).await?;
+    call.json(&RemovedJson { everywhere })
+}
+
+pub(crate) async fn readmit(call: &Call<'_>) -> Result<Reply, Failure> {
+    admission::must_admit(call)?;
+    let port = gateway(call)?;
+    let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
+    let done = port.readmit(datacenter, call.params.has("old-certificates")).await?;
+    call.json(&ReadmittedJson { everywhere: done.everywhere, issued_after: done.issued_after })
+}
+
+pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
+    let port = gateway(call)?;
+    let name = call.named("Missing the name of the gateway")?.to_owned();
+    port.remove_gateway(name).await?;
+    call.json(&true)
+}
+
+pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
+    let wanted = Some(call.rest.clone()).filter(|name| !name.is_empty());
+    let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Reach::list).unwrap_or_default();
+    let own = &call.ctx.info.datacenter;
+    let connections = connections::findings(own, &listed, wanted.as_deref());
+    let look = async {
+        match &call.ctx.federation {
+            Some(port) => Ok(port.doctor(wanted.clone()).await?),
+            None => examine(call, wanted.clone().unwrap_or_default()).await,
+        }
+    };
+    let other = wanted.as_deref().filter(|name| !name.eq_ignore_ascii_case(own));
+    let there = async {
+        match other {
+            Some(name) => replication(call, Some(name.to_owned())).await.ok(),
+            None => None,
+        }
+    };
+    let meta = Meta { datacenter: None, ..call.meta()? };
+    // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
+    let renewal = async { Some(renewal::finding(call, &ask_sites(call).await.ok()?.sites).await) };
+    let (looked, here, there, replicas, renewal) = tokio::join!(
+        look,
+        replication(call, None),
+        there,
+        Box::pin(replicas::findings(call, &meta)),
+        Box::pin(renewal)
+    );
+    let silent = here.as_ref().err().filter(|status| servers::are_silent(status));
+    let mut findings = match looked {
+        // The servers would have forwarded the request to a gateway. What this machine knows itself is still reported.
+        Err(_) if silent.is_some() && call.ctx.federation.is_none() => Vec::new(),
+        looked => looked?,
+    };
+    findings.extend(silent.map(|status| servers::silent(own, status)));
+    findings.extend(here.iter().filter_map(|reply| servers::replication(own, reply)));
+    // If the link is down, other checks report it.
+    findings.extend(other.zip(there).and_then(|(name, reply)| servers::replication(name, &reply)));
+    findings.extend(replicas.into_iter().chain(renewal).chain(connections));
+    // A gateway checks only its own certificate. One in this process has found what the agent would report.
+    let is_own = |f: &Finding| f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own;
+    let is_found = call.ctx.federation.is_some() && findings.iter().any(is_own);
+    let notice = call.ctx.notice.load_full();
+    if let Some(notice) = notice.as_ref().and_then(|notice| notice.to_str().ok())
+        && !is_found
+    {
+        findings.push(Finding {
+            at: call.ctx.info.datacenter.clone(),
+            verdict: "FAIL",
+            check: "certificate".to_owned(),
+            subject: call.ctx.info.node_name.clone(),
+            found: "this node needs an operator".to_owned(),
+            advice: notice.to_owned(),
+        });
+    }
+    call.json(&Seq(findings.iter()))
+}
+
+/// Status of ACL replication, here or in another datacenter. Reading it needs no token.
+async fn replication(call: &Call<'_>, datacenter: Option<String>) -> Result<ReplicationReply, Status> {
+    let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
+    let mut client = AclClient::new(call.door());
+    let asked = client.replication(meta.request(ReplicationRequest {}));
+    let answered = tokio::time::timeout(SERVERS_TIMEOUT, asked).await;
+    answered.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))).map(tonic::Response::into_inner)
+}
+
+/// Has a gateway of this datacenter run its checks.
+async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Failure> {
+    let meta = Meta { datacenter: None, ..call.meta()? };
+    let mut request = meta.request(ExamineRequest { datacenter });
+    request.set_timeout(CHECK_TIMEOUT);
+    let reply = DirectoryClient::new(call.door()).examine(request).await;
+    let reply = reply.map_err(|status| Failure::from_status(&status, false))?.into_inner();
+    if !reply.unknown.is_empty() {
+        return Err(Failure::not_found(reply.unknown));
+    }
+    let of = |f: causeway_proto::federation::Finding| Finding {
+        at: f.at,
+        verdict: match f.result.as_str() {
+            "PASS" => "PASS",
+            "FAIL" => "FAIL",
+            _ => "SKIP",
+        },
+        check: f.check,
+        subject: f.subject,
+        found: f.found,
+        advice: f.advice,
+    };
+    Ok(reply.findings.into_iter().map(of).collect())
+}
+
+/// A linked datacenter as Consul shows a cluster peer.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PeeringJson<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    name: &'a str,
+    /// `ACTIVE`, or `FAILING` while it cannot be reached.
+    state: &'static str,
+    #[serde(rename = "PeerID")]
+    peer_id: &'a str,
+    peer_server_addresses: Vec<&'a str>,
+    remote: RemoteJson<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RemoteJson<'a> {
+    datacenter: &'a str,
+}
+
+fn peer(status: &SiteStatus) -> Option<PeeringJson<'_>> {
+    let site = status.site.as_ref().filter(|_| !status.local && status.state() != SiteState::Left)?;
+    Some(PeeringJson {
+        id: &site.datacenter,
+        name: &site.datacenter,
+        state: if status.state() == SiteState::Linked { "ACTIVE" } else { "FAILING" },
+        peer_id: &site.datacenter,
+        peer_server_addresses: site.gateways.iter().flat_map(|g| g.addresses.iter().map(String::as_str)).collect(),
+        remote: RemoteJson { datacenter: &site.datacenter },
+    })
+}
+
+/// Known datacenters; none if this datacenter has no gateway, and thus no peers.
+async fn peers(call: &Call<'_>) -> Result<SitesReply, Failure> {
+    let members = call.ctx.members.members();
+    let has_gateway = call.ctx.federation.is_some() || members.iter().any(|member| member.gateway_addr().is_some());
+    if has_gateway { ask_sites(call).await } else { Ok(SitesReply::default()) }
+}
+
+pub(crate) async fn peerings(call: &Call<'_>) -> Result<Reply, Failure> {
+    let reply = peers(call).await?;
+    call.json(&Seq(reply.sites.iter().filter_map(peer)))
+}
+
+pub(crate) async fn peering(call: &Call<'_>) -> Result<Reply, Failure> {
+    if call.method != Method::GET {
+        let text = "use `causeway federation` to link and remove datacenters, not cluster peering; nothing was changed";
+        return Err(Failure::internal(text));
+    }
+    let name = call.named("Missing peer name")?;
+    let reply = peers(call).await?;
+    match reply.sites.iter().filter_map(peer).find(|peer| peer.name == name) {
+        Some(peer) => call.json(&peer),
+        None => Err(Failure::not_found(format!("Peering not found for {name:?}"))),
+    }
+}

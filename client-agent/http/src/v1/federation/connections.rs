@@ -1,0 +1,61 @@
+//! Findings of `doctor` on connections to services and nodes of other datacenters.
+
+use std::collections::BTreeMap;
+
+use causeway_agent::tunnel::ListenerStatus;
+
+use crate::call::backend::Finding;
+
+/// One finding for each datacenter that programs of this machine connect to, or only for the one in `wanted`.
+pub(super) fn findings(own: &str, listed: &[ListenerStatus], wanted: Option<&str>) -> Vec<Finding> {
+    let mut datacenters: BTreeMap<&str, Vec<&ListenerStatus>> = BTreeMap::new();
+    for of in listed.iter().filter(|of| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(&of.host.datacenter))) {
+        datacenters.entry(&of.host.datacenter).or_default().push(of);
+    }
+    let finding = |verdict, subject: &str, found, advice: &str| Finding {
+        at: own.to_owned(),
+        verdict,
+        check: "connections".to_owned(),
+        subject: subject.to_owned(),
+        found,
+        advice: advice.to_owned(),
+    };
+    let mut findings = Vec::new();
+    for (datacenter, of) in datacenters {
+        let failed = of.iter().flat_map(|of| &of.failed).map(|(_, why)| why.as_str()).collect::<Vec<_>>();
+        findings.push(if failed.is_empty() {
+            let open: u64 = of.iter().map(|of| of.counts.open).sum();
+            let found = format!("programs of this machine use {} names of it, with {open} connections now", of.len());
+            finding("PASS", datacenter, found, "")
+        } else {
+            let advice = "run `causeway reach enable` as root, which needs no listener for each address";
+            finding("FAIL", datacenter, failed.join("; "), advice)
+        });
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_agent::tunnel::host::{Host, Kind};
+    use causeway_agent::tunnel::{Counts, address};
+
+    use super::*;
+
+    #[test]
+    fn a_port_that_cannot_be_had_is_found() {
+        let listed = |datacenter: &str, failed: &[(u16, &str)]| {
+            let host = Host::new(datacenter, Kind::Service, "db");
+            let failed = failed.iter().map(|(port, why)| (*port, (*why).to_owned())).collect();
+            let counts = Counts { open: 2, ..Counts::default() };
+            ListenerStatus { address: address::of(&host), host, ports: vec![5432], udp_ports: vec![], failed, counts }
+        };
+        let all = [listed("dc2", &[]), listed("dc3", &[(80, "cannot listen on 127.1.2.3:80: Permission denied")])];
+        let found = findings("dc1", &all, None);
+        let verdicts: Vec<_> = found.iter().map(|f| (f.subject.as_str(), f.verdict)).collect();
+        assert_eq!(verdicts, [("dc2", "PASS"), ("dc3", "FAIL")]);
+        assert!(found[1].found.contains("Permission denied") && found[1].advice.contains("reach enable"));
+        assert_eq!(findings("dc1", &all, Some("DC2")).len(), 1);
+        assert_eq!(findings("dc1", &[], None), []);
+    }
+}

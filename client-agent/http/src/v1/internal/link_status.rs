@@ -1,0 +1,321 @@
+//! `/v1/internal/federation`: the datacenters of [`crate::v1::federation`], with every link of the gateway that answers.
+//!
+//! For an agent without a gateway, one of its datacenter's gateways answers, with its own links only. Unknown values are absent, never 0:
+//! over TCP, the kernel does not report packets, loss, windows and MTU.
+
+use causeway_api::render::time;
+use causeway_proto::access::{Access, Permission};
+use causeway_proto::federation::directory_client::DirectoryClient;
+use causeway_proto::federation::{
+    LinkStatus, LinkTraffic, SiteChange, SiteState, SiteStatus, SitesReply, SitesRequest,
+};
+use causeway_proto::meta::AnswerMeta;
+use serde::ser::SerializeStruct;
+use serde::{Serialize, Serializer};
+
+use crate::call::{Call, MAX_RESPONSE, allowed, current};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+use crate::v1::federation::{SiteJson, shown, state};
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FederationJson<'a> {
+    /// Node name of the gateway that answered; empty: there is none.
+    gateway: &'a str,
+    sites: Vec<SiteLinksJson<'a>>,
+    /// Changes that this gateway recorded, the newest last; only with `?changes=`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<HistoryJson<'a>>,
+}
+
+/// Recorded changes of links to other datacenters.
+struct HistoryJson<'a>(&'a SitesReply);
+
+impl Serialize for HistoryJson<'_> {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        let Self(reply) = self;
+        let mut out = s.serialize_struct("History", 2)?;
+        // Earlier changes may be missing.
+        time(&mut out, "Since", reply.changes_since_ms)?;
+        out.serialize_field("Changes", &reply.changes.iter().map(ChangeJson).collect::<Vec<_>>())?;
+        out.end()
+    }
+}
+
+struct ChangeJson<'a>(&'a SiteChange);
+
+/// Previous and current status of a datacenter's link, as JSON fields.
+pub(crate) fn fields(change: &SiteChange) -> [(&'static str, &str); 6] {
+    // Empty: the datacenter was not known before.
+    let was = if change.was() == SiteState::Unspecified { "" } else { state(change.was()) };
+    [
+        ("Datacenter", &change.datacenter),
+        ("Was", was),
+        ("WasPath", &change.was_path),
+        ("State", state(change.state())),
+        ("Path", &change.path),
+        ("Reason", &change.reason),
+    ]
+}
+
+impl Serialize for ChangeJson<'_> {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        let Self(change) = self;
+        let mut out = s.serialize_struct("Change", 7)?;
+        time(&mut out, "Time", change.time_ms)?;
+        for (name, value) in fields(change) {
+            out.serialize_field(name, value)?;
+        }
+        out.end()
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SiteLinksJson<'a> {
+    #[serde(flatten)]
+    site: SiteJson<'a>,
+    /// Links; calls prefer the first.
+    links: Vec<LinkJson<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct LinkJson<'a> {
+    /// The number that the gateway's log uses.
+    #[serde(rename = "ID")]
+    id: u64,
+    /// Node name of the remote gateway; empty: not known yet.
+    gateway: &'a str,
+    /// `quic`, `tcp`, `proxy` or `relay`.
+    transport: &'a str,
+    /// The datacenter that relays the link.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    via: &'a str,
+    /// Why this transport was chosen: the result of the race between transports, or the failure of a better one.
+    reason: &'a str,
+    /// Remote `ip:port`; of the proxy or relay if there is one.
+    remote: &'a str,
+    /// Whether the gateway that answers dialled; otherwise the remote one did.
+    dialled: bool,
+    /// `up`, `greeting`, `suspected`, `lost` or `draining`.
+    state: &'a str,
+    /// Whether calls use it.
+    chosen: bool,
+    /// Why calls use it or not.
+    standing: &'a str,
+    /// Milliseconds in this state.
+    since_ms: u64,
+    /// Milliseconds since its handshake.
+    age_ms: u64,
+    /// Smoothed round-trip time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rtt_us: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sent_packets: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost_packets: Option<u64>,
+    /// Number of times that the sender reduced its congestion window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    congestion_events: Option<u64>,
+    /// Number of times that large packets stopped getting through (MTU black holes).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    black_holes: Option<u64>,
+    /// Congestion window in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cwnd_bytes: Option<u64>,
+    /// Path MTU: bytes of UDP payload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mtu_bytes: Option<u64>,
+    /// Number of address changes that the connection survived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    migrations: Option<u64>,
+    /// Bytes of bodies and frames, without the overhead of QUIC, TLS and IP.
+    bytes: BytesJson,
+    /// The remote clock minus the local one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clock_skew_ms: Option<i64>,
+    /// Calls sent over it.
+    calls: u64,
+    /// Number of times that calls to this gateway fell back to a worse transport, since this gateway started.
+    fallbacks: u64,
+    /// Reason of the last fallback.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    fallback_reason: &'a str,
+    /// Milliseconds since the last fallback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fallback_ms: Option<u64>,
+    /// Last error in dialling the remote gateway.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    last_error: &'a str,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct BytesJson {
+    /// Calls between the two datacenters.
+    #[serde(rename = "RPC")]
+    rpc: TrafficJson,
+    /// Gossip and probes.
+    gossip: TrafficJson,
+    /// Carried for other datacenters.
+    relay: TrafficJson,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TrafficJson {
+    sent: u64,
+    received: u64,
+}
+
+impl From<Option<LinkTraffic>> for TrafficJson {
+    fn from(traffic: Option<LinkTraffic>) -> Self {
+        let LinkTraffic { sent, received } = traffic.unwrap_or_default();
+        Self { sent, received }
+    }
+}
+
+fn link(l: &LinkStatus) -> LinkJson<'_> {
+    LinkJson {
+        id: l.id,
+        gateway: &l.gateway,
+        transport: &l.transport,
+        via: &l.via,
+        reason: &l.reason,
+        remote: &l.remote,
+        dialled: l.dialled,
+        state: &l.state,
+        chosen: l.chosen,
+        standing: &l.standing,
+        since_ms: l.since_ms,
+        age_ms: l.age_ms,
+        rtt_us: l.rtt_us,
+        sent_packets: l.sent_packets,
+        lost_packets: l.lost_packets,
+        congestion_events: l.congestion_events,
+        black_holes: l.black_holes,
+        cwnd_bytes: l.cwnd,
+        mtu_bytes: l.mtu,
+        migrations: l.migrations,
+        bytes: BytesJson { rpc: l.rpc.into(), gossip: l.gossip.into(), relay: l.relay.into() },
+        clock_skew_ms: l.clock_skew_ms,
+        calls: l.calls,
+        fallbacks: l.fallbacks,
+        fallback_reason: &l.fallback_reason,
+        fallback_ms: l.fallback_ms,
+        last_error: &l.last_error,
+    }
+}
+
+fn with_links(status: &SiteStatus) -> Option<SiteLinksJson<'_>> {
+    Some(SiteLinksJson { site: shown(status)?, links: status.links.iter().map(link).collect() })
+}
+
+/// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway instead.
+fn is_of(reply: &SitesReply, datacenter: &str) -> bool {
+    let own = reply.sites.iter().filter(|status| status.local).filter_map(|status| status.site.as_ref());
+    own.into_iter().any(|site| site.datacenter.eq_ignore_ascii_case(datacenter))
+}
+
+/// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The gateway in this process answers if there is
+/// one.
+pub(crate) async fn ask(call: &Call<'_>, changes: u32) -> Result<(SitesReply, AnswerMeta), Failure> {
+    let mut options = call.options()?;
+    let datacenter = options.meta.datacenter.clone();
+    let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());
+    let door = gateway.unwrap_or_else(|| call.door());
+    let asked = current(&mut options, |meta| {
+        let mut client = DirectoryClient::new(door.clone()).max_decoding_message_size(MAX_RESPONSE);
+        let request = meta.request(SitesRequest { links: true, changes });
+        async move { client.sites(request).await }
+    });
+    let (answer, _) = call.while_allowed(asked, |who| allowed(who, Permission::Operator(Access::Read))).await?;
+    let (reply, answer) = answer?;
+    if let Some(datacenter) = datacenter.filter(|datacenter| !is_of(&reply, datacenter)) {
+        return Err(Failure::internal(format!(
+            "servers of this datacenter cannot ask {datacenter} for its links: upgrade them"
+        )));
+    }
+    Ok((reply, answer))
+}
+
+pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
+    let changes = match call.params.get("changes") {
+        "" => 0,
+        text => text.parse().map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
+    };
+    let (reply, answer) = ask(call, changes).await?;
+    let sites = reply.sites.iter().filter_map(with_links).collect();
+    let history = (changes > 0).then_some(HistoryJson(&reply));
+    Ok(call.json(&FederationJson { gateway: &reply.gateway, sites, history })?.meta(&answer))
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::federation::GatewayRecord;
+
+    use super::*;
+
+    #[test]
+    fn what_is_not_known_is_missing_and_zero_is_told() {
+        let tcp = LinkStatus {
+            id: 3,
+            gateway: "g".into(),
+            transport: "tcp".into(),
+            rpc: Some(LinkTraffic { sent: 7, received: 0 }),
+            fallbacks: 1,
+            fallback_reason: "quic: no answer to probes".into(),
+            fallback_ms: Some(0),
+            ..LinkStatus::default()
+        };
+        let quic = LinkStatus { lost_packets: Some(0), clock_skew_ms: Some(-4), ..tcp.clone() };
+        let status = SiteStatus {
+            site: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            state: SiteState::Linked.into(),
+            links: vec![tcp, quic],
+            ..SiteStatus::default()
+        };
+        let json = serde_json::to_value(with_links(&status).unwrap()).unwrap();
+        assert_eq!(json["Datacenter"], "dc2");
+        let (tcp, quic) = (&json["Links"][0], &json["Links"][1]);
+        for key in ["RttUs", "LostPackets", "MtuBytes", "Migrations", "ClockSkewMs", "Via", "LastError"] {
+            assert!(tcp.get(key).is_none(), "{key}: {tcp}");
+        }
+        assert_eq!(tcp["Bytes"]["RPC"], serde_json::json!({"Sent": 7, "Received": 0}));
+        assert_eq!((&tcp["Fallbacks"], &tcp["FallbackMs"]), (&1.into(), &0.into()));
+        assert_eq!((&quic["LostPackets"], &quic["ClockSkewMs"]), (&0.into(), &(-4).into()));
+    }
+
+    #[test]
+    fn changes_say_what_was_before() {
+        let change = SiteChange {
+            datacenter: "dc2".into(),
+            time_ms: 2000,
+            state: SiteState::Unreachable.into(),
+            reason: "connection refused".into(),
+            ..SiteChange::default()
+        };
+        let reply = SitesReply { changes: vec![change], changes_since_ms: 1000, ..SitesReply::default() };
+        let wanted = serde_json::json!({
+            "Since": "1970-01-01T00:00:01Z",
+            "Changes": [{
+                "Time": "1970-01-01T00:00:02Z", "Datacenter": "dc2", "Was": "", "WasPath": "", "State": "unreachable",
+                "Path": "", "Reason": "connection refused",
+            }],
+        });
+        assert_eq!(serde_json::to_value(HistoryJson(&reply)).unwrap(), wanted);
+    }
+
+    #[test]
+    fn another_datacenter_is_not_taken_for_the_one_that_was_asked() {
+        let site = |datacenter: &str, local| SiteStatus {
+            site: Some(GatewayRecord { datacenter: datacenter.into(), ..GatewayRecord::default() }),
+            local,
+            ..SiteStatus::default()
+        };
+        let reply = SitesReply { sites: vec![site("dc1", true), site("dc2", false)], ..SitesReply::default() };
+        assert!(is_of(&reply, "DC1") && !is_of(&reply, "dc2"));
+    }
+}

@@ -1,0 +1,221 @@
+//! `/v1/operator/*`: Raft, usage, background jobs.
+
+pub(crate) mod autopilot;
+pub(crate) mod keyring;
+pub(crate) mod rotate;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use causeway_proto::catalog::DatacentersRequest;
+use causeway_proto::catalog::catalog_client::CatalogClient;
+use causeway_proto::jobs;
+use causeway_proto::meta::AnswerMeta;
+use causeway_proto::operator::operator_client::OperatorClient;
+use causeway_proto::operator::{RemovePeerRequest, TransferLeaderRequest, UsageRequest};
+use causeway_proto::status::RaftConfigurationRequest;
+use causeway_proto::status::status_client::StatusClient;
+use serde::Serialize;
+
+use crate::call::{Call, ask};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Configuration<'a> {
+    servers: Vec<Server<'a>>,
+    index: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Server<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    node: &'a str,
+    address: &'a str,
+    leader: bool,
+    protocol_version: &'static str,
+    voter: bool,
+    #[serde(skip_serializing_if = "is_unknown")]
+    last_index: u64,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands it over so")]
+fn is_unknown(index: &u64) -> bool {
+    *index == 0
+}
+
+/// `/v1/operator/raft/configuration`: the leader answers, unless `?stale` asks for what one server has in its own log.
+pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure> {
+    let mut meta = call.meta()?;
+    if !call.params.has("stale") {
+        meta.consistency = causeway_proto::meta::Consistency::Consistent;
+    }
+    let (reply, _) = ask!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
+    let servers = reply.servers.iter().map(|server| Server {
+        id: &server.id,
+        node: &server.node,
+        address: &server.address,
+        leader: server.leader,
+        protocol_version: "3",
+        voter: server.voter,
+        last_index: server.last_index,
+    });
+    call.json(&Configuration { servers: servers.collect(), index: reply.index })
+}
+
+/// `/v1/operator/raft/peer`: removes a server from the Raft configuration.
+pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
+    let (has_id, has_address) = (call.params.has("id"), call.params.has("address"));
+    if !has_id && !has_address {
+        return Err(Failure::bad(
+            "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
+        ));
+    }
+    if has_id && has_address {
+        return Err(Failure::bad("Bad request: Must specify only one of ?id or ?address"));
+    }
+    let (id, address) = (call.params.get("id").to_owned(), call.params.get("address").to_owned());
+    if id.is_empty() && address.is_empty() {
+        let what = if has_id { "id" } else { "address" };
+        return Err(Failure::internal(format!("{what} \"\" was not found in the Raft configuration")));
+    }
+    let meta = call.meta()?;
+    ask!(call, meta, OperatorClient<_>, remove_peer, RemovePeerRequest { id, address })?;
+    Ok(Reply::empty())
+}
+
+/// `/v1/operator/features`: feature gates of Consul 2, of which there are none here.
+pub(crate) fn features(call: &Call<'_>) -> Result<Reply, Failure> {
+    Ok(call.json(&[(); 0])?.meta(&AnswerMeta { index: 1, known_leader: true, ..AnswerMeta::default() }))
+}
+
+/// `/v1/operator/feature/NAME`.
+pub(crate) fn feature(call: &Call<'_>) -> Result<Reply, Failure> {
+    Err(Failure::not_found(format!("unknown feature gate {:?}: Causeway has none", call.rest)))
+}
+
+/// `/v1/operator/raft/transfer-leader`.
+pub(crate) async fn transfer_leader(call: &Call<'_>) -> Result<Reply, Failure> {
+    let meta = call.meta()?;
+    let request = TransferLeaderRequest { id: call.params.get("id").to_owned() };
+    ask!(call, meta, OperatorClient<_>, transfer_leader, request)?;
+    call.json(&serde_json::json!({"Success": true}))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Usage {
+    usage: BTreeMap<String, SiteUsage>,
+    index: u64,
+    last_contact: u64,
+    known_leader: bool,
+    consistency_level: &'static str,
+    not_modified: bool,
+    backend: u32,
+    #[serde(rename = "ResultsFilteredByACLs")]
+    results_filtered_by_acls: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SiteUsage {
+    services: u64,
+    service_instances: u64,
+    connect_service_instances: BTreeMap<&'static str, u64>,
+    billable_service_instances: u64,
+    nodes: u64,
+}
+
+/// `/v1/operator/usage` of one datacenter or, with `global`, of all.
+pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
+    let meta = call.meta()?;
+    let mut metas = vec![meta.clone()];
+    if call.params.flag("global")? {
+        let (all, _) = ask!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?;
+        let own = &call.ctx.info.datacenter;
+        metas = all
+            .datacenters
+            .into_iter()
+            .map(|dc| {
+                let datacenter = Some(dc).filter(|dc| dc != own);
+                causeway_proto::meta::Meta { datacenter, ..meta.clone() }
+            })
+            .collect();
+    }
+    let (mut usage, mut index, mut known_leader) = (BTreeMap::new(), 0, true);
+    for meta in metas {
+        let (reply, answer) = ask!(call, meta, OperatorClient<_>, usage, UsageRequest {})?;
+        index = index.max(answer.index);
+        known_leader &= answer.known_leader;
+        let site = SiteUsage {
+            services: reply.services,
+            service_instances: reply.instances,
+            connect_service_instances: MESH.iter().map(|kind| (*kind, 0)).collect(),
+            billable_service_instances: reply.billable,
+            nodes: reply.nodes,
+        };
+        usage.insert(reply.datacenter, site);
+    }
+    call.json(&Usage {
+        usage,
+        index,
+        last_contact: 0,
+        known_leader,
+        consistency_level: "leader",
+        not_modified: false,
+        backend: 0,
+        results_filtered_by_acls: false,
+    })
+}
+
+/// Kinds of instances in Consul's mesh, none of which exist here.
+const MESH: &[&str] =
+    &["api-gateway", "connect-native", "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct JobJson {
+    name: &'static str,
+    about: &'static str,
+    state: &'static str,
+    runs: u64,
+    failures: u64,
+    /// Milliseconds since the last run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_run_ms: Option<u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    last_error: String,
+    /// Milliseconds since the last error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_error_ms: Option<u64>,
+    queue: u64,
+    /// Limit of the queue; 0: there is no queue.
+    bound: u64,
+}
+
+/// `/v1/operator/jobs`: background jobs of this process.
+pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let list: Vec<JobJson> = jobs::list(call.now)
+        .into_iter()
+        .map(|job| {
+            let (at, last_error) = job.last_error.unzip();
+            JobJson {
+                name: job.name,
+                about: job.about,
+                state: job.state,
+                runs: job.runs,
+                failures: job.failures,
+                last_run_ms: job.last_run.map(ms),
+                last_error: last_error.unwrap_or_default(),
+                last_error_ms: at.map(ms),
+                queue: job.queue,
+                bound: job.bound,
+            }
+        })
+        .collect();
+    call.json(&list)
+}

@@ -1,0 +1,105 @@
+//! The files of `client-agent/ui`, embedded in the executable.
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_bytes!(concat!("../../../ui/", $name)))),*] };
+}
+
+/// The page, which loads the other files.
+pub(super) const PAGE: &str = include_str!("../../../ui/index.html");
+
+/// All other files, by path.
+pub(super) const FILES: &[(&str, &[u8])] = files![
+    "address.js",
+    "config.js",
+    "data/failing.js",
+    "data/federation.js",
+    "data/hub.js",
+    "data/journal.js",
+    "data/live.js",
+    "data/request.js",
+    "data/rights.js",
+    "data/services.js",
+    "data/token.js",
+    "data/worker.js",
+    "icon.svg",
+    "main.js",
+    "model/changes.js",
+    "model/coordinates.js",
+    "model/diff.js",
+    "model/federation.js",
+    "model/filter.js",
+    "model/health.js",
+    "model/history.js",
+    "model/journal.js",
+    "model/keys.js",
+    "model/layout.js",
+    "model/services.js",
+    "model/time.js",
+    "pages/access.js",
+    "pages/datacenter.js",
+    "pages/datacenters.js",
+    "pages/keys.js",
+    "pages/node.js",
+    "pages/nodes.js",
+    "pages/now.js",
+    "pages/service.js",
+    "pages/services.js",
+    "parts/answers.js",
+    "parts/changes.js",
+    "parts/checks.js",
+    "parts/dialog.js",
+    "parts/folder.js",
+    "parts/frame.js",
+    "parts/map.js",
+    "parts/matrix.js",
+    "parts/settings.js",
+    "parts/table.js",
+    "parts/words.js",
+    "route.js",
+    "style.css",
+    "theme.js",
+    "ui.js",
+    "vendor/LICENSE-htm",
+    "vendor/LICENSE-preact",
+    "vendor/hooks.js",
+    "vendor/htm.js",
+    "vendor/preact.js",
+];
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "it reads the folder of the pages")]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn walk(folder: &Path, under: &str, found: &mut Vec<String>) {
+        for entry in std::fs::read_dir(folder).unwrap() {
+            let entry = entry.unwrap();
+            let name = format!("{under}{}", entry.file_name().to_string_lossy());
+            if entry.path().is_dir() {
+                walk(&entry.path(), &format!("{name}/"), found);
+            } else {
+                found.push(name);
+            }
+        }
+    }
+
+    #[test]
+    fn every_file_of_the_folder_is_served() {
+        let mut found = Vec::new();
+        walk(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui"), "", &mut found);
+        // Files for developers are not served.
+        found.retain(|name| {
+            !name.starts_with("tests/")
+                && !name.ends_with(".md")
+                && !name.ends_with(".json")
+                && !name.ends_with(".d.ts")
+                && name != "index.html"
+        });
+        found.sort();
+        assert_eq!(found, FILES.iter().map(|(name, _)| *name).collect::<Vec<_>>());
+        let bytes: usize = FILES.iter().map(|(_, body)| body.len()).sum();
+        assert!(bytes < 300_000, "{bytes} bytes are added to the executable");
+    }
+}
