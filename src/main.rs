@@ -4,7 +4,6 @@
 #![allow(unreachable_pub, reason = "in an executable nothing is reached from outside; pub marks what a module offers")]
 
 mod command;
-mod consul;
 mod datadir;
 #[cfg(test)]
 mod fuzz;

@@ -9,8 +9,9 @@ use causeway_proto::access::Secret;
 use causeway_proto::name;
 use causeway_util::network::Network;
 
-use crate::consul::external::Remote;
-use crate::consul::{AddressError, Consul};
+use causeway_consul::external::Remote;
+use causeway_consul::AddressError;
+use causeway_consul::Consul;
 use crate::options::{ConfigError, Settings, table as t};
 
 /// Settings of a gateway.

@@ -8,7 +8,8 @@ use causeway_server::access::exports::enforcer::Exports;
 
 use super::calls::DeferredDoor;
 use super::shared::Shared;
-use crate::consul::{self, Consul, external};
+use causeway_consul::Consul;
+use causeway_consul::external;
 use crate::options::{ConfigError, table as t};
 use crate::plan::Plan;
 
@@ -41,7 +42,7 @@ impl ConsulMember {
             gateway: gateway.door(),
         };
 
-        let door = consul::door(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
+        let door = causeway_consul::door(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
         Ok(Some(Self { door, exports, gateway }))
     }
 }

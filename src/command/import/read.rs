@@ -12,7 +12,7 @@ use super::end::End;
 use super::error::ImportError;
 use super::item::{Item, Items, Kind, by_name, digest, list, pick, without_unset};
 use crate::command::client::{ApiError, escape, text};
-use crate::consul::external::SOURCE;
+use causeway_consul::external::SOURCE;
 
 /// Reads all items of a kind. Items that exist but are never copied are marked as protected.
 pub(super) fn read(at: &End<'_>, kind: Kind) -> Result<Items, ImportError> {

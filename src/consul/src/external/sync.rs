@@ -10,8 +10,11 @@ use causeway_util::percent::encode as escape;
 use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};
-use crate::consul::client::{Answer, Consul, Query};
-use crate::consul::json::{Node, NodeServices};
+use crate::client::Answer;
+use crate::client::Consul;
+use crate::client::Query;
+use crate::json::Node;
+use crate::json::NodeServices;
 
 /// Interval of comparisons, which read local views and send no queries.
 const EVERY: Duration = Duration::from_secs(2);
