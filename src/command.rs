@@ -41,7 +41,7 @@ use std::process::ExitCode;
 use self::acl::{login, primary, templates, translate};
 use self::cli::{Command, Input, Rest, UsageError, completion, print_out};
 use self::federation::{create, exports, join, rotate};
-use crate::options::nearest;
+use causeway_config::options::nearest;
 
 /// All commands, in the order of the help.
 pub static COMMANDS: &[&Command] = &[

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use causeway_util::{files, uuid};
 
-use crate::options::table as t;
-use crate::plan::Plan;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// Reason why a data directory cannot be used. It is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -223,12 +223,12 @@ impl DataDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::Settings;
+    use causeway_config::options::Settings;
 
     fn plan(dir: &Path, more: &str) -> Plan {
         let mut settings = Settings::default();
         settings.read_text("t", &format!(r#"{{"data_dir":{dir:?},"bind_addr":"127.0.0.1"{more}}}"#), false).unwrap();
-        crate::plan::plan(&settings).ok().unwrap()
+        causeway_config::plan::plan(&settings).ok().unwrap()
     }
 
     fn temp(name: &str) -> PathBuf {

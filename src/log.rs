@@ -16,7 +16,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use self::rotate::{LogFile, Rotation};
-use crate::options::{ConfigError, Settings, table as t};
+use causeway_config::options::ConfigError;
+use causeway_config::options::Settings;
+use causeway_config::options::table as t;
 
 /// Changes the level of a running log.
 #[derive(Clone)]

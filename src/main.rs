@@ -5,13 +5,8 @@
 
 mod command;
 mod datadir;
-#[cfg(test)]
-mod fuzz;
 mod log;
-mod options;
-mod plan;
 mod run;
-mod version;
 
 use std::process::ExitCode;
 

@@ -39,8 +39,8 @@ pub use self::check::{check, check_machine};
 use self::error::StartError;
 pub use self::gateway::examine_peers;
 pub use self::node::END_WITH_STDIN;
-use crate::plan::Plan;
-use crate::plan::sources::Sources;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 
 /// Runs an agent until it is stopped.
 pub fn main(plan: Plan, sources: Sources) -> ExitCode {

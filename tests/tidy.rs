@@ -204,7 +204,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ),
     ("client-agent/http/src", &["json", "message", "cache", "web_ui", "call", "v1", "records", "router", "server"]),
     ("src", &["version", "consul", "options", "plan", "log", "datadir", "run", "command"]),
-    ("src/options", &["def", "table", "value", "load", "reference"]),
+    ("src/config/src/options", &["def", "table", "value", "load", "reference"]),
     (
         "src/run",
         &[
@@ -613,7 +613,7 @@ fn texts_begin_with_their_subject() {
         let word = text.split(|c: char| !c.is_alphabetic()).next().unwrap_or_default();
         matches!(word, "What" | "Who" | "Whoever" | "Whom" | "Whether" | "Which" | "How" | "When" | "Where" | "Why")
     };
-    let tables = ["src/options/table.rs", "src/command", "client-agent/http/src/router/endpoints.rs"];
+    let tables = ["src/config/src/options/table.rs", "src/command", "client-agent/http/src/router/endpoints.rs"];
     let mut wrong = Vec::new();
     for folder in ["src", "proto/src", "certs/src", "dc-server/src", "client-agent/src", "wan-gateway/src"] {
         for (path, text) in product(folder) {

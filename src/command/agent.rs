@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use super::cli::{Command, Flag, Input, flag};
-use crate::options::{ConfigError, Format, find_flag};
-use crate::plan::sources::Sources;
+use causeway_config::options::ConfigError;
+use causeway_config::options::Format;
+use causeway_config::options::find_flag;
+use causeway_config::plan::sources::Sources;
 
 /// The command.
 pub static COMMAND: Command = Command {

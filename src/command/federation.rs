@@ -20,7 +20,7 @@ use self::access::TokenPlan;
 use super::cli::printable::{cell, printable};
 use super::cli::{Command, FORMAT, Input, columns, flag, print_out};
 use super::client::{self, ApiError};
-use crate::plan::sources::Sources;
+use causeway_config::plan::sources::Sources;
 
 /// `federation token create`.
 pub static TOKEN: Command = Command {

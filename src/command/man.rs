@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use super::cli::{Command, Flag, HTTP_FLAGS, Input, print_out};
-use crate::options::reference as options;
-use crate::version;
+use causeway_config::options::reference as options;
+use causeway_config::version;
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use super::cli::{Command, Flag, HTTP_FLAGS, Input, print_out};
-use crate::options::reference as options;
+use causeway_config::options::reference as options;
 
 /// `reference config`.
 pub static CONFIG: Command = Command {

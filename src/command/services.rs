@@ -11,8 +11,9 @@ use serde_json::{Map, Value, json};
 use super::cli::printable::printable;
 use super::cli::{Command, Input, NAMESPACE, flag, print_out};
 use super::client::{self, escape, text};
-use crate::options::{ConfigError, Settings};
-use crate::plan::definitions;
+use causeway_config::options::ConfigError;
+use causeway_config::options::Settings;
+use causeway_config::plan::definitions;
 
 /// `services register`.
 pub static REGISTER: Command = Command {

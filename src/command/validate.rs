@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use super::agent::{CONFIG_FORMAT, config_format};
 use super::cli::{Command, Input, flag, print_out};
-use crate::plan::sources::Sources;
+use causeway_config::plan::sources::Sources;
 
 /// The command.
 pub static COMMAND: Command = Command {

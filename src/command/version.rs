@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use super::cli::{Command, FORMAT, Input, pretty, print_out};
-use crate::version::{OURS, SPOKEN};
+use causeway_config::version::OURS;
+use causeway_config::version::SPOKEN;
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -15,8 +15,10 @@ use causeway_proto::meta::TOKEN;
 use causeway_server::access::acl as server;
 use causeway_util::files;
 
-use crate::options::{ConfigError, Settings, table as t};
-use crate::plan::Plan;
+use causeway_config::options::ConfigError;
+use causeway_config::options::Settings;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// File with tokens that were set over HTTP; Consul's name.
 pub(super) const KEPT: &str = "acl-tokens.json";

@@ -10,7 +10,8 @@ use causeway_gossip::Gossip;
 use tokio_util::sync::CancellationToken;
 
 use super::agent;
-use crate::plan::{self, Plan};
+use causeway_config::plan;
+use causeway_config::plan::Plan;
 
 /// Interval at which the host's addresses are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

@@ -23,10 +23,11 @@ use tokio::sync::broadcast;
 use super::error::StartError;
 use super::shared::Shared;
 use super::{calls, remote_exec, tunnel};
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
-use crate::plan::definitions::Definitions;
-use crate::version;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::definitions::Definitions;
+use causeway_config::version;
 
 /// Settings that were validated before any component started.
 pub(super) struct Settings {

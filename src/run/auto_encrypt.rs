@@ -30,7 +30,7 @@ use super::agent::Agent;
 use super::certificates::issued;
 use super::checks;
 use super::shared::Shared;
-use crate::plan::CertificateRequest;
+use causeway_config::plan::CertificateRequest;
 
 /// Timeout for a request to one server.
 const TIME: Duration = Duration::from_secs(5);

@@ -10,8 +10,9 @@ use causeway_rpc::serve::ClientAuth;
 use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 
-use crate::options::table as t;
-use crate::plan::{CertificateRequest, Plan};
+use causeway_config::options::table as t;
+use causeway_config::plan::CertificateRequest;
+use causeway_config::plan::Plan;
 
 /// How often certificate files are checked for changes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(3);

@@ -10,8 +10,10 @@ use causeway_proto::peer::Role;
 
 use super::telemetry::sinks::Sinks;
 use super::{acl, agent, checks, dns, gossip, http, rate_limits, server, telemetry};
-use crate::options::{ConfigError, table as t};
-use crate::plan::{Listen, Plan};
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Listen;
+use causeway_config::plan::Plan;
 
 /// Validates the configuration of an agent. Returns warnings for the user.
 ///
@@ -141,7 +143,7 @@ mod tests {
     use causeway_certs::certificates::{Kind, Subject};
 
     use super::*;
-    use crate::plan::sources::Sources;
+    use causeway_config::plan::sources::Sources;
 
     /// Checks of this machine, which agents repeat at startup.
     #[test]

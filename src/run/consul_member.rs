@@ -10,8 +10,9 @@ use super::calls::DeferredDoor;
 use super::shared::Shared;
 use causeway_consul::Consul;
 use causeway_consul::external;
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// The parts of such a gateway that the rest of the node uses.
 pub(super) struct ConsulMember {

@@ -5,8 +5,11 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::options::{ConfigError, table as t, value};
-use crate::plan::{self, Plan};
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::options::value;
+use causeway_config::plan;
+use causeway_config::plan::Plan;
 
 /// Resolves a host and port.
 pub type LookUp = fn(&str, u16) -> std::io::Result<Vec<SocketAddr>>;
@@ -43,7 +46,7 @@ pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> 
 /// Reads the settings of DNS. `look_up` resolves the names of recursors.
 pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, ConfigError> {
     let s = &plan.settings;
-    let seconds = |def: &'static crate::options::Def| -> Result<u32, ConfigError> {
+    let seconds = |def: &'static causeway_config::options::Def| -> Result<u32, ConfigError> {
         Ok(u32::try_from(s.bounded(def, 0..=i64::from(i32::MAX))?).unwrap_or(0))
     };
     let mut service_ttl = BTreeMap::new();
@@ -68,17 +71,17 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
             return Err(s.error(&t::DNS_RECURSOR_STRATEGY, format!("is {other:?}; it must be sequential or random")));
         }
     };
-    let size = |def: &'static crate::options::Def| -> Result<usize, ConfigError> {
+    let size = |def: &'static causeway_config::options::Def| -> Result<usize, ConfigError> {
         Ok(usize::try_from(s.bounded(def, 0..=100_000)?).unwrap_or(0))
     };
-    let count = |def: &'static crate::options::Def| -> Result<usize, ConfigError> {
+    let count = |def: &'static causeway_config::options::Def| -> Result<usize, ConfigError> {
         Ok(usize::try_from(s.bounded(def, 1..=100_000)?).unwrap_or(1))
     };
     let trusted = match s.is_set(&t::DNS_UDP_TRUSTED) {
         true => s.networks(&t::DNS_UDP_TRUSTED)?,
         false => causeway_dns::response_limit::Limits::default().trusted,
     };
-    let whole = |def: &'static crate::options::Def, range| -> Result<u32, ConfigError> {
+    let whole = |def: &'static causeway_config::options::Def, range| -> Result<u32, ConfigError> {
         Ok(u32::try_from(s.bounded(def, range)?).unwrap_or(u32::MAX))
     };
     let encrypted = plan.encrypted_dns.clone();

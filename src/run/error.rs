@@ -6,7 +6,7 @@ use tokio::net::TcpListener;
 
 use super::ports;
 use crate::datadir;
-use crate::options::ConfigError;
+use causeway_config::options::ConfigError;
 
 /// Reason of a failed start, in one line: the file, key or port, and the remedy.
 #[derive(Debug, thiserror::Error)]

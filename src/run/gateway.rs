@@ -27,8 +27,11 @@ use futures::future::BoxFuture;
 
 use super::error::StartError;
 use super::shared::Shared;
-use crate::options::{ConfigError, nearest};
-use crate::plan::{GatewayPlan, GatewayProxy, Plan};
+use causeway_config::options::ConfigError;
+use causeway_config::options::nearest;
+use causeway_config::plan::GatewayPlan;
+use causeway_config::plan::GatewayProxy;
+use causeway_config::plan::Plan;
 
 /// Connections from the gateway to the servers, which present the gateway's certificate: only with that do servers accept forwarded calls
 /// of other datacenters and their tokens. The rest of this node may use another certificate, as `federation join` configures gateways

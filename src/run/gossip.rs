@@ -10,9 +10,10 @@ use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
 use super::shared::Shared;
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
-use crate::version;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::version;
 
 /// Joins the datacenter. `server`: receives the members if this process is a server. The returned receiver has all events since the
 /// start.
@@ -139,9 +140,9 @@ mod tests {
         let text = r#"{"data_dir": "/d", "bind_addr": "127.0.0.1", "reconnect_timeout": "9h", "gossip_lan": {
             "probe_interval": "2s", "probe_timeout": "300ms", "gossip_interval": "70ms", "gossip_nodes": 5, "suspicion_mult": 6,
             "retransmit_mult": 7}}"#;
-        let mut settings = crate::options::Settings::default();
+        let mut settings = causeway_config::options::Settings::default();
         settings.read_text("t", text, false).unwrap();
-        let timing = config(&crate::plan::plan(&settings).unwrap(), "id").unwrap().timing;
+        let timing = config(&causeway_config::plan::plan(&settings).unwrap(), "id").unwrap().timing;
         let ms = Duration::from_millis;
         assert_eq!(
             (timing.probe_interval, timing.probe_timeout, timing.gossip_interval, timing.reconnect_timeout),

@@ -28,8 +28,10 @@ use super::error::{StartError, bind};
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
 use super::{gateway, process_limits};
-use crate::options::{ConfigError, table as t};
-use crate::plan::{Listen, Plan};
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Listen;
+use causeway_config::plan::Plan;
 
 pub(super) fn follow_log(tap: crate::log::Tap) -> FollowLog {
     Arc::new(move |level, json| {

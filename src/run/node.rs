@@ -19,8 +19,8 @@ use super::server::passing_dir;
 use super::shared::Shared;
 use super::systemd;
 use crate::datadir::DataDir;
-use crate::options::table as t;
-use crate::plan::Plan;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// If set, the process ends when its standard input closes: for children that must not outlive their parent.
 pub const END_WITH_STDIN: &str = "CAUSEWAY_END_WITH_STDIN";

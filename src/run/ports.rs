@@ -2,8 +2,9 @@
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
-use crate::plan::Plan;
-use crate::plan::listeners::{Listener, Protocol};
+use causeway_config::plan::Plan;
+use causeway_config::plan::listeners::Listener;
+use causeway_config::plan::listeners::Protocol;
 
 /// A port is not available.
 #[derive(Debug, thiserror::Error)]

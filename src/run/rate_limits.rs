@@ -11,8 +11,10 @@ use causeway_proto::rejection::Reason;
 use causeway_util::bound::Bound;
 use causeway_util::rate::{Bucket, Rate};
 
-use crate::options::{ConfigError, Def, table as t};
-use crate::plan::Plan;
+use causeway_config::options::ConfigError;
+use causeway_config::options::Def;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// Consul's error for calls over a server's rate limit.
 const ELSEWHERE: &str = "rate limit exceeded, try again later or against a different server";
@@ -201,8 +203,8 @@ mod tests {
     use tonic::body::Body;
 
     use super::*;
-    use crate::options::Settings;
-    use crate::plan;
+    use causeway_config::options::Settings;
+    use causeway_config::plan;
 
     fn planned(limits: &str) -> Plan {
         let mut settings = Settings::default();

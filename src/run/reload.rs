@@ -22,9 +22,10 @@ use super::certificates::{self, TlsRules};
 use super::rate_limits::LimitSettings;
 use super::shared::Shared;
 use super::{agent, checks, dns, gateway, server, telemetry, watches};
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
-use crate::plan::sources::Sources;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 
 /// Components that a reload changes.
 pub(super) struct Reloader {

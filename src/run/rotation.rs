@@ -27,9 +27,9 @@ use tokio::time::timeout;
 use super::reload::Reloader;
 use super::renewal::{CommandLine, RenewError};
 use super::{acl, gateway, renewal};
-use crate::options::table as t;
-use crate::plan::Plan;
-use crate::plan::sources::Sources;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 
 /// Interval at which the gateway's authority key is checked, besides after each reload.
 const LOOK: Duration = Duration::from_secs(60);
@@ -402,10 +402,10 @@ mod tests {
         write("agent/agent.json", r#"{"encrypt": "old="}"#, 0o600);
         write("data/kept", "old=", 0o600);
         write("other.hcl", "datacenter = \"dc1\"", 0o644);
-        let mut settings = crate::options::Settings::default();
+        let mut settings = causeway_config::options::Settings::default();
         let text = format!(r#"{{"data_dir": "{}", "bind_addr": "127.0.0.1"}}"#, dir.join("data").display());
         settings.read_text("t", &text, false).unwrap();
-        let plan = crate::plan::plan(&settings).unwrap();
+        let plan = causeway_config::plan::plan(&settings).unwrap();
         let sources = Sources { paths: vec![dir.clone()], ..Sources::default() };
         let secrets = [(Secret("old=".into()), Secret("new=".into()))];
         rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap();

@@ -20,9 +20,10 @@ use super::calls::DeferredDoor;
 use super::error::StartError;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
-use crate::version;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::version;
 
 /// Components that the server calls. They need the server themselves, so they are connected after all are built.
 #[derive(Clone, Default)]
@@ -163,8 +164,8 @@ pub(super) fn passing_dir(node_id: &str) -> std::path::PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::Settings;
-    use crate::plan;
+    use causeway_config::options::Settings;
+    use causeway_config::plan;
 
     #[test]
     fn what_servers_are_told_of_calls_and_sessions() {

@@ -18,8 +18,8 @@ use super::certificates::{Materials, TlsRules};
 use super::error::{StartError, bind};
 use super::process_limits;
 use super::rate_limits::RateLimits;
-use crate::options::table as t;
-use crate::plan::Plan;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 
 /// The plan, and resources that several components need.
 pub(super) struct Shared {

@@ -30,10 +30,11 @@ use super::{
     watches,
 };
 use crate::log::Level;
-use crate::options::table as t;
-use crate::plan::Plan;
-use crate::plan::sources::Sources;
-use crate::{datadir, version};
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
+use crate::datadir;
+use causeway_config::version;
 
 /// Starts all components. Returns when the API and DNS are listening.
 pub(super) async fn start(

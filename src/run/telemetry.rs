@@ -19,8 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::sinks::Sinks;
 use super::shared::Shared;
-use crate::options::{ConfigError, table as t};
-use crate::plan::{Plan, host_name};
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::host_name;
 
 /// Interval at which samples are folded into histograms, which would otherwise grow.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,8 +7,8 @@ use causeway_http::Api;
 use http::Request;
 use http_body_util::{BodyExt, Full};
 
-use crate::plan::Plan;
-use crate::plan::watches::WatchPlans;
+use causeway_config::plan::Plan;
+use causeway_config::plan::watches::WatchPlans;
 
 /// Starts the watches in the configuration.
 pub fn start(plan: &Plan, api: Api) -> Watches {

@@ -3,7 +3,7 @@
 use causeway_util::redact;
 use serde_json::Value;
 
-use crate::plan::watches;
+use causeway_config::plan::watches;
 
 /// Replaces secrets; Consul's.
 const HIDDEN: &str = "hidden";

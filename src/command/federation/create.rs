@@ -206,9 +206,9 @@ mod tests {
         let servers = servers(&sites, &secrets);
         for ((site, own), server) in sites.iter().zip(&secrets).zip(&servers) {
             for config in [server.clone(), site.agent(own)] {
-                let mut settings = crate::options::Settings::default();
+                let mut settings = causeway_config::options::Settings::default();
                 settings.read_text("x.json", &config.to_string(), false).unwrap();
-                let plan = crate::plan::plan(&settings).unwrap_or_else(|e| panic!("{e}: {config}"));
+                let plan = causeway_config::plan::plan(&settings).unwrap_or_else(|e| panic!("{e}: {config}"));
                 assert!(plan.verify_incoming_rpc && plan.tls.is_some() && plan.datacenter == site.name);
             }
         }

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::{FederationError, disk, write};
 use crate::command::keygen;
-use crate::options::load::CONFIG_DIR;
-use crate::plan::sockaddr::is_private;
+use causeway_config::options::load::CONFIG_DIR;
+use causeway_config::plan::sockaddr::is_private;
 
 /// Port of HTTPS; Consul's.
 const HTTPS: u16 = 8501;

@@ -5,8 +5,12 @@ use causeway_api::render::Setting;
 use causeway_util::redact;
 use serde_json::Value;
 
-use crate::options::{Def, Kind, Settings, table as t};
-use crate::plan::{Plan, watches};
+use causeway_config::options::Def;
+use causeway_config::options::Kind;
+use causeway_config::options::Settings;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::watches;
 
 /// Fields that are the value of an option.
 const SAME: &[(&str, &Def)] = &[
@@ -363,7 +367,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("TaggedAddresses", Setting::Map(tagged.into_iter().collect())),
         ("Telemetry", map(telemetry)),
         ("VerifyIncomingHTTPS", Setting::Bool(plan.verify_incoming_https)),
-        ("Version", text(crate::version::SPOKEN)),
+        ("Version", text(causeway_config::version::SPOKEN)),
         ("VersionPrerelease", text("")),
         ("Watches", blocks(s, &t::WATCHES, watches::shown)),
     ];
@@ -426,7 +430,7 @@ mod tests {
     fn shown(text: &str) -> Vec<(String, Setting)> {
         let mut settings = Settings::default();
         settings.read_text("a.json", text, false).unwrap();
-        let plan = crate::plan::plan(&settings).unwrap();
+        let plan = causeway_config::plan::plan(&settings).unwrap();
         super::super::info::info(&plan, "an-id").debug_config
     }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, chown};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use crate::plan::UnixPlan;
+use causeway_config::plan::UnixPlan;
 
 /// Removes a socket that a killed process left behind. Other files and sockets in use stay, and binding reports them.
 pub fn remove_stale(path: &Path) {

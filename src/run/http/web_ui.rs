@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use causeway_http::web_ui::Settings;
 
-use crate::options::{ConfigError, table as t};
-use crate::plan::Plan;
-use crate::version;
+use causeway_config::options::ConfigError;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::version;
 
 /// Reads the settings; `None`: the web interface is off.
 pub(in crate::run) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {

@@ -10,7 +10,10 @@ use causeway_agent::metrics::{Kind, Measurement};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, lookup_host};
 
-use crate::options::{ConfigError, Def, Settings, table as t};
+use causeway_config::options::ConfigError;
+use causeway_config::options::Def;
+use causeway_config::options::Settings;
+use causeway_config::options::table as t;
 
 /// Maximum datagram size, which fits an Ethernet frame, as in Consul.
 const DATAGRAM: usize = 1400;

@@ -75,7 +75,7 @@ fn ways_in() -> Vec<(&'static str, Vec<String>)> {
         .into_iter()
         .filter(|path| path.starts_with("/causeway.") && path.matches('/').count() == 2 && !path.contains(".v1."));
     vec![
-        ("listener", first("src/plan/listeners.rs", " add(")),
+        ("listener", first("src/config/src/plan/listeners.rs", " add(")),
         ("file that listens", all.iter().filter(listens).map(|(_, path)| path.clone()).collect()),
         ("protocol", everywhere("ALPN: ")),
         ("rule of HTTP endpoints", rules.collect()),

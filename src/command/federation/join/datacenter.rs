@@ -9,7 +9,7 @@ use serde_json::json;
 use super::super::folder::{self, Secrets, Site, Tokens, beside};
 use super::super::{FederationError, disk, write};
 use super::{Machine, command_line};
-use crate::plan::advertise;
+use causeway_config::plan::advertise;
 
 /// Joins, and returns the instructions to print.
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use super::super::folder::{self, Site, beside};
 use super::super::{FederationError, disk, write};
 use super::Machine;
-use crate::options::{Settings, table as t};
+use causeway_config::options::Settings;
+use causeway_config::options::table as t;
 
 /// Settings of another machine in the datacenter.
 #[derive(Debug, Default, PartialEq)]
@@ -193,7 +194,7 @@ mod tests {
             pair.iter().for_each(|key| config[*key] = json!(format!("/x/{key}")));
         }
         (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!("/x/cert"), json!("/x/key"));
-        let plan = crate::plan::plan(&settings(&config.to_string())).unwrap_or_else(|e| panic!("{e}: {config}"));
+        let plan = causeway_config::plan::plan(&settings(&config.to_string())).unwrap_or_else(|e| panic!("{e}: {config}"));
         assert!(!plan.server && plan.gateway.is_some() && plan.datacenter == "dc3");
     }
 }

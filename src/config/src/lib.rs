@@ -1,0 +1,9 @@
+//! The configuration of a node: [`options`] reads flags and files into settings, and [`plan`] validates the settings and turns them into
+//! the configurations of the components.
+
+pub mod options;
+pub mod plan;
+pub mod version;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzz;
