@@ -4,9 +4,6 @@
 #![allow(unreachable_pub, reason = "in an executable nothing is reached from outside; pub marks what a module offers")]
 
 mod command;
-mod datadir;
-mod log;
-mod run;
 
 use std::process::ExitCode;
 

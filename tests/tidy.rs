@@ -105,11 +105,11 @@ fn only_run_sees_all_roles() {
             .iter()
             .filter(|r| code(&text).contains(*r))
             .count();
-        let allowed = if path.starts_with("src/run") { 3 } else { 1 };
+        let allowed = if path.starts_with("src/node/src") { 3 } else { 1 };
         // The log module contains the names in strings, to set log levels.
         assert!(
-            named <= allowed || path == Path::new("src/log.rs"),
-            "{} names {named} roles; src/run alone wires them",
+            named <= allowed || path == Path::new("src/node/src/log.rs"),
+            "{} names {named} roles; src/node/src alone wires them",
             path.display()
         );
     }
@@ -206,7 +206,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("src", &["version", "consul", "options", "plan", "log", "datadir", "run", "command"]),
     ("src/config/src/options", &["def", "table", "value", "load", "reference"]),
     (
-        "src/run",
+        "src/node/src",
         &[
             "ports",
             "error",

@@ -67,7 +67,7 @@ fn run(input: &Input) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    crate::run::main(plan, sources)
+    causeway_node::main(plan, sources)
 }
 
 #[cfg(test)]

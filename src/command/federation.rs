@@ -488,7 +488,7 @@ fn doctor(input: &Input) -> ExitCode {
             return misuse("With -config-dir, gateway.peers are checked: leave out the datacenter");
         }
         let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
-        return match plan.map_err(|e| e.to_string()).and_then(|plan| crate::run::examine_peers(&plan)) {
+        return match plan.map_err(|e| e.to_string()).and_then(|plan| causeway_node::examine_peers(&plan)) {
             Ok(found) => report(input, &json!(found)),
             Err(error) => misuse(&format!("Cannot check {dir}: {error}")),
         };

@@ -28,8 +28,8 @@ fn run(input: &Input) -> ExitCode {
     let outcome =
         config_format(input).and_then(|format| Sources { paths, format, partial: true, ..Sources::default() }.read());
     let outcome = outcome.and_then(|mut plan| {
-        let mut warnings = crate::run::check(&plan)?;
-        warnings.extend(crate::run::check_machine(&mut plan)?);
+        let mut warnings = causeway_node::check(&plan)?;
+        warnings.extend(causeway_node::check_machine(&mut plan)?);
         Ok(warnings)
     });
     match outcome {

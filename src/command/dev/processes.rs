@@ -10,7 +10,7 @@ use super::hints;
 use super::layout::{Layout, Node};
 use super::progress::say;
 use crate::command::cli::{Input, columns, print_out};
-use crate::run::END_WITH_STDIN;
+use causeway_node::END_WITH_STDIN;
 
 /// Timeout for the start of the federation.
 const START: Duration = Duration::from_secs(60);

@@ -29,6 +29,8 @@ mod systemd;
 mod telemetry;
 mod tunnel;
 mod watches;
+pub mod log;
+pub mod datadir;
 
 use std::process::ExitCode;
 use std::time::Duration;

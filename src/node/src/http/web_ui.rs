@@ -10,7 +10,7 @@ use causeway_config::plan::Plan;
 use causeway_config::version;
 
 /// Reads the settings; `None`: the web interface is off.
-pub(in crate::run) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
+pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
     let s = &plan.settings;
     let enabled = s.some_on(&t::UI_ENABLED).or(s.some_on(&t::LEGACY_UI)).unwrap_or(s.on(&t::UI_ENABLED));
     let path = if s.is_set(&t::UI_CONTENT_PATH) { &t::UI_CONTENT_PATH } else { &t::LEGACY_UI_CONTENT_PATH };
