@@ -240,7 +240,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "src/command",
+        "src/cli/src",
         &[
             "cli",
             "client",
@@ -613,7 +613,7 @@ fn texts_begin_with_their_subject() {
         let word = text.split(|c: char| !c.is_alphabetic()).next().unwrap_or_default();
         matches!(word, "What" | "Who" | "Whoever" | "Whom" | "Whether" | "Which" | "How" | "When" | "Where" | "Why")
     };
-    let tables = ["src/config/src/options/table.rs", "src/command", "client-agent/http/src/router/endpoints.rs"];
+    let tables = ["src/config/src/options/table.rs", "src/cli/src", "client-agent/http/src/router/endpoints.rs"];
     let mut wrong = Vec::new();
     for folder in ["src", "proto/src", "certs/src", "dc-server/src", "client-agent/src", "wan-gateway/src"] {
         for (path, text) in product(folder) {

@@ -1,5 +1,7 @@
 //! The configuration of a node: [`options`] reads flags and files into settings, and [`plan`] validates the settings and turns them into
 //! the configurations of the components.
+#![allow(clippy::disallowed_methods, reason = "it reads configuration files")]
+#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 
 pub mod options;
 pub mod plan;

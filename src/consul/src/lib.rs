@@ -3,6 +3,8 @@
 //! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted back ([`json`]). Views use blocking
 //! queries ([`view`]). Read-only: other datacenters can change nothing, and see at most what one configured token may read. Optionally, services
 //! of other datacenters are registered in its catalog ([`external`]).
+#![allow(clippy::disallowed_methods, reason = "it calls Consul under deadlines")]
+#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 
 mod client;
 pub mod external;

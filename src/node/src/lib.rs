@@ -1,4 +1,6 @@
 //! Runs a node: builds the components that a plan requires, connects them, and stops them in order. No other module sees all of them.
+#![allow(clippy::disallowed_methods, reason = "it connects the components to the world")]
+#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 
 mod acl;
 mod address;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 const SOURCES: [&str; 6] = ["src", "proto/src", "certs/src", "dc-server/src", "client-agent/src", "wan-gateway/src"];
 /// Files that bind a socket without serving anybody: they probe ports, or run the sample services of `causeway dev`.
-const NO_LISTENERS: [&str; 3] = ["src/node/src/ports.rs", "src/command/dev/layout.rs", "src/command/dev/samples.rs"];
+const NO_LISTENERS: [&str; 3] = ["src/node/src/ports.rs", "src/cli/src/dev/layout.rs", "src/cli/src/dev/samples.rs"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

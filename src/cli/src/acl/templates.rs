@@ -1,0 +1,117 @@
+//! `acl templated-policy list | preview | read`, and the flags for templated policies of tokens and roles.
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+
+use super::{misuse, shown, text};
+use crate::args::Command;
+use crate::args::FORMAT;
+use crate::args::Flag;
+use crate::args::Input;
+use crate::args::flag;
+use crate::client;
+use crate::client::escape;
+
+/// Selects a templated policy.
+pub(super) const TEMPLATE: Flag = flag("templated-policy", "string", "Templated policy, such as builtin/dns.");
+/// Sets the variable of the templated policy.
+pub(super) const VARIABLE: Flag =
+    flag("var", "name:value", "Variable of the templated policy, where it has one, such as name:web.");
+
+const NAME: Flag = flag("name", "string", "Name of the templated policy.");
+
+/// `acl templated-policy list`.
+pub static LIST: Command = Command {
+    name: "acl templated-policy list",
+    operands: "",
+    about: "List templated policies",
+    more: "",
+    flags: &[FORMAT],
+    http: true,
+    run: list,
+};
+/// `acl templated-policy preview`.
+pub static PREVIEW: Command = Command {
+    name: "acl templated-policy preview",
+    operands: "",
+    about: "Show the policy that a templated policy gives",
+    more: "",
+    flags: &[NAME, VARIABLE, FORMAT],
+    http: true,
+    run: preview,
+};
+/// `acl templated-policy read`.
+pub static READ: Command = Command {
+    name: "acl templated-policy read",
+    operands: "",
+    about: "Show a templated policy",
+    more: "",
+    flags: &[NAME, FORMAT],
+    http: true,
+    run: read,
+};
+
+/// Value of the variable `name`; empty: not given.
+fn variable(input: &Input) -> Result<&str, String> {
+    let given = match input.values("var") {
+        [] => return Ok(""),
+        [given] => given,
+        _ => return Err("-var is given more than once: there is one variable, name".into()),
+    };
+    match given.split_once(':') {
+        Some((name, value)) if name.eq_ignore_ascii_case("name") => Ok(value),
+        _ => Err(format!("invalid -var {given:?}: write name:VALUE")),
+    }
+}
+
+fn variables(name: &str) -> Value {
+    if name.is_empty() { json!({}) } else { json!({ "Name": name }) }
+}
+
+/// The templated policy in the flags, in the API's format.
+pub(super) fn of_flags(input: &Input) -> Result<Vec<Value>, String> {
+    let Some(name) = input.value("templated-policy") else { return Ok(Vec::new()) };
+    Ok(vec![json!({ "TemplateName": name, "TemplateVariables": variables(variable(input)?) })])
+}
+
+fn show(template: &Value) -> String {
+    let variables = if text(template, "Schema").is_empty() { "None" } else { "\n\tName: String - Required" };
+    format!(
+        "Name:            {}\nDescription:     {}\nInput variables: {variables}\nRaw Template:\n{}\n",
+        text(template, "TemplateName"),
+        text(template, "Description"),
+        text(template, "Template"),
+    )
+}
+
+fn list(input: &Input) -> ExitCode {
+    client::run(input, "Failed to retrieve the templated policies list", |api| {
+        let found = api.get("/v1/acl/templated-policies")?;
+        let names = |all: &Value| {
+            all.as_object().into_iter().flatten().map(|(name, _)| format!("{name}\n")).collect::<String>()
+        };
+        Ok(shown(input, &found, names))
+    })
+}
+
+fn read(input: &Input) -> ExitCode {
+    let Some(name) = input.value("name") else { return misuse("Must specify the -name parameter") };
+    client::run(input, &format!("Error reading templated policy {name:?}"), |api| {
+        let found = api.get(&format!("/v1/acl/templated-policy/name/{}", escape(name, true)))?;
+        Ok(shown(input, &found, show))
+    })
+}
+
+fn preview(input: &Input) -> ExitCode {
+    let Some(name) = input.value("name") else { return misuse("Must specify the -name parameter") };
+    let value = match variable(input) {
+        Ok(value) => value,
+        Err(text) => return misuse(&text),
+    };
+    client::run(input, "Failed to generate the templated policy preview", |api| {
+        let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));
+        let made = api.request("POST", &path, variables(value).to_string())?.json()?;
+        Ok(shown(input, &made, |policy| super::show_policy(policy, false, false)))
+    })
+}

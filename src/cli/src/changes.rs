@@ -1,0 +1,242 @@
+//! `changes`: shows the journal of a datacenter and the history of its links, optionally following them.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use causeway_util::backoff;
+use serde_json::Value;
+
+use super::args::Command;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, Api, ApiError, text};
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "changes",
+    operands: "",
+    about: "Show what changed lately in a datacenter",
+    more: "Shows checks whose status changed, nodes and services that were registered or deregistered, keys that were written (without\n\
+           values), new leaders, and links to other datacenters that went up, down or to another transport, with the reason. The servers\n\
+           keep the last few thousand changes; each gateway keeps those of its links for a day.",
+    flags: &[
+        flag("follow", "", "Go on with new changes. Stop with Ctrl-C."),
+        flag("kind", "kind", "Only changes of this kind: health, registration, key, leader or link; repeatable."),
+        flag("limit", "number", "Newest changes to begin with; 0: all that are kept. Default: 100."),
+    ],
+    http: true,
+    run,
+};
+
+/// Maximum wait of a blocking query.
+const WAIT: &str = "45s";
+/// Backoff after failures: first and longest pause.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+
+fn run(input: &Input) -> ExitCode {
+    if !input.operands.is_empty() {
+        eprintln!("Too many arguments (expected 0, got {})", input.operands.len());
+        return ExitCode::FAILURE;
+    }
+    let limit = match input.whole("limit", 100) {
+        Ok(limit) => limit,
+        Err(e) => {
+            eprintln!("{e}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let kinds = input.values("kind");
+    let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
+    let mut wanted = Vec::new();
+    if kinds.is_empty() || !others.is_empty() {
+        wanted.push(others.iter().map(|kind| format!("&kind={}", client::escape(kind, false))).collect::<String>());
+    }
+    // Gateways keep the history of links, with its own index.
+    if kinds.is_empty() || !links.is_empty() {
+        wanted.push("&kind=link".to_owned());
+    }
+    client::run(input, "Error reading changes", |api| {
+        api.block_on(async {
+            let (mut followed, mut changes) = (Vec::new(), Vec::new());
+            for query in wanted {
+                match read(api, &format!("limit={limit}{query}"), 0).await {
+                    Ok((index, found)) => {
+                        followed.push((query, index));
+                        changes.extend(found);
+                    }
+                    // Links were not requested explicitly, so the other changes are shown.
+                    Err(ApiError::Refused { code, body }) if !followed.is_empty() && kinds.is_empty() => {
+                        eprintln!("Links are not shown: {body}");
+                        // The gateway may be restarting.
+                        if code >= 500 {
+                            followed.push((query, 0));
+                        }
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            let changes = together(changes);
+            // 0: unlimited.
+            let most = usize::try_from(limit).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
+            let older = changes.len().saturating_sub(most);
+            print_out(&columns(&changes.iter().skip(older).map(row).collect::<Vec<_>>()));
+            if !input.on("follow") {
+                return Ok(ExitCode::SUCCESS);
+            }
+            let follows = followed.iter().map(|(query, index)| Box::pin(follow(api, query, *index, limit)));
+            Err(futures::future::select_all(follows).await.0)
+        })
+    })
+}
+
+/// Merges several histories by time; changes without a time stay after their predecessor.
+fn together(changes: Vec<Value>) -> Vec<Value> {
+    let mut last = String::new();
+    let dated = changes.into_iter().map(|change| {
+        // Without the Z, times with a fraction sort after the full second.
+        let time = text(&change, "Time").trim_end_matches('Z').to_owned();
+        if !time.is_empty() {
+            last = time;
+        }
+        (last.clone(), change)
+    });
+    let mut dated: Vec<_> = dated.collect();
+    dated.sort_by(|(a, _), (b, _)| a.cmp(b));
+    dated.into_iter().map(|(_, change)| change).collect()
+}
+
+/// Pause after a response that took this long. `none`: number of responses in a row without an index, since no gateway keeps a history.
+fn pause(index: u64, next: u64, none: u32, took: Duration) -> Duration {
+    // An agent that cannot reach the datacenter may repeat its last response at once.
+    let least = if next == index { backoff::pause(PAUSES.0, PAUSES.1, none, 1.0) } else { Duration::ZERO };
+    least.saturating_sub(took)
+}
+
+/// Prints new changes until a request is refused. Retries during outages. `limit`: number of changes to start with, as long as there is
+/// no index.
+async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError {
+    let (mut failures, mut none) = (0_u32, 0_u32);
+    loop {
+        // Without an index, waits for a gateway that keeps a history.
+        let from = match index {
+            0 => format!("wait={WAIT}&index=1&limit={limit}"),
+            _ => format!("wait={WAIT}&index={index}"),
+        };
+        let asked = Instant::now();
+        match read(api, &format!("{from}{kinds}"), index).await {
+            Ok((next, changes)) => {
+                print_out(&columns(&changes.iter().map(row).collect::<Vec<_>>()));
+                none = if next == 0 { none.saturating_add(1) } else { 0 };
+                tokio::time::sleep(pause(index, next, none, asked.elapsed())).await;
+                (index, failures) = (next, 0);
+            }
+            Err(error @ (ApiError::Unreachable { .. } | ApiError::Refused { code: 500.., .. })) => {
+                failures = failures.saturating_add(1);
+                let pause = backoff::pause(PAUSES.0, PAUSES.1, failures, 1.0);
+                eprintln!("{error}; retry in {} s", pause.as_secs());
+                tokio::time::sleep(pause).await;
+            }
+            Err(error) => return error,
+        }
+    }
+}
+
+/// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is kept yet), and the changes since.
+async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Value>), ApiError> {
+    let answer = api.ask("GET", &format!("/v1/changes?{query}"), "").await?;
+    let index = answer.index;
+    let mut journal = answer.json()?;
+    if after > 0 && journal["CompleteAfter"].as_u64() > Some(after) {
+        eprintln!("Some changes are missing: there were more than are kept");
+    }
+    let Value::Array(mut changes) = journal["Changes"].take() else { return Ok((index, Vec::new())) };
+    changes.retain(|change| change["Index"].as_u64() > Some(after));
+    // Agents return 1 if there is no index.
+    Ok((if index == 1 && changes.is_empty() { 0 } else { index }, changes))
+}
+
+/// Formats a change as cells: time, action, object. The first two have a fixed width, so that later tables align.
+fn row(change: &Value) -> Vec<String> {
+    let of = |name: &str| text(change, name);
+    let place = match of("ServiceName") {
+        service if service.is_empty() => format!("node {}", of("Node")),
+        service => format!("service {service} on {}", of("Node")),
+    };
+    let (what, about) = match of("Kind").as_str() {
+        "health" => {
+            let name = Some(of("CheckName")).filter(|name| !name.is_empty()).unwrap_or_else(|| of("CheckID"));
+            let output = of("Output");
+            let said = output.lines().next().map(|line| format!(": {line}")).unwrap_or_default();
+            // New checks have no previous status, and removed ones no current one.
+            let was =
+                Some(of("Was")).filter(|was| !was.is_empty()).map(|was| format!(", was {was}")).unwrap_or_default();
+            let status = Some(of("Status")).filter(|status| !status.is_empty()).unwrap_or_else(|| "removed".to_owned());
+            (status, format!("{place}{was}; {name}{said}"))
+        }
+        "registration" => (of("Action"), place),
+        "key" => (of("Action"), format!("key {}", of("Key"))),
+        "leader" => ("leader".to_owned(), format!("server {}", of("Node"))),
+        "link" => {
+            let way = |state: &str, path: &str| match of(path) {
+                path if path.is_empty() => of(state).replace("unreachable", "down"),
+                path => path,
+            };
+            let was = Some(way("Was", "WasPath")).filter(|was| !was.is_empty());
+            let was = was.map(|was| format!(", was {was}")).unwrap_or_default();
+            let why =
+                Some(of("Reason")).filter(|why| !why.is_empty()).map(|why| format!("; {why}")).unwrap_or_default();
+            (way("State", "Path"), format!("link of {} to {}{was}{why}", of("Gateway"), of("Datacenter")))
+        }
+        later => (later.to_owned(), String::new()),
+    };
+    vec![format!("{:<24}", of("Time")), format!("{what:<8}"), about]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A datacenter without a gateway has no history of links, and no index.
+    #[test]
+    fn who_keeps_no_changes_is_asked_ever_less_often() {
+        let seconds = |index, next, none, took| pause(index, next, none, Duration::from_secs(took)).as_secs();
+        assert_eq!([1, 2, 3, 9].map(|none| seconds(0, 0, none, 0)), [1, 2, 4, 15]);
+        assert_eq!([seconds(7, 7, 0, 0), seconds(7, 8, 0, 0), seconds(0, 8, 0, 0)], [1, 0, 0]);
+        // No pause after a response that was held.
+        assert_eq!(seconds(0, 0, 9, 45), 0);
+    }
+
+    #[test]
+    fn changes_as_lines() {
+        let web = json!({
+            "Index": 9, "Time": "2026-01-02T03:04:05.6Z", "Kind": "health", "Node": "a", "CheckID": "c", "CheckName": "HTTP",
+            "ServiceID": "w", "ServiceName": "web", "Was": "passing", "Status": "critical", "Output": "refused\nmore",
+        });
+        let off = |was: &str, status: &str| {
+            json!({
+                "Index": 9, "Kind": "health", "Node": "a", "CheckID": "_node_maintenance", "CheckName": "Node Maintenance Mode",
+                "ServiceName": "", "Was": was, "Status": status, "Output": "",
+            })
+        };
+        let (off, on) = (off("", "critical"), off("critical", ""));
+        let node = json!({ "Index": 9, "Kind": "registration", "Action": "removed", "Node": "a", "ServiceName": "" });
+        let key = json!({ "Index": 9, "Kind": "key", "Action": "added", "Key": "app/\u{1b}" });
+        let link = json!({
+            "Index": 7, "Time": "2026-01-02T03:04:05Z", "Kind": "link", "Gateway": "g", "Datacenter": "dc2", "Was": "linked",
+            "WasPath": "quic", "State": "unreachable", "Path": "", "Reason": "connection refused",
+        });
+        assert_eq!(
+            columns(&together(vec![web, off, on, node, key, link]).iter().map(row).collect::<Vec<_>>()),
+            "2026-01-02T03:04:05Z      down      link of g to dc2, was quic; connection refused\n\
+             2026-01-02T03:04:05.6Z    critical  service web on a, was passing; HTTP: refused\n\
+             \x20                         critical  node a; Node Maintenance Mode\n\
+             \x20                         removed   node a, was critical; Node Maintenance Mode\n\
+             \x20                         removed   node a\n\
+             \x20                         added     key app/\\x1b\n"
+        );
+    }
+}

@@ -1,0 +1,549 @@
+//! HTTP client for an agent's API, with Consul's flags and environment variables.
+
+pub(crate) mod store;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use causeway_certs::material::{Files, Material};
+use causeway_proto::member::{MemberStatus, tag};
+use causeway_rpc::dial::http1;
+use causeway_util::boolean;
+pub use causeway_util::percent::encode as escape;
+use http_body_util::{BodyExt, Full};
+use serde_json::Value;
+
+use super::args::Input;
+use super::args::printable::printable;
+
+/// Error of a request.
+#[derive(Debug, thiserror::Error)]
+pub enum ApiError {
+    /// Invalid flags or environment variables.
+    #[error("{0}")]
+    Settings(String),
+    /// No response.
+    #[error(
+        "cannot reach the agent at {addr}: {why}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
+    )]
+    Unreachable {
+        /// Address of the agent.
+        addr: String,
+        /// The cause.
+        why: String,
+    },
+    /// An error response. Worded like Consul's client, since scripts match on it.
+    #[error("Unexpected response code: {code} ({body})")]
+    Refused {
+        /// HTTP status.
+        code: u16,
+        /// Response body.
+        body: String,
+    },
+    /// An invalid response.
+    #[error("cannot decode the agent's response: {0}")]
+    Unreadable(String),
+}
+
+/// A response.
+pub struct Answer {
+    /// HTTP status.
+    pub code: u16,
+    /// `X-Consul-Index`; 0: none.
+    pub index: u64,
+    /// Whether the agent says that it omitted what the token may not read.
+    pub is_filtered: bool,
+    /// Body.
+    pub body: Bytes,
+}
+
+impl Answer {
+    /// The body, if the status is 2xx.
+    pub fn ok(self) -> Result<Bytes, ApiError> {
+        if (200..300).contains(&self.code) {
+            return Ok(self.body);
+        }
+        Err(ApiError::Refused { code: self.code, body: printable(&String::from_utf8_lossy(&self.body)).into_owned() })
+    }
+
+    /// The body as JSON, if the status is 2xx.
+    pub fn json(self) -> Result<Value, ApiError> {
+        serde_json::from_slice(&self.ok()?).map_err(|e| ApiError::Unreadable(e.to_string()))
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Target {
+    Tcp { host: String, tls: bool },
+    Unix(PathBuf),
+}
+
+impl Target {
+    /// Parses the address of an agent. `ssl`: use HTTPS if there is no scheme.
+    fn parse(addr: &str, ssl: bool) -> Result<Self, ApiError> {
+        if let Some(path) = addr.strip_prefix("unix://") {
+            return Ok(Self::Unix(PathBuf::from(path)));
+        }
+        let (tls, host) = match (addr.strip_prefix("https://"), addr.strip_prefix("http://")) {
+            (Some(host), _) => (true, host),
+            (_, Some(host)) => (false, host),
+            _ if addr.contains("://") => {
+                return Err(ApiError::Settings(format!(
+                    "{addr:?} is not an address: use host:port, http://, https:// or unix://"
+                )));
+            }
+            _ => (ssl, addr),
+        };
+        let host = host.trim_end_matches('/');
+        // `:8500` means localhost.
+        let own = host.strip_prefix(':').map(|port| format!("127.0.0.1:{port}"));
+        let host = own.as_deref().unwrap_or(host);
+        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let host = if has_port { host.to_owned() } else { format!("{host}:{}", if tls { 443 } else { 80 }) };
+        Ok(Self::Tcp { host, tls })
+    }
+}
+
+/// Source of the token.
+#[derive(Debug, PartialEq, Eq)]
+enum TokenSource {
+    File(String),
+    Value(String),
+}
+
+impl TokenSource {
+    /// Flags take precedence over the environment, and files over values.
+    fn of(input: &Input, env: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let flag = |name: &str| input.value(name).map(str::to_owned);
+        flag("token-file")
+            .map(Self::File)
+            .or_else(|| flag("token").map(Self::Value))
+            .or_else(|| env("CONSUL_HTTP_TOKEN_FILE").map(Self::File))
+            .or_else(|| env("CONSUL_HTTP_TOKEN").map(Self::Value))
+    }
+}
+
+/// Client for one agent.
+pub struct Api {
+    target: Target,
+    shown: String,
+    token: Option<String>,
+    auth: Option<String>,
+    query: String,
+    tls: Option<(Arc<rustls::ClientConfig>, String)>,
+    /// Client certificate and trusted authorities.
+    material: Option<Arc<Material>>,
+    /// Notice for operators, about the client certificate or from the agent.
+    notice: Mutex<Option<String>>,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Api {
+    /// Reads flags and environment.
+    pub fn new(input: &Input) -> Result<Self, ApiError> {
+        let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+        let choose = |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
+        let addr = choose("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
+        let token = match TokenSource::of(input, env) {
+            Some(TokenSource::File(path)) => Some(
+                std::fs::read_to_string(&path)
+                    .map_err(|e| ApiError::Settings(format!("token file {path}: {e}")))?
+                    .trim()
+                    .to_owned(),
+            ),
+            Some(TokenSource::Value(token)) => Some(token),
+            None => None,
+        };
+        let auth = env("CONSUL_HTTP_AUTH").map(|pair| {
+            use base64::Engine;
+            format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
+        });
+        let mut query = String::new();
+        if let Some(dc) = input.value("datacenter") {
+            query.push_str(&format!("&dc={}", escape(dc, false)));
+        }
+        if input.on("stale") {
+            query.push_str("&stale");
+        }
+        if let Some(name) = choose("namespace", "CONSUL_NAMESPACE").filter(|n| !n.is_empty()) {
+            query.push_str(&format!("&ns={}", escape(&name, false)));
+        }
+        Ok(Self { auth, query, ..Self::other(input, &addr, token)? })
+    }
+
+    /// A client for another agent than the one in the flags, with the same TLS settings.
+    pub fn other(input: &Input, addr: &str, token: Option<String>) -> Result<Self, ApiError> {
+        let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+        let choose = |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
+        let switch = |name: &str| match env(name) {
+            Some(text) => boolean::parse(&text)
+                .map(Some)
+                .ok_or_else(|| ApiError::Settings(format!("{name} is {text:?}; it must be true or false"))),
+            None => Ok(None),
+        };
+        let target = Target::parse(addr, switch("CONSUL_HTTP_SSL")?.unwrap_or(false))?;
+        let (mut notice, mut trusted) = (None, None);
+        let tls = match &target {
+            Target::Tcp { host, tls: true } => {
+                let ca = [choose("ca-file", "CONSUL_CACERT"), choose("ca-path", "CONSUL_CAPATH")];
+                let ca: Vec<PathBuf> = ca.into_iter().flatten().map(PathBuf::from).collect();
+                let cert = choose("client-cert", "CONSUL_CLIENT_CERT").map(PathBuf::from);
+                let key = choose("client-key", "CONSUL_CLIENT_KEY").map(PathBuf::from);
+                let failed = |e: &dyn std::fmt::Display| ApiError::Settings(e.to_string());
+                let name = choose("tls-server-name", "CONSUL_TLS_SERVER_NAME")
+                    .unwrap_or_else(|| host.rsplit_once(':').map_or(host.as_str(), |(h, _)| h).to_owned());
+                let config = if switch("CONSUL_HTTP_SSL_VERIFY")? == Some(false) {
+                    causeway_certs::tls_config::https_client_unverified().map_err(|e| failed(&e))?
+                } else {
+                    let material = if ca.is_empty() && cert.is_none() {
+                        Material::system().map_err(|e| failed(&e))?
+                    } else if ca.is_empty() {
+                        let text = "a client certificate needs -ca-file (CONSUL_CACERT), too, to verify the agent with";
+                        return Err(ApiError::Settings(text.to_owned()));
+                    } else {
+                        Material::load(Files { ca, cert, key }, "consul").map_err(|e| failed(&e))?
+                    };
+                    let own = material.expiry_notice(SystemTime::now()).filter(|_| material.has_certificate());
+                    notice = own.map(|text| format!("-client-cert (CONSUL_CLIENT_CERT): {text}"));
+                    trusted = Some(Arc::clone(&material));
+                    causeway_certs::tls_config::https_client(&material, Some(name.as_str()))
+                };
+                Some((config, name))
+            }
+            _ => None,
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|e| ApiError::Settings(format!("cannot start: {e}")))?;
+        Ok(Self {
+            target,
+            shown: addr.to_owned(),
+            token,
+            auth: None,
+            query: String::new(),
+            tls,
+            material: trusted,
+            notice: Mutex::new(notice),
+            runtime,
+        })
+    }
+
+    /// Runs a future on this client's runtime.
+    pub fn block_on<T>(&self, what: impl Future<Output = T>) -> T {
+        self.runtime.block_on(what)
+    }
+
+    /// Sends a request; `path` starts with `/v1/` and may have a query.
+    pub fn request(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
+        self.block_on(self.ask(method, path, body))
+    }
+
+    /// As [`Api::request`], asynchronous.
+    pub async fn ask(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
+        self.send_whole(self.build(method, path, body.into())?).await
+    }
+
+    /// Reloads certificate files, after a command replaced them.
+    pub fn reload_certificates(&self) {
+        // On errors the current ones stay in use.
+        let _ = self.material.as_ref().map(|material| material.reload());
+    }
+
+    /// The token from flags or environment.
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
+    }
+
+    /// `GET` with another token.
+    pub fn get_as(&self, token: &str, path: &str) -> Result<Answer, ApiError> {
+        self.request_as(token, "GET", path)
+    }
+
+    /// A request without a body, with another token.
+    pub fn request_as(&self, token: &str, method: &str, path: &str) -> Result<Answer, ApiError> {
+        let mut request = self.build(method, path, Bytes::new())?;
+        let token = http::HeaderValue::try_from(token)
+            .map_err(|_| ApiError::Settings("a token has characters that cannot be sent".to_owned()))?;
+        request.headers_mut().insert("x-consul-token", token);
+        self.block_on(self.send_whole(request))
+    }
+
+    async fn send_whole(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
+        let answer = async { whole(self.exchange(request).await?).await.map_err(|e| self.unreachable(e)) };
+        match tokio::time::timeout(Duration::from_secs(60), answer).await {
+            Ok(answer) => answer,
+            Err(_) => Err(self.unreachable("no answer within 60 s")),
+        }
+    }
+
+    fn build(&self, method: &str, path: &str, body: Bytes) -> Result<http::Request<Full<Bytes>>, ApiError> {
+        let joiner = if path.contains('?') { "" } else { "?" };
+        let uri = format!("{path}{joiner}{}", self.query);
+        let uri = uri.trim_end_matches('?').replacen("?&", "?", 1);
+        let mut request = http::Request::builder().method(method).uri(&uri).header(http::header::HOST, self.host());
+        if let Some(token) = &self.token {
+            request = request.header("X-Consul-Token", token);
+        }
+        if let Some(auth) = &self.auth {
+            request = request.header(http::header::AUTHORIZATION, auth);
+        }
+        request.body(Full::new(body)).map_err(|e| ApiError::Settings(format!("{uri:?} cannot be asked for: {e}")))
+    }
+
+    /// `GET` of a streamed response; calls `piece` for each chunk.
+    pub fn follow(&self, path: &str, piece: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
+        self.block_on(self.stream(path, piece))
+    }
+
+    /// As [`Api::follow`], asynchronous.
+    pub async fn stream(&self, path: &str, piece: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
+        let request = self.build("GET", path, Bytes::new())?;
+        let answer = tokio::time::timeout(Duration::from_secs(60), self.exchange(request));
+        let answer = answer.await.map_err(|_| self.unreachable("no answer within 60 s"))??;
+        if answer.status() != http::StatusCode::OK {
+            let refused = whole(answer).await.map_err(|e| self.unreachable(e))?;
+            return Err(refused.ok().err().unwrap_or(ApiError::Unreadable("no log".into())));
+        }
+        let mut body = answer.into_body();
+        while let Some(Ok(frame)) = body.frame().await {
+            if let Some(data) = frame.data_ref() {
+                piece(data);
+            }
+        }
+        Ok(())
+    }
+
+    /// Credentials in use, which output must not contain.
+    pub fn secrets(&self) -> Vec<String> {
+        let auth = self.auth.iter().filter_map(|a| a.strip_prefix("Basic ").map(str::to_owned));
+        self.token.iter().cloned().chain(auth).collect()
+    }
+
+    /// `GET` as JSON.
+    pub fn get(&self, path: &str) -> Result<Value, ApiError> {
+        self.request("GET", path, Bytes::new())?.json()
+    }
+
+    /// Names of all datacenters, for operations that must not miss one. Without a reachable gateway, servers list only their own
+    /// datacenter. Then this asks the gateways, and fails if they do not respond.
+    pub fn datacenters(&self) -> Result<Vec<String>, ApiError> {
+        let all = self.get("/v1/catalog/datacenters")?;
+        let all = all.as_array().into_iter().flatten().filter_map(Value::as_str);
+        let all: Vec<String> = all.map(str::to_owned).collect();
+        let members = if all.len() > 1 { Value::Null } else { self.get("/v1/agent/members")? };
+        let left = u64::from(MemberStatus::Left.code());
+        let is_gateway = |member: &Value| member["Tags"][tag::GATEWAY].is_string() && member["Status"] != left;
+        if !members.as_array().is_some_and(|members| members.iter().any(is_gateway)) {
+            return Ok(all);
+        }
+        let known = self.get("/v1/internal/federation")?;
+        let known = known["Sites"].as_array().into_iter().flatten().filter(|site| site["State"] != "left");
+        Ok(known.map(|site| text(site, "Datacenter")).collect())
+    }
+
+    /// `PUT`.
+    pub fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<Bytes, ApiError> {
+        self.request("PUT", path, body)?.ok()
+    }
+
+    fn host(&self) -> &str {
+        match &self.target {
+            Target::Tcp { host, .. } => host,
+            Target::Unix(_) => "localhost",
+        }
+    }
+
+    fn unreachable(&self, why: impl std::fmt::Display) -> ApiError {
+        ApiError::Unreachable { addr: self.shown.clone(), why: why.to_string() }
+    }
+
+    async fn exchange(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {
+        let begun = self.dial(request).await?;
+        if let Some(notice) = begun.headers().get("x-causeway-notice").and_then(|text| text.to_str().ok()) {
+            *self.notice.lock().unwrap_or_else(PoisonError::into_inner) = Some(printable(notice).into_owned());
+        }
+        Ok(begun)
+    }
+
+    async fn dial(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {
+        let fail = |e: &dyn std::fmt::Display| self.unreachable(e);
+        match &self.target {
+            Target::Unix(path) => {
+                let stream = tokio::net::UnixStream::connect(path).await.map_err(|e| fail(&e))?;
+                self.send(stream, request).await
+            }
+            Target::Tcp { host, .. } => {
+                let stream = tokio::net::TcpStream::connect(host).await.map_err(|e| fail(&e))?;
+                match &self.tls {
+                    None => self.send(stream, request).await,
+                    Some((config, name)) => {
+                        let name = rustls::pki_types::ServerName::try_from(name.clone()).map_err(|e| fail(&e))?;
+                        let stream = tokio_rustls::TlsConnector::from(config.clone())
+                            .connect(name, stream)
+                            .await
+                            .map_err(|e| if speaks_no_tls(&e) { fail(&NO_TLS) } else { fail(&e) })?;
+                        self.send(stream, request).await
+                    }
+                }
+            }
+        }
+    }
+
+    async fn send<S>(&self, stream: S, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError>
+    where
+        S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
+    {
+        http1::request(stream, request).await.map_err(|e| {
+            let cause = std::error::Error::source(&e).map_or_else(|| e.to_string(), ToString::to_string);
+            match self.tls {
+                // The alert arrives after the handshake, and may be lost when the agent closes the connection.
+                Some(_) => self.unreachable(format!("{cause}: {}", certificate_advice(&e))),
+                None => self.unreachable(e),
+            }
+        })
+    }
+}
+
+const NO_TLS: &str =
+    "the agent does not speak TLS on this port: use http:// (CONSUL_HTTP_SSL=false), or its HTTPS port";
+
+/// Hint for a connection that the agent closed after the handshake, as it does for unacceptable certificates.
+fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str {
+    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
+    let is_unknown_authority = causes.any(|cause| {
+        let inner = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+        let tls = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        matches!(tls, Some(rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA)))
+    });
+    if is_unknown_authority {
+        "the agent does not know the authority of the client certificate. If certificates were just replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the authority that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
+    } else {
+        "it may require a client certificate: set -client-cert and -client-key (CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY)"
+    }
+}
+
+/// Whether the response was not TLS.
+fn speaks_no_tls(error: &std::io::Error) -> bool {
+    let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
+}
+
+/// A response with a streamed body.
+type StreamedResponse = http::Response<http1::ResponseBody>;
+
+async fn whole(begun: StreamedResponse) -> Result<Answer, hyper::Error> {
+    let (head, body) = begun.into_parts();
+    let index = head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
+    let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|value| value == "true");
+    Ok(Answer { code: head.status.as_u16(), index, is_filtered, body: body.collect().await?.to_bytes() })
+}
+
+/// Runs a command's body. An error is printed after `words`, with exit code 1.
+pub fn run(input: &Input, words: &str, body: impl FnOnce(&Api) -> Result<ExitCode, ApiError>) -> ExitCode {
+    run_any(input, words, Box::new(body))
+}
+
+/// The body of a command.
+type Body<'a> = Box<dyn FnOnce(&Api) -> Result<ExitCode, ApiError> + 'a>;
+
+/// As [`run`], compiled once for all commands.
+fn run_any(input: &Input, words: &str, body: Body<'_>) -> ExitCode {
+    let failed = |e: ApiError| {
+        eprintln!("{words}: {e}");
+        ExitCode::FAILURE
+    };
+    let api = match Api::new(input) {
+        Ok(api) => api,
+        Err(e) => return failed(e),
+    };
+    let code = body(&api).unwrap_or_else(failed);
+    if let Some(notice) = &*api.notice.lock().unwrap_or_else(PoisonError::into_inner) {
+        eprintln!("Warning: {notice}");
+    }
+    code
+}
+
+/// A field of a JSON object as text.
+pub fn text(v: &Value, key: &str) -> String {
+    match &v[key] {
+        Value::String(s) => s.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use super::*;
+
+    #[test]
+    fn a_token_that_is_typed_is_used_whatever_the_environment_has() {
+        let file = |path: &str| Some(TokenSource::File(path.to_owned()));
+        let value = |token: &str| Some(TokenSource::Value(token.to_owned()));
+        let both = &["CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN"][..];
+        for (flags, set, wanted) in [
+            (&[("token", "typed")][..], both, value("typed")),
+            (&[("token-file", "typed")], both, file("typed")),
+            (&[("token", "typed"), ("token-file", "typed too")], both, file("typed too")),
+            (&[], both, file("CONSUL_HTTP_TOKEN_FILE")),
+            (&[], &both[1..], value("CONSUL_HTTP_TOKEN")),
+            (&[], &[], None),
+        ] {
+            let env = |name: &str| set.contains(&name).then(|| name.to_owned());
+            assert_eq!(TokenSource::of(&Input::of(flags, &[]), env), wanted, "{flags:?} {set:?}");
+        }
+    }
+
+    #[test]
+    fn addresses_of_agents() {
+        for (addr, ssl, wanted) in [
+            (":8500", false, Some(("127.0.0.1:8500", false))),
+            ("agent:8500", true, Some(("agent:8500", true))),
+            ("http://agent:8500/", true, Some(("agent:8500", false))),
+            ("https://agent", false, Some(("agent:443", true))),
+            ("agent", false, Some(("agent:80", false))),
+            ("[::1]:8500", false, Some(("[::1]:8500", false))),
+            ("ftp://agent", false, None),
+        ] {
+            let wanted = wanted.map(|(host, tls)| Target::Tcp { host: host.to_owned(), tls });
+            assert_eq!(Target::parse(addr, ssl).ok(), wanted, "{addr}");
+        }
+        assert_eq!(Target::parse("unix:///run/agent", false).ok(), Some(Target::Unix("/run/agent".into())));
+    }
+
+    /// A connection on which the agent sends only this alert.
+    struct AlertStream(rustls::AlertDescription);
+
+    impl tokio::io::AsyncRead for AlertStream {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut tokio::io::ReadBuf<'_>,
+        ) -> Poll<std::io::Result<()>> {
+            // Wrapped like errors of `tokio_rustls`.
+            let error = rustls::Error::AlertReceived(self.0);
+            Poll::Ready(Err(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
+        }
+    }
+
+    #[test]
+    fn an_unknown_authority_is_told_from_a_missing_certificate() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        for (alert, words) in [
+            (rustls::AlertDescription::UnknownCA, "try again in 10 s"),
+            (rustls::AlertDescription::CertificateRequired, "set -client-cert and -client-key"),
+        ] {
+            let stream = tokio::io::join(AlertStream(alert), tokio::io::sink());
+            let error = runtime.block_on(http1::request(stream, http::Request::default())).unwrap_err();
+            let advice = certificate_advice(&error);
+            assert!(advice.contains(words), "{error:?}: {advice}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! `event`: fires a user event. Texts and exit codes are Consul's.
+
+use std::process::ExitCode;
+
+use super::args::Command;
+use super::args::Input;
+use super::args::flag;
+use super::args::help;
+use super::args::print_out;
+use super::client::{self, ApiError, escape, text};
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "event",
+    operands: "[PAYLOAD]",
+    about: "Fire a user event",
+    more: "Every live agent of the datacenter receives the event; `curl localhost:8500/v1/event/list` shows what an agent received. With\n\
+           -datacenter, the event is fired there only. Filters are regular expressions.",
+    flags: &[
+        flag("name", "string", "Name of the event."),
+        flag("node", "regexp", "Send only to nodes with a matching name."),
+        flag("service", "regexp", "Send only to nodes with a service that has a matching ID."),
+        flag("tag", "regexp", "Send only where such a service has a matching tag; requires -service."),
+    ],
+    http: true,
+    run: fire,
+};
+
+fn misuse(text: &str) -> ExitCode {
+    eprintln!("{text}");
+    ExitCode::FAILURE
+}
+
+fn fire(input: &Input) -> ExitCode {
+    let Some(name) = input.value("name").filter(|v| !v.is_empty()) else {
+        return misuse(&format!("Event name must be specified\n\n{}", help(&COMMAND)));
+    };
+    let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
+    if given("tag").is_some() && given("service").is_none() {
+        return misuse("Cannot provide tag filter without service filter.");
+    }
+    let payload = match input.operands.as_slice() {
+        [] => String::new(),
+        [payload] => payload.clone(),
+        _ => return misuse("Too many command line arguments."),
+    };
+    let filters = ["node", "service", "tag"]
+        .into_iter()
+        .filter_map(|flag| Some(format!("{flag}={}", escape(given(flag)?, false))))
+        .collect::<Vec<_>>()
+        .join("&");
+    client::run(input, "Error firing event", |api| {
+        let path = format!("/v1/event/fire/{}?{filters}", escape(name, true));
+        let answer = api.put(&path, payload)?;
+        let event = serde_json::from_slice(&answer).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+        print_out(&format!("Event ID: {}\n", text(&event, "ID")));
+        Ok(ExitCode::SUCCESS)
+    })
+}

@@ -1,0 +1,612 @@
+//! `federation`: creates, joins, inspects and maintains a federation of datacenters.
+
+mod access;
+pub(crate) mod create;
+pub(crate) mod exports;
+mod folder;
+pub(crate) mod join;
+pub mod links;
+pub(crate) mod rotate;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use causeway_gateway::federation::join::JoinError;
+use causeway_util::{files, time};
+use serde_json::{Value, json};
+
+use self::access::TokenPlan;
+use super::args::printable::cell;
+use super::args::printable::printable;
+use super::args::Command;
+use super::args::FORMAT;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, ApiError};
+use causeway_config::plan::sources::Sources;
+
+/// `federation token create`.
+pub static TOKEN: Command = Command {
+    name: "federation token",
+    operands: "create",
+    about: "Create a join token for a new datacenter (`federation token create`); ask a gateway",
+    more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the key of the authority\n\
+           (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
+    flags: &[
+        flag("datacenter", "name", "Name of the new datacenter."),
+        flag("gateway", "", "The datacenter exists: the token is for another gateway of it."),
+        flag("renew", "", "The datacenter exists: the token is for new certificates of its machines."),
+        flag(
+            "forgotten",
+            "",
+            "With -gateway or -renew: the datacenter exists, though it was cut off for more than 72 hours and is unknown here.",
+        ),
+        flag("expires", "duration", "Validity of the token, at most 168h. Default: 15m."),
+        flag(
+            "address",
+            "host:port",
+            "Address for the new datacenter to connect to; repeatable. Default: those that the gateway advertises.",
+        ),
+        FORMAT,
+    ],
+    http: true,
+    run: token,
+};
+/// `federation list`.
+pub static LIST: Command = Command {
+    name: "federation list",
+    operands: "",
+    about: "List the datacenters of the federation",
+    more: "",
+    flags: &[FORMAT],
+    http: true,
+    run: list,
+};
+/// `federation status`.
+pub static STATUS: Command = Command {
+    name: "federation status",
+    operands: "",
+    about: "Show the path, round-trip time, clock skew and last error of each datacenter",
+    more: "Links are those of the gateway that answers, or of another gateway of its datacenter where it has none. Unknown values are shown\n\
+           as \"-\", such as packet loss of TCP. -format=json prints all fields.",
+    flags: &[
+        flag(
+            "detailed",
+            "",
+            "Show every link: transport and reason, loss, MTU, migrations, fallbacks, bytes per class.",
+        ),
+        FORMAT,
+    ],
+    http: true,
+    run: status,
+};
+/// `federation why`.
+pub static WHY: Command = Command {
+    name: "federation why",
+    operands: "DATACENTER",
+    about: "Explain how a datacenter is reached, or why it is not",
+    more: "",
+    flags: &[FORMAT],
+    http: true,
+    run: why,
+};
+/// `federation remove`.
+pub static REMOVE: Command = Command {
+    name: "federation remove",
+    operands: "DATACENTER",
+    about: "Remove a datacenter: reject its certificates and close its links; ask a gateway",
+    more: "With the key of the authority (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
+           that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
+    flags: &[
+        flag("undo", "", "Readmit the datacenter. Only certificates issued from then on are accepted."),
+        flag(
+            "old-certificates",
+            "",
+            "With -undo, also where that was done before: accept those from before the removal, too. For a removal by mistake.",
+        ),
+    ],
+    http: true,
+    run: remove,
+};
+/// `federation gateway`.
+pub static GATEWAY: Command = Command {
+    name: "federation gateway",
+    operands: "remove NAME",
+    about: "Remove the record of a retired gateway; ask another gateway of its datacenter",
+    more: "Without this, other datacenters try to connect to the gateway for up to 72 hours.",
+    flags: &[],
+    http: true,
+    run: gateway,
+};
+/// `federation doctor`.
+pub static DOCTOR: Command = Command {
+    name: "federation doctor",
+    operands: "[DATACENTER]",
+    about: "Check DNS, UDP, TCP, proxy, MTU, certificates and clocks at both ends",
+    more: "The other end checks, too, if there is a link. Exit code 2 if a check fails. Changes nothing.",
+    flags: &[
+        flag("json", "", "Print JSON."),
+        FORMAT,
+        flag(
+            "config-dir",
+            "dir",
+            "Ask no agent: check the ways to gateway.peers with the configuration and certificate of a gateway in this directory.",
+        ),
+    ],
+    http: true,
+    run: doctor,
+};
+
+fn misuse(text: &str) -> ExitCode {
+    eprintln!("{text}");
+    ExitCode::FAILURE
+}
+
+fn wants_json(input: &Input) -> bool {
+    input.value("format") == Some("json") || input.on("json")
+}
+
+fn print_json(value: &Value) -> ExitCode {
+    print_out(&format!("{value:#}\n"));
+    ExitCode::SUCCESS
+}
+
+fn token(input: &Input) -> ExitCode {
+    let named = match input.operands.as_slice() {
+        [word] if word == "create" => input.value("datacenter"),
+        // Accepts `-renew dc3`.
+        [word, name] if word == "create" && input.value("datacenter").is_none() => Some(name.as_str()),
+        _ => return misuse("Usage: causeway federation token create --datacenter NAME [options]"),
+    };
+    let Some(datacenter) = named else {
+        return misuse("Missing --datacenter: the name of the datacenter that the token is for");
+    };
+    let datacenter = match causeway_proto::name::own_datacenter(datacenter) {
+        Ok(name) => name,
+        Err(error) => return misuse(&format!("Error creating the token: {error}")),
+    };
+    let purpose = match (input.on("gateway"), input.on("renew")) {
+        (false, false) => "",
+        (true, false) => "gateway",
+        (false, true) => "renewal",
+        (true, true) => return misuse("A token is for another gateway or for new certificates: -gateway or -renew"),
+    };
+    if input.on("forgotten") && purpose.is_empty() {
+        return misuse("-forgotten goes with -gateway or -renew");
+    }
+    client::run(input, "Error creating the token", |api| {
+        let without = |error: client::ApiError| {
+            eprintln!(
+                "{datacenter} gets no tokens of access control with this one: {error}. `federation join` says there how to make them"
+            );
+        };
+        let ask = |own: &[&str]| {
+            let body = json!({
+                "Datacenter": datacenter,
+                "Expires": input.value("expires").unwrap_or_default(),
+                "Addresses": input.values("address"),
+                "For": purpose,
+                "Forgotten": input.on("forgotten"),
+                "Tokens": own,
+            });
+            let answer = api.put("/v1/federation/token?dc=", body.to_string())?;
+            serde_json::from_slice::<Value>(&answer).map_err(|e| client::ApiError::Unreadable(e.to_string()))
+        };
+        let own = match purpose {
+            "renewal" => Ok(None),
+            _ => TokenPlan::new(api, &datacenter, purpose == "gateway"),
+        };
+        let own = own.unwrap_or_else(|error| {
+            without(error);
+            None
+        });
+        // The join token first, since the gateway may refuse it: then no ACL tokens are created.
+        let mut made = ask(&own.as_ref().map(TokenPlan::secrets).unwrap_or_default())?;
+        if let Some(Err(error)) = own.map(|own| own.make(api)) {
+            without(error);
+            // Replaces the first join token, which contains them and was never printed.
+            made = ask(&[])?;
+        }
+        if wants_json(input) {
+            return Ok(print_json(&made));
+        }
+        print_out(&format!("{}\n", client::text(&made, "Token")));
+        // The empty `dc=` overrides the query of `-datacenter`.
+        if purpose.is_empty()
+            && let Ok(found) = api.get("/v1/internal/exports?dc=")
+        {
+            eprintln!("{datacenter} may ask of this datacenter: {}", exports::summary(&found, &datacenter));
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn sites(api: &client::Api) -> Result<Vec<Value>, client::ApiError> {
+    Ok(api.get("/v1/federation/sites")?.as_array().cloned().unwrap_or_default())
+}
+
+fn milliseconds(site: &Value) -> String {
+    links::milliseconds(&site["RttUs"])
+}
+
+fn since(site: &Value) -> String {
+    links::age(&site["SinceMs"])
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+/// Reason why a datacenter is unreachable.
+fn last_error(site: &Value) -> String {
+    match client::text(site, "LastError") {
+        none if none.is_empty() => "no reason is known yet".to_owned(),
+        why => why,
+    }
+}
+
+fn path(site: &Value) -> String {
+    if site["Local"] == true { "here".to_owned() } else { or_dash(client::text(site, "Path")) }
+}
+
+/// Prints warnings to standard error, since programs parse the table.
+pub(super) fn warn(sites: &[Value]) {
+    for warning in sites.iter().flat_map(|site| site["Warnings"].as_array().into_iter().flatten()) {
+        eprintln!("Warning: {}", printable(warning.as_str().unwrap_or_default()));
+    }
+}
+
+fn list(input: &Input) -> ExitCode {
+    client::run(input, "Error listing the datacenters", |api| {
+        let sites = sites(api)?;
+        if wants_json(input) {
+            return Ok(print_json(&Value::Array(sites)));
+        }
+        let granted = api.get("/v1/internal/exports").ok();
+        let head = ["Datacenter", "State", "Path", "RTT", "Gateways", "May ask here"];
+        let mut rows = vec![head.map(str::to_owned).to_vec()];
+        for site in &sites {
+            let names: Vec<String> =
+                site["Gateways"].as_array().into_iter().flatten().map(|g| client::text(g, "Name")).collect();
+            rows.push(vec![
+                client::text(site, "Datacenter"),
+                client::text(site, "State"),
+                path(site),
+                milliseconds(site),
+                or_dash(names.join(",")),
+                match &granted {
+                    Some(granted) if site["Local"] != true => {
+                        exports::summary(granted, &client::text(site, "Datacenter"))
+                    }
+                    _ => "-".to_owned(),
+                },
+            ]);
+        }
+        print_out(&columns(&rows));
+        warn(&sites);
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn status(input: &Input) -> ExitCode {
+    client::run(input, "Error asking for the datacenters", |api| {
+        let found = api.get("/v1/internal/federation")?;
+        if wants_json(input) {
+            return Ok(print_json(if input.on("detailed") { &found } else { &found["Sites"] }));
+        }
+        let sites = found["Sites"].as_array().cloned().unwrap_or_default();
+        let head = ["Datacenter", "State", "Since", "Path", "RTT", "Skew", "Services", "Index", "Last error"];
+        let mut rows = vec![head.map(str::to_owned).to_vec()];
+        for site in &sites {
+            let catalogue = &site["Catalogue"];
+            rows.push(vec![
+                client::text(site, "Datacenter"),
+                client::text(site, "State"),
+                since(site),
+                path(site),
+                milliseconds(site),
+                if site["Local"] == true {
+                    "-".to_owned()
+                } else {
+                    format!("{} ms", client::text(site, "ClockSkewMs"))
+                },
+                or_dash(client::text(catalogue, "Services")),
+                or_dash(client::text(catalogue, "Index")),
+                if site["Local"] == true { "-".to_owned() } else { or_dash(client::text(site, "LastError")) },
+            ]);
+        }
+        print_out(&columns(&rows));
+        // The local datacenter carries the error of a peer whose datacenter is not known.
+        let unplaced = sites.iter().filter(|site| site["Local"] == true).map(|site| client::text(site, "LastError"));
+        for error in unplaced.filter(|error| !error.is_empty()) {
+            eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&error));
+        }
+        if input.on("detailed") {
+            let gateway = or_dash(client::text(&found, "Gateway"));
+            print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&sites)));
+        }
+        warn(&sites);
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn why(input: &Input) -> ExitCode {
+    let [name] = input.operands.as_slice() else { return misuse("Usage: causeway federation why DATACENTER") };
+    client::run(input, "Error asking for the datacenter", |api| {
+        let sites = sites(api)?;
+        let Some(site) = sites.iter().find(|s| client::text(s, "Datacenter").eq_ignore_ascii_case(name)) else {
+            let known: Vec<String> = sites.iter().map(|s| client::text(s, "Datacenter")).collect();
+            return Ok(misuse(&format!(
+                "No path to datacenter {name}: never heard of, or removed, as `causeway federation doctor {name}` says. Known: {}",
+                known.join(", ")
+            )));
+        };
+        if wants_json(input) {
+            return Ok(print_json(site));
+        }
+        let names = |key: &str| {
+            site[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
+        };
+        let addresses: Vec<&str> = site["Gateways"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .flat_map(|g| g["Addresses"].as_array().into_iter().flatten())
+            .filter_map(Value::as_str)
+            .collect();
+        let dialled =
+            if addresses.is_empty() { "none told: it dials out only".to_owned() } else { addresses.join(", ") };
+        let state = client::text(site, "State");
+        let first = match (site["Local"] == true, state.as_str()) {
+            (true, _) => format!("{name} is this datacenter"),
+            (_, "linked") => {
+                format!("{name} is reached by {} in {}, for {}", path(site), milliseconds(site), since(site))
+            }
+            (_, "left") => format!("{name} left of its own will {} ago", since(site)),
+            _ => format!("{name} has not been reached for {}: {}", since(site), last_error(site)),
+        };
+        let mut text =
+            format!("{first}\n  its gateways: {dialled}\n  it has links to: {}\n", or_dash(names("Neighbours")));
+        let candidates = site["Candidates"].as_array().map_or(&[][..], Vec::as_slice);
+        if !candidates.is_empty() {
+            text.push_str("  ways considered:\n");
+            let rows: Vec<Vec<String>> = candidates
+                .iter()
+                .map(|c| {
+                    let mark = if c["Chosen"] == true { "  *" } else { "   " };
+                    vec![format!("{mark} {}", client::text(c, "Path")), milliseconds(c), client::text(c, "Reason")]
+                })
+                .collect();
+            text.push_str(&columns(&rows));
+        }
+        if site["Local"] != true {
+            let unknown = || "not known: no server of it answers".to_owned();
+            let here = api.get("/v1/internal/exports").map(|found| exports::summary(&found, name));
+            text.push_str(&format!("  it may ask here: {}\n", here.unwrap_or_else(|_| unknown())));
+            let own =
+                sites.iter().find(|s| s["Local"] == true).map(|s| client::text(s, "Datacenter")).unwrap_or_default();
+            let there = api.get(&format!("/v1/internal/exports?dc={}", client::escape(name, false)));
+            let there = there.map(|found| exports::summary(&found, &own));
+            text.push_str(&format!("  this datacenter may ask there: {}\n", there.unwrap_or_else(|_| unknown())));
+        }
+        if state == "unreachable" {
+            text.push_str(&format!("  next: causeway federation doctor {name}\n"));
+        }
+        print_out(&printable(&text));
+        Ok(if state == "unreachable" { ExitCode::from(2) } else { ExitCode::SUCCESS })
+    })
+}
+
+fn remove(input: &Input) -> ExitCode {
+    let [name] = input.operands.as_slice() else {
+        return misuse("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
+    };
+    let (undo, old) = (input.on("undo"), input.on("old-certificates"));
+    if old && !undo {
+        return misuse("-old-certificates goes with -undo");
+    }
+    client::run(input, "Error changing the federation", |api| {
+        let verb = if undo { "readmit" } else { "remove" };
+        let which = if old { "?old-certificates" } else { "" };
+        let answer = api.put(&format!("/v1/federation/{verb}/{}{which}", client::escape(name, false)), "")?;
+        let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let done = if undo { "is admitted again" } else { "is removed" };
+        let everywhere = answer["Everywhere"] == true;
+        let scope = if everywhere {
+            "from the federation; all gateways of all datacenters learn it from each other"
+        } else {
+            "at this gateway alone, which has not the authority's key (\"gateway.ca_key_file\")"
+        };
+        let scope = if undo { scope.replacen("from the federation", "to the federation", 1) } else { scope.to_owned() };
+        print_out(&format!("{name} {done} {scope}\n"));
+        match (everywhere, undo) {
+            // For the other gateways it is still a member, and needs its tokens.
+            (false, _) => {}
+            (true, true) => readmit_tokens(api, name),
+            (true, false) => remove_tokens(api, name),
+        }
+        let since = answer["IssuedAfter"].as_u64().map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
+        let renew = format!("causeway federation token create -renew -datacenter {name}");
+        match since {
+            _ if !undo => {}
+            None => eprintln!(
+                "Its old certificates are accepted again. If one of its keys was stolen, revoke them: causeway tls cert revoke"
+            ),
+            Some(since) if old => eprintln!(
+                "Certificates that it got before {since} stay refused: it was removed and readmitted without them then, too. Make others: {renew}"
+            ),
+            Some(since) => eprintln!(
+                "Certificates that it got before {since} are refused. Make others: {renew}\nIf the removal was a mistake, accept the old ones again: causeway federation remove -undo -old-certificates {name}"
+            ),
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// Deletes the tokens that were created for a datacenter, and reports it.
+fn remove_tokens(api: &client::Api, name: &str) {
+    match access::delete(api, &name.to_ascii_lowercase()) {
+        Ok(0) => {}
+        Ok(count) => print_out(&format!("Deleted {count} ACL tokens that were made for it\n")),
+        Err(error) => eprintln!(
+            "ACL tokens that were made for it may still be valid: {error}. Run the command again, with a token that may write ACLs"
+        ),
+    }
+}
+
+/// Creates new tokens for a readmitted datacenter, and prints where to configure them.
+fn readmit_tokens(api: &client::Api, name: &str) {
+    match access::renew(api, &name.to_ascii_lowercase()) {
+        Ok(None) => {}
+        Ok(Some(tokens)) => print_out(&format!(
+            "Its ACL tokens were deleted. New ones, for the settings of its servers, which `causeway reload` applies:\n\n\
+             \x20 \"acl\": {{ \"tokens\": {{ \"agent\": \"{}\", \"replication\": \"{}\" }} }}\n\n\
+             For its operators (the file token): {}\n",
+            tokens.agent, tokens.replication, tokens.operators
+        )),
+        Err(error) => eprintln!(
+            "New ACL tokens for it could not be created: {error}. Where you may write ACLs, create tokens with the policies {name}-servers and {name}-replication, for \"acl.tokens.agent\" and \"acl.tokens.replication\" in the settings of its servers"
+        ),
+    }
+}
+
+fn gateway(input: &Input) -> ExitCode {
+    let [verb, name] = input.operands.as_slice() else {
+        return misuse("Usage: causeway federation gateway remove NAME");
+    };
+    if verb != "remove" {
+        return misuse("Usage: causeway federation gateway remove NAME");
+    }
+    client::run(input, "Error removing the gateway", |api| {
+        api.put(&format!("/v1/federation/gateway/remove/{}", client::escape(name, false)), "")?;
+        print_out(&format!("The record of {name} is removed; the other datacenters learn it from each other\n"));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn doctor(input: &Input) -> ExitCode {
+    let name = input.operands.first().map(String::as_str).unwrap_or_default();
+    if let Some(dir) = input.value("config-dir") {
+        if !name.is_empty() {
+            return misuse("With -config-dir, gateway.peers are checked: leave out the datacenter");
+        }
+        let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
+        return match plan.map_err(|e| e.to_string()).and_then(|plan| causeway_node::examine_peers(&plan)) {
+            Ok(found) => report(input, &json!(found)),
+            Err(error) => misuse(&format!("Cannot check {dir}: {error}")),
+        };
+    }
+    let mut is_shut_out = false;
+    let code = client::run(input, "Error asking the gateway", |api| {
+        let found = api.get(&format!("/v1/federation/doctor/{}", client::escape(name, false)));
+        is_shut_out = matches!(found, Err(ApiError::Unreachable { .. } | ApiError::Refused { code: 403, .. }));
+        Ok(report(input, &found?))
+    });
+    if is_shut_out {
+        eprintln!(
+            "A datacenter knows no token before its first link. On a gateway's machine, `causeway federation doctor -config-dir DIR` needs neither a token nor an agent."
+        );
+    }
+    code
+}
+
+/// Prints findings; the exit code says whether a check failed.
+fn report(input: &Input, found: &Value) -> ExitCode {
+    let all = found.as_array().map_or(&[][..], Vec::as_slice);
+    if wants_json(input) {
+        print_json(found);
+    } else {
+        print_out(&checkup(all));
+    }
+    if all.iter().any(|f| f["Verdict"] == "FAIL") { ExitCode::from(2) } else { ExitCode::SUCCESS }
+}
+
+/// Formats findings, grouped by the datacenter that made them.
+fn checkup(all: &[Value]) -> String {
+    let mut ends: Vec<String> = Vec::new();
+    for f in all {
+        let at = client::text(f, "At");
+        if !ends.contains(&at) {
+            ends.push(at);
+        }
+    }
+    let mut out = String::new();
+    for (i, end) in ends.iter().enumerate() {
+        let side = if i == 0 { "this end" } else { "the far end" };
+        out.push_str(&format!("At {} ({side}):\n", cell(end)));
+        let mut rows = Vec::new();
+        let mut told = BTreeSet::new();
+        for f in all.iter().filter(|f| client::text(f, "At") == *end) {
+            rows.push(["Verdict", "Check", "Subject", "Found"].map(|key| client::text(f, key)).to_vec());
+            let advice = client::text(f, "Advice");
+            if !advice.is_empty() {
+                let text = if told.contains(&advice) { "-> as above".to_owned() } else { format!("-> {advice}") };
+                rows.push(vec![String::new(), String::new(), String::new(), text]);
+                told.insert(advice);
+            }
+        }
+        out.push_str(&columns(&rows));
+        out.push('\n');
+    }
+    // The summary is last, since a terminal shows the end of a long text.
+    let count = |verdict: &str| all.iter().filter(|f| f["Verdict"] == verdict).count();
+    out.push_str(&match (count("FAIL"), count("WARN")) {
+        (0, 0) => "No check failed\n".to_owned(),
+        (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n".to_owned(),
+        (failed, _) => format!("{failed} of {} checks failed: what to do stands below each FAIL\n", all.len()),
+    });
+    out
+}
+
+/// Error of `federation create` and `federation join`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FederationError {
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error("{} already exists: this machine has joined; or choose another directory with -out", .0.display())]
+    Exists(PathBuf),
+    #[error("{path}: {source}")]
+    Disk { path: String, source: std::io::Error },
+    #[error("{0}")]
+    Usage(String),
+}
+
+pub(super) fn disk(path: &Path) -> impl FnOnce(std::io::Error) -> FederationError {
+    let path = path.display().to_string();
+    move |source| FederationError::Disk { path, source }
+}
+
+/// Replaces an existing file. Keeps its permissions, and a symbolic link to it.
+fn rewrite(path: &Path, text: &str) -> Result<(), FederationError> {
+    let target = std::fs::canonicalize(path).map_err(disk(path))?;
+    files::update(&target, text).map_err(disk(path))
+}
+
+/// Writes a file durably that only its owner may read.
+pub(super) fn write(path: &Path, text: &str) -> Result<(), FederationError> {
+    files::replace(path, text, files::PRIVATE).map_err(disk(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_datacenter_that_is_not_reached_has_a_reason_or_none_yet() {
+        let why = |text: &str| last_error(&json!({ "LastError": text }));
+        assert_eq!([why("timed out"), why("")], ["timed out", "no reason is known yet"]);
+    }
+
+    /// One remedy for three gateways of a datacenter that refuse us.
+    #[test]
+    fn the_doctor_says_what_to_do_once() {
+        let finding =
+            |at: &str, subject: &str| json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" });
+        let told = checkup(&[finding("dc1", "a:1"), finding("dc1", "b:1"), finding("dc2\u{7}", "a:1")]);
+        assert_eq!((told.matches("-> renew it").count(), told.matches("-> as above").count()), (2, 1), "{told}");
+        assert!(told.contains("At dc2\\x07 (the far end)"), "{told}");
+    }
+}

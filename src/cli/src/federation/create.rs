@@ -1,0 +1,258 @@
+//! `federation create`: creates keys, certificates, tokens and settings of a new federation, with encryption and access control enabled.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
+use causeway_gateway::Access;
+use serde_json::{Value, json};
+
+use super::folder::{Secrets, Site, TokenSpec, Tokens, addresses, is_plain};
+use super::{FederationError, write};
+use crate::args::Command;
+use crate::args::Input;
+use crate::args::flag;
+use crate::args::print_out;
+
+/// File of the authority.
+const CA: &str = "consul-agent-ca.pem";
+const CA_KEY: &str = "consul-agent-ca-key.pem";
+
+/// `federation create`.
+pub static CREATE: Command = Command {
+    name: "federation create",
+    operands: "NAME=ADDRESS[,ADDRESS...]...",
+    about: "Create keys, certificates, tokens and configuration for a new federation",
+    more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its gateway does not use 443. One datacenter needs an\n\
+           address that the others reach: a public one, or one with port forwarding. The others may name private addresses; they connect\n\
+           outwards. Copy the folder NAME to its machines and run `causeway agent -config-dir NAME` there. `. NAME/env` sets the address,\n\
+           certificate and token for the command line. NAME/agent is for machines without a server. The first datacenter is the primary:\n\
+           its token (NAME/token) has all rights everywhere, those of the others in their own datacenter. Its gateways have the key of the\n\
+           authority, which renews certificates and admits datacenters.",
+    flags: &[
+        flag(
+            "dir",
+            "path",
+            "Directory of the folders on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; use `env` where the folder lies.",
+        ),
+        flag(
+            "public",
+            "name=address",
+            "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding; repeatable.",
+        ),
+        flag(
+            "offline-ca",
+            "",
+            "Give no gateway the key of the authority. Certificates then expire after a year unless you replace them.",
+        ),
+    ],
+    http: false,
+    run: |input| match created(input) {
+        Ok(text) => {
+            print_out(&text);
+            ExitCode::SUCCESS
+        }
+        Err(e) => {
+            eprintln!("{e}");
+            ExitCode::FAILURE
+        }
+    },
+};
+
+/// Makes each datacenter dial the others, and the first one the primary. It also gets the authority's key, unless that is `offline`.
+fn federate(sites: &mut [Site], offline: bool) {
+    let gateways: Vec<Vec<String>> = sites.iter().map(Site::gateways).collect();
+    let primary = sites.first().map(|site| site.name.clone()).unwrap_or_default();
+    for (at, site) in sites.iter_mut().enumerate() {
+        let others = gateways.iter().enumerate().filter(|(other, _)| *other != at);
+        site.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
+        site.access = Some(Access { primary: primary.clone(), default_policy: "deny".to_owned() });
+        site.authority = at == 0 && !offline;
+    }
+}
+
+/// Settings of the servers in each datacenter; those of the first one create all tokens.
+fn servers(sites: &[Site], secrets: &[Secrets]) -> Vec<Value> {
+    let mut all: Vec<Value> = sites.iter().zip(secrets).map(|(site, own)| site.config(own)).collect();
+    if let (Some(first), Some(own)) = (all.first_mut(), secrets.first().and_then(|own| own.tokens.as_ref())) {
+        first["acl"]["tokens"]["initial_management"] = json!(own.operators);
+        first["acl"]["initial_tokens"] = initial_tokens(sites, secrets);
+    }
+    all
+}
+
+/// Setting with which the servers of the primary datacenter create all tokens except the first one (`acl.initial_tokens`).
+fn initial_tokens(sites: &[Site], secrets: &[Secrets]) -> Value {
+    let mut all = Vec::new();
+    for (at, (Site { name, .. }, own)) in sites.iter().zip(secrets).enumerate() {
+        // Operators of the primary datacenter use the first token.
+        let wanted = own.tokens.iter().flat_map(|own| own.wanted(name)).skip(usize::from(at == 0));
+        all.extend(wanted.map(|token| {
+            let TokenSpec { name, secret, rules, datacenters } = token;
+            json!({ "name": name, "secret": secret, "rules": rules, "datacenters": datacenters })
+        }));
+    }
+    Value::Array(all)
+}
+
+fn created(input: &Input) -> Result<String, FederationError> {
+    let usage = |text: String| {
+        FederationError::Usage(format!("{text}\nUsage: causeway federation create dc1=10.1.0.1 dc2=10.2.0.1"))
+    };
+    let mut sites: Vec<Site> =
+        input.operands.iter().map(|text| Site::parse(text)).collect::<Result<_, _>>().map_err(usage)?;
+    if sites.is_empty() {
+        return Err(usage("name the datacenters".to_owned()));
+    }
+    if let Some(dir) = input.value("dir") {
+        if !is_plain(dir) {
+            return Err(FederationError::Usage(format!(
+                "-dir {dir:?}: write an absolute path of letters, digits, ., _ and -"
+            )));
+        }
+        sites.iter_mut().for_each(|site| site.dir = format!("{}/", dir.trim_end_matches('/')));
+    }
+    for text in input.values("public") {
+        let read = text.split_once('=').and_then(|(name, address)| Some((name, addresses(address).ok()?)));
+        let (name, all) = read.unwrap_or_default();
+        match (sites.iter_mut().find(|site| site.name.eq_ignore_ascii_case(name)), all.as_slice()) {
+            (Some(site), [one]) => site.public = Some(one.clone()),
+            _ => return Err(usage(format!("-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"))),
+        }
+    }
+    let offline = input.on("offline-ca");
+    federate(&mut sites, offline);
+    for (at, site) in sites.iter().enumerate() {
+        if sites[..at].iter().any(|other| other.name == site.name) {
+            return Err(usage(format!("{} is there twice", site.name)));
+        }
+        if Path::new(&site.name).exists() {
+            return Err(usage(format!("{} is here already: take it away, or work in another directory", site.name)));
+        }
+    }
+    let made = |e: TlsError| FederationError::Usage(e.to_string());
+    match create_ca(Path::new("."), &CaOptions::default()) {
+        // Reuses an existing authority.
+        Ok(_) | Err(TlsError::Exists(_)) => {}
+        Err(e) => return Err(made(e)),
+    }
+    let ca = std::fs::read_to_string(CA).map_err(super::disk(Path::new(CA)))?;
+    let ca_key = std::fs::read_to_string(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
+    let secrets = sites.iter().map(|_| Secrets::new(Some(Tokens::new()))).collect::<Result<Vec<_>, _>>()?;
+    let mut text = String::new();
+    for ((site, own), config) in sites.iter().zip(&secrets).zip(servers(&sites, &secrets)) {
+        let dir = Path::new(&site.name);
+        write(&dir.join(site.ca()), &ca)?;
+        for kind in [Kind::Server, Kind::Gateway, Kind::Cli] {
+            let ips = site.machines.iter().filter_map(|(host, _)| host.parse().ok()).collect();
+            let options = CertOptions {
+                datacenter: site.name.clone(),
+                ca: Some(Path::new("..").join(CA)),
+                key: Some(Path::new("..").join(CA_KEY)),
+                additional_ipaddresses: if kind == Kind::Server { ips } else { Vec::new() },
+                ..CertOptions::new(kind)
+            };
+            create_cert(dir, &options).map_err(made)?;
+        }
+        if site.authority {
+            write(&dir.join(site.ca_key()), &ca_key)?;
+        }
+        site.write(dir, &ca, own, &config)?;
+        let hosts: Vec<&str> = site.machines.iter().map(|(host, _)| host.as_str()).collect();
+        let (name, hosts, dir) = (&site.name, hosts.join(", "), &site.dir);
+        let to = if dir.is_empty() { String::new() } else { format!(" as {dir}{name}") };
+        text.push_str(&format!(
+            "==> {name}: copy the folder {name} to {hosts}{to}, and there: causeway agent -config-dir {dir}{name}\n"
+        ));
+    }
+    let first = &sites[0].name;
+    text.push_str(&if offline {
+        format!(
+            "==> No gateway has the authority's key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
+             ==> {CA_KEY} makes certificates that all datacenters accept: keep it safe\n"
+        )
+    } else {
+        format!(
+            "==> The gateways of {first} have the authority's key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
+             ==> {CA_KEY} makes certificates that all datacenters accept: keep a copy where nobody else gets it, and remove it here\n"
+        )
+    });
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sites_are_read() {
+        let of = |text: &str| Site::parse(text).map(|site| (site.name.clone(), site.gateways().join(" ")));
+        for (text, name, gateways) in [
+            ("dc1=10.1.0.1", "dc1", "10.1.0.1:443"),
+            ("DC1=10.1.0.1:8443,::1,[::1]:9", "dc1", "10.1.0.1:8443 [::1]:443 [::1]:9"),
+            ("a=gw.example.net,b.example.net:1", "a", "gw.example.net:443 b.example.net:1"),
+        ] {
+            assert_eq!(of(text), Ok((name.to_owned(), gateways.to_owned())));
+        }
+        for bad in ["", "dc1", "dc1=", "=10.1.0.1", "../x=10.1.0.1", "dc1=10.1.0.1:x", "dc1=a b", "dc1=10.1.0.1,"] {
+            assert!(of(bad).is_err(), "{bad}");
+        }
+    }
+
+    /// Agents start with the written settings, for one machine or several.
+    #[test]
+    fn settings_are_good_ones() {
+        let sites = ["dc1=10.1.0.1,10.1.0.2,10.1.0.3", "dc2=gw2.example.net", "dc3=127.0.0.7:8443"];
+        let mut sites = sites.map(|text| Site::parse(text).unwrap());
+        federate(&mut sites, false);
+        let secrets = sites.each_ref().map(|_| Secrets::new(Some(Tokens::new())).unwrap());
+        let servers = servers(&sites, &secrets);
+        for ((site, own), server) in sites.iter().zip(&secrets).zip(&servers) {
+            for config in [server.clone(), site.agent(own)] {
+                let mut settings = causeway_config::options::Settings::default();
+                settings.read_text("x.json", &config.to_string(), false).unwrap();
+                let plan = causeway_config::plan::plan(&settings).unwrap_or_else(|e| panic!("{e}: {config}"));
+                assert!(plan.verify_incoming_rpc && plan.tls.is_some() && plan.datacenter == site.name);
+            }
+        }
+        // Paths depend neither on the working directory nor on the location of the folder.
+        let mut placed = [Site { dir: "/etc/causeway/".to_owned(), ..Site::parse("dc1=10.1.0.1").unwrap() }];
+        federate(&mut placed, false);
+        let [placed] = placed;
+        let text = format!("{}{}", placed.config(&secrets[0]), placed.agent(&secrets[0]));
+        let paths = text.split('"').filter(|text| text.ends_with(".pem") || text.ends_with("data"));
+        assert!(paths.clone().count() >= 8 && paths.clone().all(|path| path.starts_with("{{ ConfigDir }}/")), "{text}");
+        assert!(placed.env().contains("CONSUL_CACERT=\"/etc/causeway/dc1/consul-agent-ca.pem\""));
+        let unit = placed.unit().unwrap();
+        assert!(unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1\n"), "{unit}");
+        assert_eq!(sites[0].unit(), Some(unit.clone()), "where nobody says another place");
+        // Uses the shell's built-in `kill`; small machines lack the program.
+        assert!(unit.contains("ExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n"), "{unit}");
+        assert!(unit.contains("ReadWritePaths=/etc/causeway/dc1\n") && !unit.contains("dc1/dc1"), "{unit}");
+        // With a shared address, other datacenters dial only that.
+        let mut behind = ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Site::parse(text).unwrap());
+        behind[0].public = Some(("198.51.100.1".to_owned(), 443));
+        federate(&mut behind, false);
+        let [one, two] = behind.map(|site| site.config(&secrets[0]));
+        assert_eq!(
+            (&one["gateway"]["advertise"], &two["gateway"]["peers"]),
+            (&json!(["198.51.100.1:443"]), &json!(["198.51.100.1:443"]))
+        );
+        // Gateways that can renew certificates.
+        let has_key = |server: &Value| server["gateway"]["ca_key_file"].is_string();
+        assert_eq!(servers.iter().map(has_key).collect::<Vec<_>>(), [true, false, false]);
+        let (one, three) = (&servers[0], &servers[2]);
+        // Only the first datacenter has all tokens; the others only their own.
+        for (at, own) in secrets.iter().enumerate() {
+            let own = own.tokens.as_ref().unwrap();
+            for secret in [&own.operators, &own.agent, &own.replication] {
+                let holders: Vec<bool> = servers.iter().map(|server| server.to_string().contains(secret)).collect();
+                let own_file = at != 0 && *secret != own.operators;
+                assert_eq!(holders, [true, at == 1 && own_file, at == 2 && own_file], "{at}");
+            }
+        }
+        assert_eq!((&one["bootstrap_expect"], &one["bind_addr"]), (&json!(3), &Value::Null));
+        assert_eq!(one["gateway"]["peers"], json!(["gw2.example.net:443", "127.0.0.7:8443"]));
+        assert_eq!((&three["bind_addr"], &three["gateway"]["listen"]), (&json!("127.0.0.7"), &json!("127.0.0.7:8443")));
+    }
+}

@@ -1,0 +1,316 @@
+//! Writes the folder of a datacenter: settings, certificates, tokens and a service unit for its machines. `federation create` writes one
+//! for each datacenter, `federation join` for its own.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+
+use causeway_gateway::Access;
+use causeway_proto::access::GLOBAL_MANAGEMENT;
+use causeway_proto::name;
+use causeway_util::{files, uuid};
+use serde_json::{Value, json};
+
+use super::{FederationError, disk, write};
+use crate::keygen;
+use causeway_config::options::load::CONFIG_DIR;
+use causeway_config::plan::sockaddr::is_private;
+
+/// Port of HTTPS; Consul's.
+const HTTPS: u16 = 8501;
+
+/// Path of a file relative to the settings that name it, so that the folder can be copied anywhere.
+pub(super) fn beside(file: &str) -> String {
+    format!("{CONFIG_DIR}/{file}")
+}
+
+/// A datacenter.
+#[derive(Default)]
+pub(super) struct Site {
+    pub(super) name: String,
+    /// Domain of the federation.
+    pub(super) domain: String,
+    /// Hosts and ports of its gateways, each of which is also a server. Empty: only this machine.
+    pub(super) machines: Vec<(String, u16)>,
+    /// Host and port shared by all its gateways: a load balancer or port forwarding.
+    pub(super) public: Option<(String, u16)>,
+    /// Location of its folder on these machines, with a trailing slash, for the command line and systemd, which cannot derive it. Empty:
+    /// wherever `env` lies, and the settings directory of the systemd unit.
+    pub(super) dir: String,
+    /// Listener of its gateways for links; `None`: they only dial out.
+    pub(super) listen: Option<SocketAddr>,
+    /// Gateways of other datacenters to dial.
+    pub(super) peers: Vec<String>,
+    /// HTTP proxy of its gateways; `None`: the one in their environment.
+    pub(super) proxy: Option<String>,
+    /// Settings of access control; `None`: off.
+    pub(super) access: Option<Access>,
+    /// Whether its gateways have the authority's key.
+    pub(super) authority: bool,
+}
+
+impl Site {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let (name, machines) = text.split_once('=').ok_or_else(|| format!("{text:?}: write dc1=10.1.0.1"))?;
+        let name = name::own_datacenter(name).map_err(|e| e.to_string())?;
+        let mut site = Self { name, domain: "consul".to_owned(), machines: addresses(machines)?, ..Self::default() };
+        let (host, port) = site.machines.first().map_or(("", 443), |(host, port)| (host.as_str(), *port));
+        let any: IpAddr = if host.contains(':') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        site.listen = Some(SocketAddr::new(site.loopback().unwrap_or(any), port));
+        Ok(site)
+    }
+
+    /// File name of the trusted authorities.
+    pub(super) fn ca(&self) -> String {
+        format!("{}-agent-ca.pem", self.domain)
+    }
+
+    /// File name of the authority's key.
+    pub(super) fn ca_key(&self) -> String {
+        format!("{}-agent-ca-key.pem", self.domain)
+    }
+
+    /// File names of a certificate and key.
+    pub(super) fn pair(&self, kind: &str) -> [String; 2] {
+        ["", "-key"].map(|suffix| format!("{}-{kind}-{}-0{suffix}.pem", self.name, self.domain))
+    }
+
+    /// Its loopback address, if it has one, as for trying out several datacenters on one machine.
+    fn loopback(&self) -> Option<IpAddr> {
+        self.machines.iter().filter_map(|(host, _)| host.parse::<IpAddr>().ok()).find(IpAddr::is_loopback)
+    }
+
+    /// Whether some of its machines have private addresses and others do not. The latter may be forwarded ports then, which no gateway
+    /// finds on its own interfaces.
+    fn has_mixed_addresses(&self) -> bool {
+        let private = self.machines.iter().filter(|(host, _)| host.parse().is_ok_and(is_private)).count();
+        (1..self.machines.len()).contains(&private)
+    }
+
+    /// Addresses at which other datacenters dial its gateways.
+    pub(super) fn gateways(&self) -> Vec<String> {
+        let shown = |(host, port): &(String, u16)| match host.parse::<IpAddr>() {
+            Ok(ip) => SocketAddr::new(ip, *port).to_string(),
+            Err(_) => format!("{host}:{port}"),
+        };
+        match &self.public {
+            Some(public) => vec![shown(public)],
+            None => self.machines.iter().map(shown).collect(),
+        }
+    }
+
+    /// Settings of its servers.
+    pub(super) fn config(&self, own: &Secrets) -> Value {
+        let ([server, server_key], [gateway, gateway_key]) = (self.pair("server"), self.pair("gateway"));
+        let mut config = json!({
+            "datacenter": self.name, "data_dir": beside("data"),
+            "server": true, "bootstrap_expect": self.machines.len().max(1),
+            "encrypt": own.gossip, "ca_file": beside(&self.ca()), "cert_file": beside(&server), "key_file": beside(&server_key),
+            "verify_incoming": true, "auto_encrypt": { "allow_tls": true }, "ports": { "http": -1, "https": HTTPS },
+            "gateway": {
+                "listen": self.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()),
+                "peers": self.peers, "cert_file": beside(&gateway), "key_file": beside(&gateway_key),
+            },
+        });
+        if let Some(Access { primary, default_policy }) = &self.access {
+            let tokens = own.tokens.as_ref();
+            let secret = |of: fn(&Tokens) -> &String| tokens.map(of).cloned().unwrap_or_default();
+            config["primary_datacenter"] = json!(primary);
+            // A new datacenter has no agents of a release that sends no token.
+            config["gateway"]["connect_without_token"] = json!(false);
+            config["acl"] = json!({
+                "enabled": true, "default_policy": default_policy,
+                "tokens": { "agent": secret(|own| &own.agent), "replication": secret(|own| &own.replication) },
+            });
+        }
+        if self.domain != "consul" {
+            config["domain"] = json!(self.domain);
+        }
+        if self.authority {
+            config["gateway"]["ca_key_file"] = json!(beside(&self.ca_key()));
+        }
+        if let Some(proxy) = &self.proxy {
+            config["gateway"]["proxy"] = json!(proxy);
+        }
+        if let Some(ip) = self.loopback() {
+            (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
+        }
+        if self.listen.is_some() && (self.public.is_some() || self.machines.len() == 1 || self.has_mixed_addresses()) {
+            config["gateway"]["advertise"] = json!(self.gateways());
+        }
+        if self.machines.len() > 1 {
+            config["retry_join"] = self.servers();
+        }
+        config
+    }
+
+    fn servers(&self) -> Value {
+        self.machines.iter().map(|(host, _)| host.as_str()).collect()
+    }
+
+    /// Settings of its other agents, which get certificates from the servers, and need their own tokens.
+    pub(super) fn agent(&self, own: &Secrets) -> Value {
+        let mut config = json!({
+            "datacenter": self.name, "data_dir": beside("data"), "retry_join": self.servers(), "encrypt": own.gossip,
+            "ca_file": beside(&self.ca()), "auto_encrypt": { "tls": true }, "verify_incoming": true,
+        });
+        if let Some(Access { default_policy, .. }) = &self.access {
+            config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": "" } });
+        }
+        if self.domain != "consul" {
+            config["domain"] = json!(self.domain);
+        }
+        config
+    }
+
+    /// Environment variables for the command line. The servers renew its certificate, which they find beside their own.
+    pub(super) fn env(&self) -> String {
+        let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS);
+        let mut place = format!("{}{}", self.dir, self.name);
+        for special in ["\\", "\"", "$", "`"] {
+            place = place.replace(special, &format!("\\{special}"));
+        }
+        let mut locate = String::new();
+        if self.dir.is_empty() {
+            // bash and zsh tell a file that is sourced where it lies; other shells look in the working directory.
+            let [own, _] = self.pair("cli");
+            locate = format!(
+                "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && pwd)\n\
+                 [ -f \"$causeway_dir/{own}\" ] || causeway_dir=\"$PWD/{place}\"\n"
+            );
+            place = "$causeway_dir".to_owned();
+        }
+        let file = |of: &str| format!("\"{place}/{of}\"");
+        let (ca, [cert, key]) = (file(&self.ca()), self.pair("cli").map(|of| file(&of)));
+        let token = if self.access.is_some() {
+            format!("export CONSUL_HTTP_TOKEN_FILE={}\n", file("token"))
+        } else {
+            String::new()
+        };
+        format!(
+            "{locate}export CONSUL_HTTP_ADDR='https://{at}' CONSUL_TLS_SERVER_NAME='server.{}.{}' CONSUL_CACERT={ca}\n\
+             export CONSUL_CLIENT_CERT={cert} CONSUL_CLIENT_KEY={key}\n{token}",
+            self.name, self.domain
+        )
+    }
+
+    /// The packaged service unit, adapted to this folder. `None`: its path cannot be written in a unit.
+    pub(super) fn unit(&self) -> Option<String> {
+        let unit = include_str!("../../../packaging/causeway.service");
+        let dir = if self.dir.is_empty() { "/etc/causeway/" } else { self.dir.as_str() };
+        let place = format!("{dir}{}", self.name);
+        is_plain(dir)
+            .then(|| unit.replace("/usr/bin/causeway agent", "causeway agent").replace("/etc/causeway", &place))
+    }
+
+    /// Writes all files except certificates into `dir`. The settings are last: their presence means that the folder is complete.
+    pub(super) fn write(
+        &self,
+        dir: &Path,
+        authorities: &str,
+        own: &Secrets,
+        settings: &Value,
+    ) -> Result<(), FederationError> {
+        write(&dir.join(self.ca()), authorities)?;
+        write(&dir.join("env"), &self.env())?;
+        if self.access.is_some() {
+            let operators = own.tokens.as_ref().map(|tokens| tokens.operators.as_str()).unwrap_or_default();
+            write(&dir.join("token"), &format!("{operators}\n"))?;
+        }
+        if let Some(unit) = self.unit() {
+            let path = dir.join("causeway.service");
+            files::replace(&path, unit, 0o644).map_err(disk(&path))?;
+        }
+        write(&dir.join("agent").join(self.ca()), authorities)?;
+        write(&dir.join("agent/agent.json"), &format!("{:#}\n", self.agent(own)))?;
+        write(&dir.join("server.json"), &format!("{settings:#}\n"))
+    }
+}
+
+/// Whether this is an absolute path that never needs quoting.
+pub(super) fn is_plain(dir: &str) -> bool {
+    dir.starts_with('/') && dir.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+}
+
+/// Parses comma-separated hosts and ports of gateways.
+pub(super) fn addresses(text: &str) -> Result<Vec<(String, u16)>, String> {
+    text.split(',').map(|text| machine(text).ok_or_else(|| format!("{text:?} is no address"))).collect()
+}
+
+/// Parses the host and port of a gateway.
+fn machine(text: &str) -> Option<(String, u16)> {
+    if let Ok(at) = text.parse::<SocketAddr>() {
+        return Some((at.ip().to_string(), at.port()));
+    }
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Some((ip.to_string(), 443));
+    }
+    let (host, port) = match text.split_once(':') {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => (text, 443),
+    };
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
+    (!host.is_empty() && host.chars().all(fits)).then(|| (host.to_owned(), port))
+}
+
+/// Secrets of a datacenter.
+pub(super) struct Secrets {
+    pub(super) gossip: String,
+    /// `None`: not created yet.
+    pub(super) tokens: Option<Tokens>,
+}
+
+/// Secrets of a datacenter's ACL tokens.
+pub(super) struct Tokens {
+    /// For its operators.
+    pub(super) operators: String,
+    /// For requests of its servers and gateways themselves.
+    pub(super) agent: String,
+    /// For replication from the primary datacenter.
+    pub(super) replication: String,
+}
+
+impl Secrets {
+    pub(super) fn new(tokens: Option<Tokens>) -> Result<Self, FederationError> {
+        Ok(Self { gossip: keygen::key().map_err(FederationError::Usage)?, tokens })
+    }
+}
+
+/// A token to create.
+pub(super) struct TokenSpec<'a> {
+    /// Name of the token and its policy.
+    pub(super) name: String,
+    pub(super) secret: &'a str,
+    pub(super) rules: &'static str,
+    /// Datacenters in which it is valid; empty: all.
+    pub(super) datacenters: Vec<String>,
+}
+
+/// Rules of [`Tokens::agent`]: register the nodes of this datacenter, and store the shared state of its gateways.
+pub(super) const AGENT: &str = r#"node_prefix "" { policy = "write" } service_prefix "" { policy = "read" } key_prefix "causeway/federation/" { policy = "write" }"#;
+/// Rules of [`Tokens::replication`]. Read access suffices, since replicated tokens contain no secrets.
+pub(super) const REPLICATION: &str =
+    r#"acl = "read" operator = "read" service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }"#;
+
+impl Tokens {
+    pub(super) fn new() -> Self {
+        let [operators, agent, replication] = [(); 3].map(|()| uuid::random(rand::random()));
+        Self { operators, agent, replication }
+    }
+
+    /// All tokens, that of the operators first.
+    pub(super) fn wanted(&self, datacenter: &str) -> [TokenSpec<'_>; 3] {
+        let own = || vec![datacenter.to_owned()];
+        let token = |of: &str, secret, rules, datacenters| TokenSpec {
+            name: format!("{datacenter}-{of}"),
+            secret,
+            rules,
+            datacenters,
+        };
+        [
+            token("operators", &self.operators, GLOBAL_MANAGEMENT, own()),
+            token("servers", &self.agent, AGENT, own()),
+            // Valid in all, since any datacenter may become the primary.
+            token("replication", &self.replication, REPLICATION, Vec::new()),
+        ]
+    }
+}

@@ -1,0 +1,248 @@
+//! `federation join`: redeems a join token for certificates, and writes the folder of a new datacenter or gateway, or replaces old
+//! certificates.
+
+mod datacenter;
+mod gateway;
+mod renewal;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use causeway_gateway::Proxy;
+use causeway_gateway::federation::join::{JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through};
+
+use super::folder::{self, Site};
+use super::{FederationError, disk, write};
+use crate::args::Command;
+use crate::args::Input;
+use crate::args::flag;
+use crate::args::print_out;
+
+/// The command.
+pub static JOIN: Command = Command {
+    name: "federation join",
+    operands: "TOKEN",
+    about: "Join a federation as a new datacenter: create its keys, certificates and configuration",
+    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the folder of this datacenter,\n\
+           as `federation create` makes it: `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` sets the\n\
+           address, certificate and token for the command line, and DIR/NAME/agent is for machines without a server. For other roles on\n\
+           other machines, DIR has settings for a gateway alone, DIR/server and DIR/agent for the others. With a token of\n\
+           `federation token create -gateway`, DIR/NAME is the folder of another gateway; with one of -renew, new certificates replace those\n\
+           in DIR/NAME.",
+    flags: &[
+        flag("out", "dir", "Output directory. Default: ./federation-NAME."),
+        flag(
+            "data-dir",
+            "dir",
+            "The agent's data directory: writes to its folder \"join\" and names it in gateway.json.",
+        ),
+        flag("datacenter", "name", "Name of this datacenter. Default: the one in the token."),
+        flag(
+            "servers",
+            "addresses",
+            "Machines of this datacenter that run a server, separated by commas; copy DIR/NAME to each. Default: this machine.",
+        ),
+        flag(
+            "settings",
+            "path",
+            "For another gateway: configuration of another machine of this datacenter, such as its folder `agent`, for the gossip key and the servers to join.",
+        ),
+        flag(
+            "listen",
+            "ip:port",
+            "Address (UDP and TCP) at which other datacenters may dial this one. Default: none, this datacenter only dials out.",
+        ),
+        flag(
+            "public",
+            "address",
+            "With -listen: address at which the other datacenters reach all gateways of this one: a load balancer, port forwarding.",
+        ),
+        flag(
+            "proxy",
+            "url",
+            "HTTP proxy to go through where nothing else gets out: http://user:password@host:port, or none. Default: HTTPS_PROXY, but for NO_PROXY.",
+        ),
+    ],
+    http: false,
+    run: |input| match joined(input) {
+        Ok(text) => {
+            print_out(&text);
+            ExitCode::SUCCESS
+        }
+        Err(e) => {
+            eprintln!("Not joined: {e}");
+            ExitCode::FAILURE
+        }
+    },
+};
+
+/// Subdirectory for keys until their certificates arrive.
+const PENDING: &str = "pending";
+
+/// A machine that joins.
+struct Machine<'a> {
+    token: Token,
+    /// Name of its datacenter.
+    name: String,
+    /// Listener for links of other datacenters, or `none`.
+    listen: &'a str,
+    /// Address shared by all gateways of its datacenter.
+    public: Option<(String, u16)>,
+    data_dir: Option<PathBuf>,
+    /// The output directory, absolute.
+    out: PathBuf,
+    /// Value of the flag; `None`: use the environment.
+    proxy: Option<&'a str>,
+    /// Proxy for the join itself.
+    through: Option<Proxy>,
+    /// Value of the flag.
+    servers: Option<&'a str>,
+}
+
+impl<'a> Machine<'a> {
+    fn read(input: &'a Input) -> Result<Self, FederationError> {
+        let [text] = input.operands.as_slice() else {
+            return Err(FederationError::Usage("give one token: causeway federation join TOKEN".to_owned()));
+        };
+        let token = Token::parse(text).map_err(JoinError::from)?;
+        let name = input.value("datacenter").unwrap_or(&token.datacenter).to_ascii_lowercase();
+        let listen = input.value("listen").unwrap_or("none");
+        if listen != "none" && listen.parse::<std::net::SocketAddr>().is_err() {
+            return Err(FederationError::Usage(format!("-listen {listen:?}: write it as 0.0.0.0:443, or none")));
+        }
+        let public = match input.value("public").map(folder::addresses) {
+            None => None,
+            Some(Ok(all)) if all.len() == 1 && listen != "none" => all.into_iter().next(),
+            Some(_) => {
+                return Err(FederationError::Usage(
+                    "-public: write one address, such as 198.51.100.1, and -listen".to_owned(),
+                ));
+            }
+        };
+        let data_dir = input.value("data-dir").map(PathBuf::from);
+        let out = match (input.value("out"), &data_dir) {
+            (Some(out), _) => PathBuf::from(out),
+            (None, Some(dir)) => dir.join("join"),
+            // The folder written by `federation create`.
+            (None, None) if token.purpose() == Purpose::Renewal && Path::new(&name).is_dir() => PathBuf::from("."),
+            (None, None) => PathBuf::from(format!("federation-{name}")),
+        };
+        let out = std::path::absolute(&out).map_err(disk(&out))?;
+        let (proxy, servers) = (input.value("proxy"), input.value("servers"));
+        Ok(Self { token, name, listen, public, data_dir, out, proxy, through: through(proxy)?, servers })
+    }
+
+    /// Redeems the token with new keys, or with those of an earlier attempt whose response was lost: the gateway returns the same
+    /// response for the same keys.
+    fn redeem(&self) -> Result<(Keys, JoinGrant), FederationError> {
+        let pending = self.out.join(PENDING);
+        let was_there = self.out.exists();
+        let kept: Vec<String> = pending_keys(&pending).map_while(|path| std::fs::read_to_string(path).ok()).collect();
+        let keys = Keys::new(Some(&kept))?;
+        for (path, key) in pending_keys(&pending).zip(&keys.0) {
+            write(&path, &key.key_pem)?;
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|e| FederationError::Usage(format!("cannot start: {e}")))?;
+        let outcome = runtime.block_on(redeem_through(&self.token, &self.name, &keys, self.through.as_ref()));
+        runtime.shutdown_timeout(Duration::from_millis(100));
+        if matches!(outcome, Err(JoinError::Refused { .. })) {
+            // These keys will not be certified.
+            forget_keys(&pending);
+            if !was_there {
+                // Best effort: removes only an empty directory.
+                let _ = std::fs::remove_dir(&self.out);
+            }
+        }
+        Ok((keys, outcome?))
+    }
+
+    /// The datacenter's folder, as written by `federation create`. `machines`: those that run a server.
+    fn site(&self, machines: Vec<(String, u16)>, granted: &JoinGrant) -> Site {
+        Site {
+            name: self.name.clone(),
+            domain: self.token.domain.clone(),
+            machines,
+            public: self.public.clone(),
+            dir: format!("{}/", self.out.display()),
+            listen: self.listen.parse().ok(),
+            peers: granted.peers.clone(),
+            proxy: self.proxy.map(str::to_owned),
+            access: granted.access.clone(),
+            authority: false,
+        }
+    }
+}
+
+/// Files of the keys, in the order of [`Keys`].
+fn pending_keys(pending: &Path) -> impl Iterator<Item = PathBuf> {
+    let names = Kind::ALL.into_iter().map(Kind::as_str).chain(["cli"]);
+    names.map(move |name| pending.join(format!("{name}.pem")))
+}
+
+/// Certificate and key for the command line, in PEM format. Gateways of earlier releases issue none, and the agent's serves instead.
+fn command_line<'a>(keys: &'a Keys, granted: &'a JoinGrant) -> Option<[&'a str; 2]> {
+    let mut roles = Kind::ALL.iter().zip(granted.certificates.iter().zip(&keys.0));
+    let of_agent = roles.find(|(kind, _)| **kind == Kind::Agent).map(|(_, pair)| pair);
+    let (certificate, key) = granted.cli_certificate.as_ref().zip(keys.command_line()).or(of_agent)?;
+    Some([certificate.as_str(), key.key_pem.as_str()])
+}
+
+/// Removes the keys stored for another attempt, and nothing else: the folder may have other files of the operator.
+fn forget_keys(pending: &Path) {
+    // Best effort: another attempt would reuse them.
+    for path in pending_keys(pending) {
+        let _ = std::fs::remove_file(path);
+    }
+    let _ = std::fs::remove_dir(pending);
+}
+
+/// The proxy for joining, from the flag or the environment.
+fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
+    match proxy {
+        Some("none") => Ok(None),
+        // An explicit proxy applies to all addresses.
+        Some(text) => Proxy::parse(text, "").map(Some).map_err(|e| FederationError::Usage(format!("-proxy: {e}"))),
+        None => Proxy::of_environment(|name| std::env::var(name).ok())
+            .transpose()
+            .map_err(|e| FederationError::Usage(format!("HTTPS_PROXY: {e} (or -proxy=none, to go without)"))),
+    }
+}
+
+fn joined(input: &Input) -> Result<String, FederationError> {
+    let machine = Machine::read(input)?;
+    let (done, granted) = match machine.token.purpose() {
+        Purpose::Datacenter => datacenter::join(&machine)?,
+        Purpose::Gateway => gateway::join(&machine, input.value("settings").map(Path::new))?,
+        Purpose::Renewal => renewal::join(&machine)?,
+    };
+    forget_keys(&machine.out.join(PENDING));
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let clocks = granted.clocks(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let clocks = clocks.map(|text| format!("WARNING: {text}.\n\n")).unwrap_or_default();
+    Ok(format!("{done}Joined by {}.\n{clocks}", granted.path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_forgotten_and_files_of_others_are_not() {
+        let dir = std::env::temp_dir().join(format!("causeway-pending-{}", std::process::id()));
+        let pending = dir.join(PENDING);
+        let keep = || pending_keys(&pending).for_each(|path| write(&path, "key").unwrap());
+        keep();
+        forget_keys(&pending);
+        assert!(!pending.exists());
+        keep();
+        std::fs::write(pending.join("orders.csv"), "").unwrap();
+        forget_keys(&pending);
+        let left: Vec<_> = std::fs::read_dir(&pending).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(left, ["orders.csv"]);
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}

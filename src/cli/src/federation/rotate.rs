@@ -1,0 +1,151 @@
+//! `federation rotate`: replaces gossip keys, tokens or the certificate authority in all datacenters. The next step is derived from the
+//! datacenters' state, so the command can be repeated after a failure.
+
+mod authority;
+mod retries;
+mod tokens;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use retries::{Retries, is_passing};
+
+use super::misuse;
+use crate::args::Command;
+use crate::args::Input;
+use crate::args::flag;
+use crate::args::print_out;
+use crate::client;
+use crate::client::Api;
+use crate::client::ApiError;
+use crate::client::escape;
+use crate::client::text;
+
+/// Default time for retrying a failed step, in nanoseconds.
+const TIMEOUT: i64 = 300 * 1_000_000_000;
+
+/// The command.
+pub static ROTATE: Command = Command {
+    name: "federation rotate",
+    operands: "gossip|tokens|authority",
+    about: "Replace the gossip keys, the tokens or the certificate authority of all datacenters",
+    more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation create` and `join` made; ask the primary datacenter.\n\
+           authority: a new one, and new certificates for all nodes; needs the old key, which stands beside CONSUL_CACERT or is named by -key.\n\
+           Nothing is interrupted, and the new secrets replace the old ones in the settings files of all nodes; tokens and the authority's\n\
+           key in those of servers and gateways that have the old ones. A datacenter that is busy or cannot be reached is asked again\n\
+           until -timeout, while the others go on; afterwards, run the same command again. -datacenter, repeatable, selects datacenters\n\
+           for gossip and tokens.",
+    flags: &[
+        flag(
+            "key",
+            "path",
+            "For authority: PEM file with its private key. Default: beside CONSUL_CACERT, as `federation create` names it.",
+        ),
+        flag("timeout", "duration", "Time for which a step that fails is tried again. Default: 5m."),
+    ],
+    http: true,
+    run,
+};
+
+fn run(input: &Input) -> ExitCode {
+    let [what] = input.operands.as_slice() else {
+        return misuse("Usage: causeway federation rotate gossip|tokens|authority");
+    };
+    let body: fn(&Api, &Input, &[String], &Retries<'_>) -> Result<bool, ApiError> = match what.as_str() {
+        "gossip" => gossip,
+        "tokens" => tokens::rotate,
+        "authority" => authority::rotate,
+        other => return misuse(&format!("Cannot rotate {other:?}: write gossip, tokens or authority")),
+    };
+    let time = match input.time("timeout", TIMEOUT).map(u64::try_from) {
+        Ok(Ok(time)) => Duration::from_nanos(time),
+        Ok(Err(_)) => return misuse("-timeout must not be negative"),
+        Err(error) => return misuse(&error),
+    };
+    client::run(input, "Error rotating", |api| {
+        // Fails at once if the agent is not running.
+        if let Err(error @ ApiError::Unreachable { .. }) = api.get("/v1/status/leader") {
+            return Err(error);
+        }
+        let retries = Retries::new(api, time);
+        let datacenters = retries.retry("the list of datacenters", is_passing, || datacenters(api, input))?;
+        let done = body(api, input, &datacenters, &retries)?;
+        if !done {
+            eprintln!("\nWhen this is mended, run the same command again: it goes on from there");
+        }
+        Ok(if done { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    })
+}
+
+/// The datacenters in the flags, or all.
+fn datacenters(api: &Api, input: &Input) -> Result<Vec<String>, ApiError> {
+    match input.values("datacenter") {
+        [] => api.datacenters(),
+        named => Ok(named.to_vec()),
+    }
+}
+
+/// Reason why a datacenter did not complete a step.
+#[derive(Debug, thiserror::Error)]
+enum RotationError {
+    /// Needs manual steps, which the text describes.
+    #[error("{0}")]
+    ByHand(String),
+    /// A temporary error.
+    #[error("{0}")]
+    Failed(String),
+    /// A permanent error.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl RotationError {
+    /// Changes the text.
+    fn with(self, words: impl FnOnce(String) -> String) -> Self {
+        match self {
+            Self::ByHand(why) => Self::ByHand(words(why)),
+            Self::Failed(why) => Self::Failed(words(why)),
+            Self::Refused(why) => Self::Refused(words(why)),
+        }
+    }
+}
+
+impl From<ApiError> for RotationError {
+    fn from(error: ApiError) -> Self {
+        let passes = is_passing(&error);
+        match error {
+            ApiError::Refused { code: 409, body } => Self::ByHand(body.trim().to_owned()),
+            ApiError::Refused { body, .. } if passes => Self::Failed(body.trim().to_owned()),
+            ApiError::Refused { body, .. } => Self::Refused(body.trim().to_owned()),
+            other if passes => Self::Failed(other.to_string()),
+            other => Self::Refused(other.to_string()),
+        }
+    }
+}
+
+/// Requests a step in a datacenter, and returns the number of members or servers that completed it.
+fn ask(api: &Api, what: &str, datacenter: &str, body: impl Into<bytes::Bytes>) -> Result<String, RotationError> {
+    let path = format!("/v1/operator/rotate/{what}?dc={}", escape(datacenter, false));
+    let answer = api.request("PUT", &path, body).and_then(client::Answer::json)?;
+    Ok(text(&answer, "NumNodes"))
+}
+
+/// Prints the result for a datacenter.
+fn tell(datacenter: &str, outcome: Result<&String, &RotationError>) {
+    match outcome {
+        Ok(done) => print_out(&format!("{datacenter}: {done}\n")),
+        Err(why) => eprintln!("{datacenter}: not done: {why}"),
+    }
+}
+
+fn gossip(api: &Api, _: &Input, datacenters: &[String], retries: &Retries<'_>) -> Result<bool, ApiError> {
+    let failed = retries.everywhere(datacenters, &|datacenter| {
+        let members = ask(api, "gossip", datacenter, "")?;
+        Ok(format!("{members} members use a new gossip key, and have no other"))
+    });
+    if !failed.is_empty() && failed.len() < datacenters.len() {
+        let flags: String = failed.iter().map(|(datacenter, _)| format!(" -datacenter {datacenter}")).collect();
+        eprintln!("\nFor these alone: causeway federation rotate gossip{flags}");
+    }
+    Ok(failed.is_empty())
+}

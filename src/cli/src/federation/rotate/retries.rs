@@ -1,0 +1,165 @@
+//! Retries the steps of a rotation after temporary errors, such as a leader election or a timeout.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use super::{RotationError, tell};
+use crate::client::Api;
+use crate::client::ApiError;
+
+/// Pause between attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Shorter delays are not reported: certificates are being renewed, or a leader is elected.
+const QUIET: Duration = Duration::from_secs(10);
+
+/// Retries each step for a limited time, and reports the reason.
+pub(super) struct Retries<'a> {
+    api: &'a Api,
+    time: Duration,
+    /// Last report for each step or datacenter, without digits, to avoid repetitions that differ only in times.
+    said: RefCell<BTreeMap<String, String>>,
+}
+
+/// Whether a retry may succeed.
+pub(super) fn is_passing(error: &ApiError) -> bool {
+    match error {
+        ApiError::Unreachable { .. } => true,
+        ApiError::Refused { code, .. } => *code == 429 || *code >= 500,
+        ApiError::Settings(_) | ApiError::Unreadable(_) => false,
+    }
+}
+
+impl<'a> Retries<'a> {
+    pub(super) fn new(api: &'a Api, time: Duration) -> Self {
+        Self { api, time, said: RefCell::default() }
+    }
+
+    /// Report for operators, unless it would repeat the last one; `left`: remaining time.
+    fn news(&self, what: &str, why: &dyn Display, left: Duration) -> Option<String> {
+        if self.time.saturating_sub(left) < QUIET {
+            return None;
+        }
+        let gist: String = why.to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
+        let mut said = self.said.borrow_mut();
+        if said.get(what) == Some(&gist) {
+            return None;
+        }
+        said.insert(what.to_owned(), gist);
+        Some(format!("{what}: not yet: {why}\n  Trying again for up to {} s", left.as_secs().max(1)))
+    }
+
+    fn say(&self, what: &str, why: &dyn Display, left: Duration) {
+        if let Some(news) = self.news(what, why, left) {
+            eprintln!("{news}");
+        }
+    }
+
+    fn pause(&self) {
+        self.api.block_on(async { tokio::time::sleep(PAUSE).await });
+    }
+
+    /// Retries an idempotent request until it succeeds, fails permanently or times out.
+    pub(super) fn retry<T>(
+        &self,
+        what: &str,
+        passes: impl Fn(&ApiError) -> bool,
+        ask: impl Fn() -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let end = Instant::now() + self.time;
+        loop {
+            let left = end.saturating_duration_since(Instant::now());
+            match ask() {
+                Err(error) if passes(&error) && !left.is_zero() => self.say(what, &error, left),
+                outcome => return outcome,
+            }
+            self.pause();
+        }
+    }
+
+    /// Runs an idempotent step in each datacenter, and retries it independently of the others. Returns the datacenters that failed, with
+    /// the reasons.
+    pub(super) fn everywhere(
+        &self,
+        datacenters: &[String],
+        part: &dyn Fn(&str) -> Result<String, RotationError>,
+    ) -> Vec<(String, RotationError)> {
+        let end = Instant::now() + self.time;
+        let (mut waiting, mut failed) = (datacenters.to_vec(), Vec::new());
+        loop {
+            let mut later = Vec::new();
+            for datacenter in waiting {
+                let left = end.saturating_duration_since(Instant::now());
+                match part(&datacenter) {
+                    Err(RotationError::Failed(why)) if !left.is_zero() => {
+                        self.say(&datacenter, &why, left);
+                        later.push(datacenter);
+                    }
+                    outcome => {
+                        tell(&datacenter, outcome.as_ref());
+                        failed.extend(outcome.err().map(|why| (datacenter, why)));
+                    }
+                }
+            }
+            if later.is_empty() {
+                return failed;
+            }
+            waiting = later;
+            self.pause();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Input;
+
+    #[test]
+    fn what_passes_is_told_from_what_does_not() {
+        let refused = |code| ApiError::Refused { code, body: String::new() };
+        for (code, passes) in [(429, true), (500, true), (503, true), (400, false), (403, false), (409, false)] {
+            assert_eq!(is_passing(&refused(code)), passes, "{code}");
+        }
+        assert!(!is_passing(&ApiError::Settings(String::new())));
+    }
+
+    /// Nothing is reported for the second or two in which a healthy rotation renews certificates.
+    #[test]
+    fn what_passes_soon_is_not_told_and_what_lasts_is_told_once() {
+        let api = Api::new(&Input::default()).unwrap();
+        let (time, second) = (Duration::from_secs(300), Duration::from_secs(1));
+        let retries = Retries::new(&api, time);
+        let news = |why: &str, after: u32| retries.news("dc2", &why, time - second * after);
+        assert_eq!(news("its certificate is not renewed yet", 2), None);
+        let told = news("no link for 11 s", 11).unwrap();
+        assert_eq!(told, "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s");
+        assert_eq!(news("no link for 12 s", 12), None);
+        assert!(news("No cluster leader", 13).is_some());
+    }
+
+    /// A busy datacenter does not delay the others, and permanent errors are not retried.
+    #[test]
+    fn each_datacenter_is_asked_until_it_did_its_part() {
+        let api = Api::new(&Input::default()).unwrap();
+        let asked = RefCell::new(Vec::new());
+        let part = |datacenter: &str| {
+            asked.borrow_mut().push(datacenter.to_owned());
+            let times = asked.borrow().iter().filter(|name| *name == datacenter).count();
+            match datacenter {
+                "busy" if times < 3 => Err(RotationError::Failed("No cluster leader".to_owned())),
+                "old" => Err(RotationError::ByHand("upgrade it".to_owned())),
+                _ => Ok("done".to_owned()),
+            }
+        };
+        let all = ["busy", "old", "well"].map(str::to_owned);
+        let failed = Retries::new(&api, Duration::from_secs(600)).everywhere(&all, &part);
+        assert_eq!(failed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["old"]);
+        assert_eq!(*asked.borrow(), ["busy", "old", "well", "busy", "busy"]);
+        // Without time there are no retries.
+        asked.borrow_mut().clear();
+        let failed = Retries::new(&api, Duration::ZERO).everywhere(&all, &part);
+        assert_eq!((failed.len(), asked.borrow().len()), (2, 3));
+    }
+}

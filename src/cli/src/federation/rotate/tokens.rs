@@ -1,0 +1,268 @@
+//! `federation rotate tokens`: replaces the tokens that `federation create` and `federation join` created. First it creates a token's
+//! successor, then all servers and gateways of its datacenter switch to it, then the old one is deleted, unless it has other users. The
+//! old token's description names the successor.
+
+use std::collections::BTreeMap;
+
+use causeway_util::uuid;
+use serde_json::{Value, json};
+
+use super::retries::{Retries, is_passing};
+use super::{RotationError, ask};
+use crate::args::Input;
+use crate::client::Api;
+use crate::client::ApiError;
+use crate::client::text;
+
+/// Description of the initial management token, which the operators of the primary datacenter use.
+const FIRST: &str = "Initial Management Token";
+
+/// Tokens of a datacenter to delete, and the new secret for each old one.
+#[derive(Default)]
+struct Successors {
+    /// Accessor IDs of the old tokens.
+    old: Vec<String>,
+    secrets: BTreeMap<String, String>,
+}
+
+/// The tokens with a given description.
+#[derive(Debug, Default, PartialEq)]
+struct Matches<'a> {
+    /// Tokens without a successor.
+    current: Vec<&'a Value>,
+    /// Tokens with the successor that an earlier attempt created.
+    replaced: Vec<[&'a Value; 2]>,
+}
+
+/// Description of a token with a successor.
+fn marked(name: &str, successor: &str) -> String {
+    format!("{name}, replaced by {successor}")
+}
+
+/// Finds the tokens with this description. Operators may have created others with the same one, each of which gets its own successor.
+/// Tokens that expire are not replaced.
+fn matching<'a>(tokens: &'a [Value], name: &str) -> Matches<'a> {
+    let mut found = Matches::default();
+    for token in tokens.iter().filter(|token| text(token, "ExpirationTime").is_empty()) {
+        let said = text(token, "Description");
+        let successor = tokens.iter().find(|new| said == marked(name, &text(new, "AccessorID")));
+        match successor {
+            Some(new) => found.replaced.push([token, new]),
+            // Includes tokens whose successor was deleted.
+            None if said == name || said.starts_with(&marked(name, "")) => found.current.push(token),
+            None => {}
+        }
+    }
+    found.current.retain(|token| !found.replaced.iter().any(|[_, new]| new == token));
+    found
+}
+
+fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
+    let read = api.get(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")))?;
+    let secret = text(&read, "SecretID");
+    if uuid::is_valid(&secret) {
+        return Ok(secret);
+    }
+    let why = format!(
+        "the secret of {:?} cannot be read here: ask an agent of the primary datacenter, with the token of its operators",
+        text(token, "Description")
+    );
+    Err(ApiError::Settings(why))
+}
+
+/// A new token with the same permissions.
+fn like(token: &Value) -> Value {
+    const KEPT: [&str; 8] = [
+        "Description",
+        "Name",
+        "Local",
+        "Policies",
+        "Roles",
+        "ServiceIdentities",
+        "NodeIdentities",
+        "TemplatedPolicies",
+    ];
+    let kept = KEPT.into_iter().filter(|key| !token[*key].is_null());
+    kept.map(|key| (key.to_owned(), token[key].clone())).collect()
+}
+
+/// Accessor ID of a token's successor: recorded by an earlier attempt, or new.
+fn successor(token: &Value, name: &str) -> String {
+    let noted = text(token, "Description").strip_prefix(&marked(name, "")).map(str::to_owned);
+    noted.filter(|id| uuid::is_valid(id)).unwrap_or_else(|| uuid::random(rand::random()))
+}
+
+/// Creates a successor for a token, and returns its secret. The old token records the successor first, so that a lost response leaves no
+/// unknown token.
+fn succeed(api: &Api, token: &Value, name: &str) -> Result<String, ApiError> {
+    let accessor = successor(token, name);
+    let mut wanted = like(token);
+    wanted["Description"] = marked(name, &accessor).into();
+    api.put(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")), wanted.to_string())?;
+    (wanted["Description"], wanted["AccessorID"]) = (name.into(), accessor.into());
+    let made = api.put("/v1/acl/token?dc=", wanted.to_string())?;
+    let new: Value = serde_json::from_slice(&made).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+    secret(api, &new)
+}
+
+/// Creates successors for the tokens with these descriptions, or continues an earlier attempt. `own`: secret used by this command, whose
+/// token is deleted last.
+fn successors(api: &Api, own: &str, tokens: &[Value], names: &[String]) -> Result<Successors, ApiError> {
+    let (mut all, mut last) = (Successors::default(), None);
+    for name in names {
+        let found = matching(tokens, name);
+        let begun = found.replaced.into_iter().map(|[old, new]| Ok::<_, ApiError>((old, secret(api, new)?)));
+        let made = found.current.into_iter().map(|old| Ok((old, succeed(api, old, name)?)));
+        for pair in begun.chain(made) {
+            let (old, new): (&Value, String) = pair?;
+            let (known, accessor) = (secret(api, old)?, text(old, "AccessorID"));
+            if known == own {
+                last = Some(accessor);
+            } else {
+                all.old.push(accessor);
+            }
+            all.secrets.insert(known, new);
+        }
+    }
+    all.old.extend(last);
+    Ok(all)
+}
+
+/// Deletes the old tokens, using the successor of this command's token if that is among them.
+fn delete(api: &Api, retries: &Retries<'_>, own: &str, successors: &Successors) -> Result<(), ApiError> {
+    let own = successors.secrets.get(own).map_or(own, String::as_str);
+    // Some servers may not have the new token yet.
+    let passes = |error: &ApiError| is_passing(error) || matches!(error, ApiError::Refused { code: 403, .. });
+    for accessor in &successors.old {
+        let path = format!("/v1/acl/token/{accessor}?dc=");
+        retries.retry("the old tokens", passes, || api.request_as(own, "DELETE", &path)?.ok())?;
+    }
+    Ok(())
+}
+
+/// Replaces the token in the file given by flags or environment, unless a server already did. Also if `-token` was used instead.
+fn keep(input: &Input, successors: &Successors) -> Result<(), ApiError> {
+    let named = input.value("token-file").map(str::to_owned);
+    let Some(path) = named.or_else(|| std::env::var("CONSUL_HTTP_TOKEN_FILE").ok()).filter(|path| !path.is_empty())
+    else {
+        return Ok(());
+    };
+    let path = std::path::Path::new(&path);
+    let fail = |e: std::io::Error| ApiError::Settings(format!("{} has the old token: {e}", path.display()));
+    let there = match std::fs::read_to_string(path) {
+        // Without a file there is nothing to replace.
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        there => there.map_err(fail)?,
+    };
+    match successors.secrets.get(there.trim()) {
+        Some(new) => super::super::rewrite(path, &format!("{new}\n")).map_err(|e| ApiError::Settings(e.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// The primary datacenter, which must be the agent's own.
+fn primary(api: &Api) -> Result<String, ApiError> {
+    let config = &api.get("/v1/agent/self")?["Config"];
+    let (own, primary) = (text(config, "Datacenter"), text(config, "PrimaryDatacenter"));
+    if primary.is_empty() || primary == own {
+        return Ok(own);
+    }
+    Err(ApiError::Settings(format!("{primary} keeps the tokens: run this there, with the token of its operators")))
+}
+
+/// Replaces the tokens of a datacenter, continuing an earlier attempt.
+fn replace(
+    api: &Api,
+    input: &Input,
+    retries: &Retries<'_>,
+    primary: &str,
+    datacenter: &str,
+) -> Result<String, RotationError> {
+    let mut names: Vec<String> =
+        ["operators", "servers", "replication"].iter().map(|of| format!("{datacenter}-{of}")).collect();
+    if datacenter == primary {
+        names.push(FIRST.to_owned());
+    }
+    let own = api.token().unwrap_or_default();
+    let tokens = api.get("/v1/acl/tokens?dc=")?;
+    let found = successors(api, own, tokens.as_array().map_or(&[][..], Vec::as_slice), &names)?;
+    if found.old.is_empty() {
+        return Ok("has no token that `federation create` or `join` made".to_owned());
+    }
+    let body = json!({ "Secrets": found.secrets }).to_string();
+    let valid = |why: RotationError| why.with(|why| format!("{why}\n  Its old tokens stay valid"));
+    let servers = ask(api, "secrets", datacenter, body.clone()).map_err(valid)?;
+    // The configuration of the primary datacenter contains all tokens (`acl.initial_tokens`).
+    if datacenter != primary {
+        let there = |why: RotationError| valid(why.with(|why| format!("{primary} keeps them, too: {why}")));
+        ask(api, "secrets", primary, body).map_err(there)?;
+    } else {
+        keep(input, &found)?;
+    }
+    let deleted = delete(api, retries, own, &found).map_err(RotationError::from);
+    deleted.map_err(|why| why.with(|why| format!("the old tokens are still valid: {why}")))?;
+    Ok(format!("{servers} servers and gateways use new tokens; the old ones are deleted"))
+}
+
+/// Rotates the tokens; see the module. The primary datacenter is last, since this command uses a token of its operators.
+pub(super) fn rotate(
+    api: &Api,
+    input: &Input,
+    datacenters: &[String],
+    retries: &Retries<'_>,
+) -> Result<bool, ApiError> {
+    let primary = retries.retry("the primary datacenter", is_passing, || primary(api))?;
+    let (first, others): (Vec<_>, Vec<_>) = datacenters.iter().cloned().partition(|datacenter| *datacenter == primary);
+    let part = |datacenter: &str| replace(api, input, retries, &primary, datacenter);
+    let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
+    Ok(failed.iter().all(Vec::is_empty))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two tokens may have the same description: neither is mistaken for the other's successor.
+    #[test]
+    fn each_token_of_a_name_has_its_own_successor() {
+        let token = |id: &str, name: &str| json!({ "AccessorID": id, "Description": name });
+        let mut all = vec![
+            token("a", "dc1-servers"),
+            token("b", "dc1-servers"),
+            token("c", "dc2-servers"),
+            token("d", "dc1-servers, replaced by e"),
+            token("e", "dc1-servers"),
+            token("f", "dc1-servers, replaced by gone"),
+            token("g", "dc1-servers of mine"),
+        ];
+        all.push(json!({ "AccessorID": "h", "Description": "dc1-servers", "ExpirationTime": "2030-01-01T00:00:00Z" }));
+        let found = matching(&all, "dc1-servers");
+        assert_eq!(found, Matches { current: vec![&all[0], &all[1], &all[5]], replaced: vec![[&all[3], &all[4]]] });
+        assert_eq!(matching(&all, "dc3-servers"), Matches::default());
+    }
+
+    /// An attempt that stopped before creating the successor continues with the recorded accessor ID.
+    #[test]
+    fn a_successor_that_was_noted_is_the_one_that_is_made() {
+        let noted = "9f2b7c1e-0000-4000-8000-000000000001";
+        let token = |said: String| json!({ "AccessorID": "a", "Description": said });
+        assert_eq!(successor(&token(marked("dc1-servers", noted)), "dc1-servers"), noted);
+        for other in ["dc1-servers".to_owned(), marked("dc1-servers", "gone")] {
+            let made = successor(&token(other), "dc1-servers");
+            assert!(uuid::is_valid(&made) && made != noted, "{made}");
+        }
+    }
+
+    #[test]
+    fn a_successor_grants_what_operators_added() {
+        let mut token = json!({
+            "Description": "dc1-servers", "Local": false, "Policies": [{ "ID": "p" }], "Roles": [{ "ID": "r" }],
+            "ServiceIdentities": [{ "ServiceName": "web" }], "AccessorID": "a", "SecretID": "s", "CreateIndex": 4,
+        });
+        let made = like(&token);
+        for own in ["AccessorID", "SecretID", "CreateIndex"] {
+            token.as_object_mut().unwrap().remove(own);
+        }
+        assert_eq!(made, token);
+    }
+}

@@ -1,0 +1,112 @@
+//! `import`: copies the data of a datacenter's servers from Consul to Causeway or back, by their common HTTP API.
+//!
+//! It can be repeated until clients are switched over, and it never replaces or deletes what others wrote, unless a flag says so.
+//! [`end`] proves that both tokens see everything, [`read`] lists the items, [`permissions`] adapts the ACL items, [`decide`] compares
+//! each item with the [`record`] of earlier imports, and [`copy`] runs these steps.
+
+mod copy;
+mod decide;
+mod end;
+mod error;
+mod item;
+mod permissions;
+mod read;
+mod record;
+mod report;
+mod write;
+
+use std::process::ExitCode;
+
+use self::copy::{Import, Options};
+use self::end::End;
+use self::error::ImportError;
+use super::args::Command;
+use super::args::Flag;
+use super::args::Input;
+use super::args::flag;
+use super::client::{self, Api};
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "import",
+    operands: "",
+    about: "Copy keys, tokens, queries and more from a Consul datacenter, or to one",
+    more: "Copies ACL policies, roles, auth methods, binding rules and tokens (with their secrets), keys, prepared queries, config entries\n\
+           and external services. Services of agents come with their agents; sessions and locks are not copied. Both tokens must be able\n\
+           to read everything and need acl = \"write\". Repeat it until your clients use the destination. An item that import did not write,\n\
+           or that has changed at the destination since, is listed as a conflict and left as it is.\n\
+           Exit code 1: a conflict or an error. Exit code 2: -diff found a difference.",
+    flags: FLAGS,
+    http: true,
+    run,
+};
+
+const FLAGS: &[Flag] = &[
+    flag("from", "address", "HTTP API of the agent to copy from, such as http://consul:8500."),
+    flag("to", "address", "HTTP API of an agent to copy to, from the agent of -http-addr: the rollback."),
+    flag(
+        "other-token",
+        "value",
+        "ACL token for the agent that -from or -to names, usually one with global-management.",
+    ),
+    flag("other-token-file", "path", "File that holds it."),
+    flag("diff", "", "Show each difference and conflict, and write nothing."),
+    flag("delete", "", "Also delete what an earlier import wrote and the source no longer has."),
+    flag(
+        "overwrite",
+        "",
+        "Resolve conflicts in favour of the source. With -delete, also delete data that only the destination has.",
+    ),
+    flag(
+        "overwrite-shared",
+        "",
+        "The same for policies, roles, tokens and config entries, which all datacenters of a federation share.",
+    ),
+    flag(
+        "valid-datacenter",
+        "name",
+        "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the destination, if it is one of several.",
+    ),
+];
+
+fn run(input: &Input) -> ExitCode {
+    let fail = |text: &str| {
+        eprintln!("Error importing: {text}");
+        ExitCode::FAILURE
+    };
+    let (address, from_other) = match (input.value("from"), input.value("to")) {
+        (Some(from), None) => (from, true),
+        (None, Some(to)) => (to, false),
+        _ => return fail("name either the agent to copy -from, or the one to copy -to"),
+    };
+    if input.on("diff") && input.on("delete") {
+        return fail("-diff writes nothing, so -delete has nothing to do");
+    }
+    if input.on("stale") && input.on("delete") {
+        return fail("-delete needs current lists, so it cannot be used with -stale");
+    }
+    let token = match input.value("other-token-file").map(|path| (path, std::fs::read_to_string(path))) {
+        Some((_, Ok(text))) => Some(text.trim().to_owned()),
+        Some((path, Err(error))) => return fail(&format!("token file {path}: {error}")),
+        None => input.value("other-token").map(str::to_owned),
+    };
+
+    client::run(input, "Error importing", |own| {
+        let other = Api::other(input, address, token)?;
+        Ok(import(input, own, &other, from_other).unwrap_or_else(|error| fail(&error.to_string())))
+    })
+}
+
+fn import(input: &Input, own: &Api, other: &Api, from_other: bool) -> Result<ExitCode, ImportError> {
+    let options = Options {
+        diff: input.on("diff"),
+        delete: input.on("delete"),
+        overwrite: input.on("overwrite"),
+        overwrite_shared: input.on("overwrite-shared"),
+        valid: input.values("valid-datacenter").iter().map(|name| name.to_lowercase()).collect(),
+    };
+    let other = End::open(other, from_other, "-other-token", None)?;
+    let own = End::open(own, !from_other, "-token or -token-file", input.value("datacenter"))?;
+
+    if from_other { Import::run(&other, &own, &options) } else { Import::run(&own, &other, &options) }
+}

@@ -1,0 +1,157 @@
+//! One end of an import, and the proof that its token sees everything there.
+//!
+//! Lists omit what a token may not read, and Consul before 1.11 does not say when they do. The proof therefore reads the token's rules.
+
+use causeway_proto::access::{Access, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, Kind as Resource, Ruleset};
+use serde_json::Value;
+
+use super::error::ImportError;
+use super::item::list;
+use crate::client::Api;
+use crate::client::ApiError;
+use crate::client::escape;
+use crate::client::text;
+
+/// The source or the destination.
+pub(super) struct End<'a> {
+    pub(super) api: &'a Api,
+    pub(super) is_source: bool,
+    /// The flag that sets this end's token.
+    flag: &'static str,
+    pub(super) datacenter: String,
+    pub(super) is_causeway: bool,
+    /// The token of the requests; `None`: ACLs are disabled.
+    pub(super) token: Option<Value>,
+}
+
+impl<'a> End<'a> {
+    /// Identifies the agent and proves that the token sees everything. `datacenter`: the one that `-datacenter` names for this end.
+    pub(super) fn open(
+        api: &'a Api,
+        is_source: bool,
+        flag: &'static str,
+        datacenter: Option<&str>,
+    ) -> Result<Self, ImportError> {
+        let mut end = Self { api, is_source, flag, datacenter: String::new(), is_causeway: false, token: None };
+        end.token = match api.get("/v1/acl/token/self") {
+            Err(ApiError::Refused { code: 401, .. }) => None,
+            token => Some(token.map_err(|error| end.denied("itself", error))?),
+        };
+
+        let agent = api.get("/v1/agent/self").map_err(|error| end.denied("the agent's configuration", error))?;
+        let own = text(&agent["Config"], "Datacenter").to_lowercase();
+        end.is_causeway = text(&agent["Config"], "Revision").starts_with("causeway");
+        end.datacenter = datacenter.filter(|name| !name.is_empty()).map_or_else(|| own.clone(), str::to_lowercase);
+        if is_source && end.is_causeway && end.datacenter != own {
+            return Err(ImportError::RemoteSource(end.datacenter));
+        }
+
+        if let Some(token) = &end.token {
+            let rules = end.rules_of(token).map_err(|error| end.denied("its own policies", error))?;
+            let missing = missing_permissions(&rules);
+            if !missing.is_empty() {
+                return Err(end.unproven(format!("in {} it lacks {}", end.datacenter, missing.join(", "))));
+            }
+        }
+        Ok(end)
+    }
+
+    fn name(&self) -> &'static str {
+        if self.is_source { "source" } else { "destination" }
+    }
+
+    fn unproven(&self, why: String) -> ImportError {
+        ImportError::Unproven { end: self.name(), flag: self.flag, why }
+    }
+
+    /// Explains a refusal to read `what`.
+    fn denied(&self, what: &str, error: ApiError) -> ImportError {
+        match error {
+            ApiError::Refused { code: 403, body } => self.unproven(format!("it cannot read {what} ({})", body.trim())),
+            other => other.into(),
+        }
+    }
+
+    /// The error for a response that omits items or secrets.
+    pub(super) fn hidden(&self, path: &str) -> ImportError {
+        ImportError::Hidden { end: self.name(), flag: self.flag, path: path.to_owned() }
+    }
+
+    /// The merged rules of a token's policies and roles in this datacenter.
+    fn rules_of(&self, token: &Value) -> Result<Ruleset, ApiError> {
+        let read =
+            |kind: &str, link: &Value| self.api.get(&format!("/v1/acl/{kind}/{}", escape(&text(link, "ID"), false)));
+        let parse = |rules: &str| Ruleset::parse(rules).map_err(|error| ApiError::Unreadable(error.to_string()));
+        let mut links = list(&token["Policies"]).to_vec();
+        for role in list(&token["Roles"]) {
+            links.extend_from_slice(list(&read("role", role)?["Policies"]));
+        }
+
+        let mut rules = Ruleset::default();
+        for link in &links {
+            if link["ID"] == GLOBAL_MANAGEMENT_ID {
+                rules.merge(&parse(GLOBAL_MANAGEMENT)?);
+                continue;
+            }
+            let policy = read("policy", link)?;
+            let datacenters = list(&policy["Datacenters"]);
+            let is_here = |name: &Value| name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(&self.datacenter));
+            if datacenters.is_empty() || datacenters.iter().any(is_here) {
+                rules.merge(&parse(&text(&policy, "Rules"))?);
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Reads a list, and fails if the agent says that it omitted something.
+    pub(super) fn list(&self, path: &str) -> Result<Vec<Value>, ImportError> {
+        let answer = self.api.request("GET", path, "")?;
+        if answer.is_filtered {
+            return Err(self.hidden(path));
+        }
+        // A prefix without keys.
+        if answer.code == 404 && answer.body.is_empty() && path.starts_with("/v1/kv/") {
+            return Ok(Vec::new());
+        }
+
+        match answer.json()? {
+            Value::Array(all) => Ok(all),
+            Value::Null => Ok(Vec::new()),
+            _ => Err(ImportError::NotAList { end: self.name(), path: path.to_owned() }),
+        }
+    }
+}
+
+/// The permissions that these rules lack for reading everything that is copied. Only `acl = "write"` shows secrets.
+fn missing_permissions(rules: &Ruleset) -> Vec<String> {
+    let mut missing = Vec::new();
+    if rules.acl != Some(Access::Write) {
+        missing.push("acl = \"write\"".to_owned());
+    }
+    if !rules.operator.is_some_and(|access| access.grants(Access::Read)) {
+        missing.push("operator = \"read\"".to_owned());
+    }
+    for resource in [Resource::Key, Resource::Node, Resource::Service, Resource::Query, Resource::Session] {
+        if !rules.reads_all(resource) {
+            missing.push(format!("read access to every {}", resource.as_str()));
+        }
+    }
+    missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_denied_name_fails_the_proof() {
+        let missing = |rules: &str| missing_permissions(&Ruleset::parse(rules).unwrap());
+        assert!(missing(GLOBAL_MANAGEMENT).is_empty());
+        assert_eq!(missing(&GLOBAL_MANAGEMENT.replace("write", "read")), ["acl = \"write\""]);
+        for denial in ["key \"a\"", "key_prefix \"a/\""] {
+            let rules = format!("{GLOBAL_MANAGEMENT}\n{denial} {{ policy = \"deny\" }}");
+            assert_eq!(missing(&rules), ["read access to every key"]);
+        }
+        assert_eq!(missing("acl = \"write\" key_prefix \"app/\" { policy = \"read\" }").len(), 6);
+    }
+}

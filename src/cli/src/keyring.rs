@@ -1,0 +1,158 @@
+//! `keyring`: manages gossip keys. Texts, layout and exit codes are Consul's.
+
+mod rotate;
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+
+use super::args::printable::printable;
+use super::args::Command;
+use super::args::Input;
+use super::args::flag;
+use super::args::help;
+use super::args::print_out;
+use super::client::{self, ApiError, escape, text};
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "keyring",
+    operands: "",
+    about: "Manage gossip keys",
+    more: "Each datacenter has gossip keys of its own: without -datacenter, changes are for that of the agent alone.\n\
+           To change the key without an outage: -rotate. It makes a new key, keeps it in a file, has all members install and use it, and\n\
+           remove the old one. -datacenter may be repeated: each datacenter gets its own key. It ends with 1 where a member did not do it,\n\
+           did not answer, is down or has left, and says which; the same command with the same file goes on from there. By hand: -install the new\n\
+           key, then -use it, then -remove the old one.",
+    flags: &[
+        flag("install", "key", "Install a key on all members, for decryption."),
+        flag(
+            "list",
+            "",
+            "List all keys, with the number of members that have each. Without a token: also those of datacenters that export them.",
+        ),
+        flag("list-primary", "", "List the keys used for encryption."),
+        flag("local-only", "", "List the keys of this datacenter only."),
+        flag("relay-factor", "number", "Number of members that relay to one that does not answer; 0 to 5."),
+        flag("remove", "key", "Remove a key from all members; not the one in use."),
+        flag(
+            "rotate",
+            "file",
+            "Replace the gossip key of a datacenter. The file keeps the new key, and is created if it is missing.",
+        ),
+        flag("use", "key", "Use an installed key for encryption on all members."),
+    ],
+    http: true,
+    run,
+};
+
+const PATH: &str = "/v1/operator/keyring";
+
+fn fail(words: &str) -> ExitCode {
+    eprintln!("{words}");
+    ExitCode::FAILURE
+}
+
+/// Formats a list of keys; the second text has errors.
+fn shown(pools: &Value, key: &str) -> (String, String) {
+    let (mut out, mut missing) = (String::new(), String::new());
+    for pool in pools.as_array().into_iter().flatten() {
+        let name = if pool["WAN"] == true { "WAN".to_owned() } else { format!("{} (LAN)", text(pool, "Datacenter")) };
+        let error = text(pool, "Error");
+        if !error.is_empty() {
+            missing.push_str(&format!("{name} error: {error}\n"));
+            for (node, why) in pool["Messages"].as_object().into_iter().flatten() {
+                missing.push_str(&format!("  {node}: {}\n", why.as_str().unwrap_or_default()));
+            }
+        }
+        let keys: Vec<_> = pool[key].as_object().into_iter().flatten().collect();
+        if keys.is_empty() && !error.is_empty() {
+            continue;
+        }
+        out.push_str(&format!("\n{name}:\n"));
+        for (key, count) in keys {
+            out.push_str(&format!("  {key} [{count}/{}]\n", text(pool, "NumNodes")));
+        }
+    }
+    (printable(&out).into_owned(), printable(&missing).into_owned())
+}
+
+/// The operation selected by the flags, and its key. `Err`: there are several (`true`) or none.
+fn action(input: &Input) -> Result<(&'static str, String), bool> {
+    let key = |flag: &'static str| input.value(flag).filter(|v| !v.is_empty()).map(|v| (flag, v.to_owned()));
+    let list = |flag: &'static str| input.on(flag).then(|| (flag, String::new()));
+    let all = [key("install"), list("list"), list("list-primary"), key("remove"), key("rotate"), key("use")];
+    let mut given = all.into_iter().flatten();
+    match (given.next(), given.next()) {
+        (Some(only), None) => Ok(only),
+        (None, _) => Err(false),
+        _ => Err(true),
+    }
+}
+
+fn run(input: &Input) -> ExitCode {
+    let (action, key) = match action(input) {
+        Ok(action) => action,
+        Err(true) => return fail("Only a single action is allowed"),
+        Err(false) => {
+            eprint!("{}", help(&COMMAND));
+            return ExitCode::FAILURE;
+        }
+    };
+    let factor = input.value("relay-factor").unwrap_or("0");
+    match factor.parse::<i64>() {
+        Ok(0..=5) => {}
+        Ok(_) => return fail("Error parsing relay factor: Relay factor must be in range: [0, 5]"),
+        Err(_) => return fail(&format!("invalid value {factor:?} for flag -relay-factor: parse error")),
+    }
+    let lists = action.starts_with("list");
+    if input.on("local-only") && !lists {
+        return fail("Error validating local-only: local-only can only be set for list requests");
+    }
+    if action == "rotate" {
+        print_out("==> Rotating gossip encryption keys...\n");
+        return client::run(input, "error", |api| rotate::run(api, &key, input.values("datacenter")));
+    }
+    let (words, method) = match action {
+        "install" => ("Installing new gossip encryption key...", "POST"),
+        "use" => ("Changing primary gossip encryption key...", "PUT"),
+        "remove" => ("Removing gossip encryption key...", "DELETE"),
+        "list-primary" => ("Gathering installed primary encryption keys...", "GET"),
+        _ => ("Gathering installed encryption keys...", "GET"),
+    };
+    print_out(&format!("==> {words}\n"));
+    let local = if input.on("local-only") { "&local-only=true" } else { "" };
+    let path = format!("{PATH}?relay-factor={}{local}", escape(factor, false));
+    client::run(input, "error", |api| {
+        let body = if lists { String::new() } else { json!({ "Key": key }).to_string() };
+        let answer = api.request(method, &path, body)?.ok()?;
+        if !lists {
+            return Ok(ExitCode::SUCCESS);
+        }
+        let pools: Value = serde_json::from_slice(&answer).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+        let (out, missing) = shown(&pools, if action == "list" { "Keys" } else { "PrimaryKeys" });
+        print_out(&out);
+        Ok(if missing.is_empty() { ExitCode::SUCCESS } else { fail(&format!("\n{}", missing.trim_end())) })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_as_consul_prints_them() {
+        let pools = json!([
+            {"WAN": false, "Datacenter": "dc1", "Keys": {"a=": 2, "b=": 3}, "PrimaryKeys": {"b=": 3}, "NumNodes": 3,
+             "Messages": {"n3": "late\u{7}"}, "Error": "2/3 nodes reported success"},
+            {"WAN": false, "Datacenter": "dc2", "Keys": {}, "PrimaryKeys": {}, "NumNodes": 0, "Error": "No path to datacenter"},
+        ]);
+        let (out, missing) = shown(&pools, "Keys");
+        assert_eq!(out, "\ndc1 (LAN):\n  a= [2/3]\n  b= [3/3]\n");
+        assert_eq!(
+            missing,
+            "dc1 (LAN) error: 2/3 nodes reported success\n  n3: late\\x07\ndc2 (LAN) error: No path to datacenter\n"
+        );
+        assert_eq!(shown(&pools, "PrimaryKeys").0, "\ndc1 (LAN):\n  b= [3/3]\n");
+    }
+}

@@ -1,0 +1,207 @@
+//! `keyring -rotate`: replaces the gossip key of a datacenter. The next step is derived from its members' keys, so the command can be
+//! repeated after any interruption.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::ExitCode;
+
+use causeway_util::files;
+use serde_json::{Value, json};
+
+use super::PATH;
+use crate::args::print_out;
+use crate::client::Api;
+use crate::client::ApiError;
+use crate::client::escape;
+use crate::client::text;
+use crate::keygen;
+
+/// Maximum steps for a datacenter: three, and one for each remaining key of earlier changes.
+const STEPS: usize = 40;
+/// Number of members that relay a request to one that does not respond.
+const HELPERS: u32 = 3;
+
+/// Next step in a datacenter.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    /// Some members lack the new key.
+    Install,
+    /// All have it, but some do not encrypt with it.
+    Use,
+    /// All encrypt with it, and this old key remains.
+    Remove(String),
+    /// Complete.
+    Done,
+}
+
+/// Derives the next step from a datacenter's list of keys.
+fn next(pool: &Value, new: &str) -> Step {
+    let nodes = pool["NumNodes"].as_u64().unwrap_or_default();
+    let all = |which: &str| nodes > 0 && pool[which][new].as_u64() == Some(nodes);
+    let old = pool["Keys"].as_object().into_iter().flatten().map(|(key, _)| key).find(|key| *key != new);
+    match (all("Keys"), all("PrimaryKeys"), old) {
+        (false, ..) => Step::Install,
+        (_, false, _) => Step::Use,
+        (_, _, Some(old)) => Step::Remove(old.clone()),
+        _ => Step::Done,
+    }
+}
+
+/// The new keys by datacenter. Missing ones are created and stored in the file before any member gets them.
+fn keys(path: &Path, sites: &[String]) -> Result<BTreeMap<String, String>, String> {
+    let shown = path.display();
+    let mut keys: BTreeMap<String, String> = match std::fs::read(path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| format!("{shown} is no file of new keys: {e}"))?,
+        Err(e) if e.kind() == ErrorKind::NotFound => BTreeMap::new(),
+        Err(e) => return Err(format!("{shown}: {e}")),
+    };
+    let missing: Vec<&String> = sites.iter().filter(|site| !keys.contains_key(*site)).collect();
+    if missing.is_empty() {
+        return Ok(keys);
+    }
+    for site in missing {
+        keys.insert(site.clone(), keygen::key()?);
+    }
+    files::replace(path, format!("{:#}\n", json!(keys)), files::PRIVATE)
+        .map_err(|e| format!("{shown} cannot be written, so nothing was changed: {e}"))?;
+    Ok(keys)
+}
+
+fn path(site: &str) -> String {
+    format!("{PATH}?dc={}&relay-factor={HELPERS}", escape(site, false))
+}
+
+/// The agent's error text alone.
+fn why(error: ApiError) -> String {
+    match error {
+        ApiError::Refused { body, .. } => body.trim().to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// Members that have the old key only: those that are down and, as the list of keys has them, those that left and may come back. Servers of
+/// release 0.1.0 leave them out of the list.
+fn away(pool: &Value, critical: &Value) -> BTreeSet<String> {
+    let down = critical.as_array().into_iter().flatten().filter(|check| check["CheckID"] == "serfHealth");
+    let listed = pool["Away"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
+    down.map(|check| text(check, "Node")).chain(listed).collect()
+}
+
+/// Switches a datacenter to its new key, and returns the number of its members.
+fn rotate(api: &Api, site: &str, new: &str) -> Result<u64, String> {
+    for _ in 0..STEPS {
+        let pools = api.get(&path(site)).map_err(why)?;
+        let pool = &pools[0];
+        let error = text(pool, "Error");
+        if !error.is_empty() {
+            let silent = pool["Messages"].as_object().into_iter().flatten();
+            let silent: String =
+                silent.map(|(node, why)| format!("\n  {node}: {}", why.as_str().unwrap_or_default())).collect();
+            return Err(format!("{error}{silent}"));
+        }
+        let (method, key) = match next(pool, new) {
+            Step::Install => ("POST", new.to_owned()),
+            Step::Use => ("PUT", new.to_owned()),
+            Step::Remove(old) => ("DELETE", old),
+            Step::Done => return Ok(pool["NumNodes"].as_u64().unwrap_or_default()),
+        };
+        if method != "POST" {
+            let critical = format!("/v1/health/state/critical?dc={}", escape(site, false));
+            let away = away(pool, &api.get(&critical).map_err(why)?);
+            if !away.is_empty() {
+                return Err(format!(
+                    "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {site}",
+                    away.into_iter().collect::<Vec<_>>().join(", ")
+                ));
+            }
+        }
+        let answer = api.request(method, &path(site), json!({ "Key": key }).to_string());
+        answer.and_then(crate::client::Answer::ok).map_err(why)?;
+    }
+    Err("its keys change at the same time by another hand".to_owned())
+}
+
+/// Rotates the keys of the `named` datacenters, or of the agent's own. A failure does not affect the others.
+pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, ApiError> {
+    let sites = if named.is_empty() { own(api)? } else { named.to_vec() };
+    let keys = keys(Path::new(file), &sites).map_err(ApiError::Settings)?;
+    let mut code = ExitCode::SUCCESS;
+    for site in &sites {
+        let Some(new) = keys.get(site) else { continue };
+        match rotate(api, site, new) {
+            Ok(members) => print_out(&format!("{site}: all {members} members use the new key, and have no other\n")),
+            Err(why) => {
+                eprintln!("{site}: not done: {why}");
+                code = ExitCode::FAILURE;
+            }
+        }
+    }
+    if code != ExitCode::SUCCESS {
+        eprintln!("\nThe same command with the same file goes on where it stopped.");
+    }
+    Ok(code)
+}
+
+/// The agent's datacenter; prints which others keep their keys.
+fn own(api: &Api) -> Result<Vec<String>, ApiError> {
+    let own = text(&api.get(&format!("{PATH}?local-only=true"))?[0], "Datacenter");
+    let all = api.get("/v1/catalog/datacenters")?;
+    let others = all.as_array().into_iter().flatten().filter_map(Value::as_str).filter(|dc| *dc != own);
+    let others = others.collect::<Vec<_>>().join(", ");
+    if !others.is_empty() {
+        eprintln!("Only the key of {own} is changed. For others name them all, {own} too, with -datacenter: {others}");
+    }
+    Ok(vec![own])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn what_is_next_is_read_off_the_members() {
+        let pool = |keys: Value, primary: Value| json!({"Keys": keys, "PrimaryKeys": primary, "NumNodes": 3});
+        for (keys, primary, wanted) in [
+            (json!({"old": 3}), json!({"old": 3}), Step::Install),
+            (json!({"old": 3, "new": 2}), json!({"old": 3}), Step::Install),
+            (json!({"old": 3, "new": 3}), json!({"old": 3}), Step::Use),
+            (json!({"old": 3, "new": 3}), json!({"old": 1, "new": 2}), Step::Use),
+            (json!({"old": 1, "new": 3}), json!({"new": 3}), Step::Remove("old".to_owned())),
+            (json!({"new": 3}), json!({"new": 3}), Step::Done),
+            (json!({}), json!({}), Step::Install),
+        ] {
+            assert_eq!(next(&pool(keys.clone(), primary), "new"), wanted, "{keys}");
+        }
+    }
+
+    #[test]
+    fn members_that_left_keep_the_old_key_too() {
+        let pool = json!({"Away": ["left", "down"]});
+        let critical = json!([{"CheckID": "serfHealth", "Node": "down"}, {"CheckID": "web", "Node": "fine"}]);
+        assert_eq!(away(&pool, &critical), ["down", "left"].map(str::to_owned).into());
+        assert_eq!(away(&json!({}), &critical), ["down".to_owned()].into(), "as release 0.1.0 answers");
+    }
+
+    #[test]
+    fn new_keys_are_kept_before_they_are_used() {
+        let dir = std::env::temp_dir().join(format!("causeway-new-keys-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let file = dir.join("keys.json");
+        let sites = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let first = keys(&file, &sites(&["dc1", "dc2"])).unwrap();
+        assert_ne!(first["dc1"], first["dc2"], "each site has its own");
+        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(keys(&file, &sites(&["dc1"])).unwrap(), first, "the same ones again");
+        let more = keys(&file, &sites(&["dc1", "dc3"])).unwrap();
+        assert!(more.len() == 3 && more["dc1"] == first["dc1"]);
+        std::fs::write(&file, "[1]").unwrap();
+        assert!(keys(&file, &[]).unwrap_err().contains("no file of new keys"));
+        // A path that cannot be created.
+        let nowhere = std::path::Path::new("/proc/no/such/place");
+        assert!(keys(nowhere, &sites(&["dc1"])).unwrap_err().contains("nothing was changed"));
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}

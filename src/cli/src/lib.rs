@@ -1,0 +1,288 @@
+//! The command line: one file or folder for each subcommand. Most commands are clients of an agent's HTTP API.
+#![allow(clippy::disallowed_methods, reason = "commands read files and clocks")]
+#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
+
+mod acl;
+mod agent;
+mod catalog;
+mod changes;
+mod args;
+mod client;
+mod config;
+mod debug;
+mod dev;
+mod event;
+mod exec;
+mod federation;
+mod import;
+mod info;
+mod keygen;
+mod keyring;
+mod kv;
+mod lock;
+mod man;
+mod members;
+mod membership;
+mod monitor;
+mod operator;
+mod peering;
+mod reach;
+mod reference;
+mod rtt;
+mod services;
+mod snapshot;
+mod tls;
+mod troubleshoot;
+mod unsupported;
+mod validate;
+mod version;
+mod watch;
+
+use std::process::ExitCode;
+
+use self::acl::{login, primary, templates, translate};
+use self::args::Command;
+use self::args::Input;
+use self::args::Rest;
+use self::args::UsageError;
+use self::args::completion;
+use self::args::print_out;
+use self::federation::{create, exports, join, rotate};
+use causeway_config::options::nearest;
+
+/// All commands, in the order of the help.
+pub static COMMANDS: &[&Command] = &[
+    &login::METHOD_CREATE,
+    &login::METHOD_DELETE,
+    &login::METHOD_LIST,
+    &login::METHOD_READ,
+    &login::METHOD_UPDATE,
+    &login::RULE_CREATE,
+    &login::RULE_DELETE,
+    &login::RULE_LIST,
+    &login::RULE_READ,
+    &login::RULE_UPDATE,
+    &acl::BOOTSTRAP,
+    &acl::POLICY_CREATE,
+    &acl::POLICY_DELETE,
+    &acl::POLICY_LIST,
+    &acl::POLICY_READ,
+    &acl::POLICY_UPDATE,
+    &primary::MOVE,
+    &acl::ROLE_CREATE,
+    &acl::ROLE_DELETE,
+    &acl::ROLE_LIST,
+    &acl::ROLE_READ,
+    &acl::ROLE_UPDATE,
+    &acl::SET_AGENT_TOKEN,
+    &acl::TOKEN_CLONE,
+    &acl::TOKEN_CREATE,
+    &acl::TOKEN_DELETE,
+    &acl::TOKEN_LIST,
+    &acl::TOKEN_READ,
+    &acl::TOKEN_UPDATE,
+    &templates::LIST,
+    &templates::PREVIEW,
+    &templates::READ,
+    &translate::COMMAND,
+    &agent::COMMAND,
+    &catalog::DATACENTERS,
+    &catalog::NODES,
+    &catalog::SERVICES,
+    &changes::COMMAND,
+    &config::DELETE,
+    &config::LIST,
+    &config::READ,
+    &config::WRITE,
+    &unsupported::CONNECT,
+    &debug::COMMAND,
+    &dev::COMMAND,
+    &event::COMMAND,
+    &exec::COMMAND,
+    &create::CREATE,
+    &federation::DOCTOR,
+    &exports::EXPORTS,
+    &federation::GATEWAY,
+    &join::JOIN,
+    &federation::LIST,
+    &federation::REMOVE,
+    &rotate::ROTATE,
+    &federation::STATUS,
+    &federation::TOKEN,
+    &federation::WHY,
+    &membership::FORCE_LEAVE,
+    &import::COMMAND,
+    &info::COMMAND,
+    &unsupported::INTENTION,
+    &membership::JOIN,
+    &keygen::COMMAND,
+    &keyring::COMMAND,
+    &kv::DELETE,
+    &kv::EXPORT,
+    &kv::GET,
+    &kv::IMPORT,
+    &kv::PUT,
+    &exports::REPLICATION,
+    &membership::LEAVE,
+    &lock::COMMAND,
+    &login::LOGIN,
+    &login::LOGOUT,
+    &services::MAINT,
+    &members::COMMAND,
+    &monitor::COMMAND,
+    &operator::AUTOPILOT_GET,
+    &operator::AUTOPILOT_SET,
+    &operator::AUTOPILOT_STATE,
+    &operator::FEATURE_LEVEL,
+    &operator::JOBS,
+    &operator::LIST_PEERS,
+    &operator::REMOVE_PEER,
+    &operator::TRANSFER_LEADER,
+    &operator::USAGE,
+    &unsupported::PEERING_DELETE,
+    &unsupported::PEERING_ESTABLISH,
+    &unsupported::PEERING_TOKEN,
+    &peering::LIST,
+    &peering::READ,
+    &reach::DISABLE,
+    &reach::ENABLE,
+    &reach::LIST,
+    &reference::CONFIG,
+    &reference::COMMANDS_PAGE,
+    &reference::DNS,
+    &reference::HTTP,
+    &man::COMMAND,
+    &membership::RELOAD,
+    &rtt::COMMAND,
+    &unsupported::RESOURCE,
+    &services::DEREGISTER,
+    &unsupported::EXPORT,
+    &peering::EXPORTED,
+    &peering::IMPORTED,
+    &services::REGISTER,
+    &snapshot::DECODE,
+    &snapshot::INSPECT,
+    &snapshot::RESTORE,
+    &snapshot::SAVE,
+    &tls::CA_CREATE,
+    &tls::CERT_CREATE,
+    &tls::CERT_REVOKE,
+    &troubleshoot::PORTS,
+    &unsupported::PROXY,
+    &unsupported::UPSTREAMS,
+    &validate::COMMAND,
+    &version::COMMAND,
+    &watch::COMMAND,
+];
+
+/// Finds and runs the command. Exit codes are Consul's: 0 success, 1 failure or invalid usage, 2 a negative result (where a command
+/// documents it), 127 unknown command.
+pub fn main(args: &[String]) -> ExitCode {
+    if let Some(code) = completion::answer(COMMANDS) {
+        return code;
+    }
+    let first = args.first().map(String::as_str).unwrap_or_default();
+    match first {
+        "-autocomplete-install" | "--autocomplete-install" if args.len() == 1 => return completion::install(true),
+        "-autocomplete-uninstall" | "--autocomplete-uninstall" if args.len() == 1 => return completion::install(false),
+        "" | "help" | "-h" | "-help" | "--help" => {
+            print_out(&args::overview(COMMANDS));
+            return if first.is_empty() { ExitCode::from(127) } else { ExitCode::SUCCESS };
+        }
+        "-v" | "-version" | "--version" => return (version::COMMAND.run)(&Input::default()),
+        _ => {}
+    }
+    let named = |words: usize| args.get(..words).map(|words| words.join(" "));
+    let found = (1..=3_usize).rev().find_map(|words| {
+        let name = named(words)?;
+        COMMANDS.iter().find(|c| c.name == name).map(|c| (*c, words))
+    });
+    let Some((command, words)) = found else {
+        let is_family = |name: &String| COMMANDS.iter().any(|c| c.name.starts_with(&format!("{name} ")));
+        if let Some(family) = (1..=2).rev().filter_map(named).find(is_family) {
+            let text = args::family(COMMANDS, &family);
+            if args.iter().any(|a| matches!(a.as_str(), "-h" | "-help" | "--help" | "--h")) {
+                print_out(&text);
+                return ExitCode::SUCCESS;
+            }
+            // An error, as in Consul: the command is incomplete.
+            eprint!("{text}");
+            return ExitCode::FAILURE;
+        }
+        let hint = nearest(first, COMMANDS.iter().map(|c| c.name))
+            .map(|c| format!("Unknown command {first:?}; did you mean {c:?}?\n\n"))
+            .unwrap_or_default();
+        eprint!("{hint}{}", args::overview(COMMANDS));
+        return ExitCode::from(127);
+    };
+    match args::parse(&|name| command.find_flag(name), Rest::of(command.name), &args[words..]) {
+        Ok(mut input) => {
+            if let Err(refused) = command.check_durations(&input) {
+                eprintln!("{refused}");
+                return ExitCode::FAILURE;
+            }
+            if let Err(refused) = command.check_unused_flags(&input, || own_datacenter(&input)) {
+                eprintln!("{refused}");
+                return ExitCode::FAILURE;
+            }
+            input.commands = COMMANDS;
+            (command.run)(&input)
+        }
+        Err(UsageError::Help) => {
+            print_out(&args::help(command));
+            ExitCode::SUCCESS
+        }
+        Err(UsageError::Unknown(name)) => {
+            let near = nearest(&name, command.flag_names().into_iter());
+            let hint = near.map(|n| format!(" (did you mean -{n}?)")).unwrap_or_default();
+            eprintln!(
+                "flag provided but not defined: -{}{hint}\n`causeway {} -help` lists the flags.",
+                args::beginning(&name),
+                command.name
+            );
+            ExitCode::FAILURE
+        }
+        Err(UsageError::NoBoolean { name, value }) => {
+            eprintln!("invalid boolean value {value:?} for -{name}: parse error");
+            ExitCode::FAILURE
+        }
+        Err(UsageError::NoValue(name)) => {
+            eprintln!("flag needs an argument: -{name}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the token may not read it.
+fn own_datacenter(input: &Input) -> Option<String> {
+    let agent = client::Api::new(input).ok()?.get("/v1/agent/self").ok()?;
+    Some(client::text(&agent["Config"], "Datacenter"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_refused_where_they_are_none() {
+        for (name, flag, value, taken) in [
+            ("acl token create", "expires-ttl", "1h", true),
+            ("acl token create", "expires-ttl", "", false),
+            ("acl token create", "expires-ttl", "3600", false),
+            ("acl auth-method create", "max-token-ttl", "", false),
+            ("federation token", "expires", "", false),
+        ] {
+            let command = COMMANDS.iter().find(|command| command.name == name).unwrap();
+            let checked = command.check_durations(&args::Input::of(&[(flag, value)], &[]));
+            let refused = format!("invalid value {value:?} for flag -{flag}: parse error");
+            assert_eq!(checked, if taken { Ok(()) } else { Err(refused) }, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_help() {
+        for command in COMMANDS {
+            assert!(args::help(command).contains(command.about), "{}", command.name);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! `join`, `leave`, `force-leave`, `reload`: change the agent's membership or configuration.
+
+use std::process::ExitCode;
+
+use super::args::Command;
+use super::args::Input;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, escape};
+
+/// `join`.
+pub static JOIN: Command = Command {
+    name: "join",
+    operands: "ADDRESS ...",
+    about: "Join members of a datacenter",
+    more: "",
+    flags: &[flag("wan", "", "Rejected: datacenters are linked by gateways (`gateway.peers`).")],
+    http: true,
+    run: join,
+};
+/// `leave`.
+pub static LEAVE: Command = Command {
+    name: "leave",
+    operands: "",
+    about: "Leave the datacenter and stop the agent",
+    more: "",
+    flags: &[],
+    http: true,
+    run: leave,
+};
+/// `force-leave`.
+pub static FORCE_LEAVE: Command = Command {
+    name: "force-leave",
+    operands: "NODE",
+    about: "Mark a failed member as left",
+    more: "",
+    flags: &[
+        flag("prune", "", "Remove the member from the list."),
+        flag("wan", "", "Mark a gateway or server of another datacenter."),
+    ],
+    http: true,
+    run: force_leave,
+};
+/// `reload`.
+pub static RELOAD: Command = Command {
+    name: "reload",
+    operands: "",
+    about: "Reload the configuration of the agent",
+    more: "",
+    flags: &[],
+    http: true,
+    run: reload,
+};
+
+fn join(input: &Input) -> ExitCode {
+    if input.operands.is_empty() {
+        eprintln!("At least one address to join must be specified.");
+        return ExitCode::FAILURE;
+    }
+    client::run(input, "Error connecting to Consul agent", |api| {
+        let mut joined = 0;
+        for address in &input.operands {
+            let wan = if input.on("wan") { "?wan=1" } else { "" };
+            match api.put(&format!("/v1/agent/join/{}{wan}", escape(address, false)), "") {
+                Ok(_) => joined += 1,
+                Err(e) => eprintln!("Error joining address '{address}': {e}"),
+            }
+        }
+        if joined == 0 {
+            eprintln!("Failed to join any nodes.");
+            return Ok(ExitCode::FAILURE);
+        }
+        print_out(&format!("Successfully joined cluster by contacting {joined} nodes.\n"));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn leave(input: &Input) -> ExitCode {
+    // Rejects unknown operands before it stops an agent.
+    if let Some(stray) = input.operands.first() {
+        eprintln!("Error found unexpected args: [{stray}]");
+        return ExitCode::FAILURE;
+    }
+    client::run(input, "Error leaving", |api| {
+        api.put("/v1/agent/leave", "")?;
+        print_out("Graceful leave complete\n");
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn force_leave(input: &Input) -> ExitCode {
+    let [node] = input.operands.as_slice() else {
+        eprintln!("A single node name must be specified to force leave.");
+        return ExitCode::FAILURE;
+    };
+    client::run(input, "Error force leaving", |api| {
+        let given = |name: &&str| input.on(name);
+        let query = ["prune", "wan"].into_iter().filter(given).map(|name| format!("{name}=1")).collect::<Vec<_>>();
+        api.put(&format!("/v1/agent/force-leave/{}?{}", escape(node, false), query.join("&")), "")?;
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn reload(input: &Input) -> ExitCode {
+    client::run(input, "Error reloading", |api| {
+        api.put("/v1/agent/reload", "")?;
+        print_out("Configuration reload triggered\n");
+        Ok(ExitCode::SUCCESS)
+    })
+}

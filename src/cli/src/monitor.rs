@@ -1,0 +1,40 @@
+//! `monitor`: streams the log of an agent.
+
+use std::process::ExitCode;
+
+use super::args::printable::printable;
+use super::args::Command;
+use super::args::Input;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, escape};
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "monitor",
+    operands: "",
+    about: "Stream the log of an agent",
+    more: "The level is independent of the agent's log_level. Stop with Ctrl-C.",
+    flags: &[
+        flag("log-level", "level", "Level: trace, debug, info, warn or err. Default: info."),
+        flag("log-json", "", "Print lines as JSON."),
+    ],
+    http: true,
+    run,
+};
+
+fn run(input: &Input) -> ExitCode {
+    let level = input.value("log-level").filter(|v| !v.is_empty()).unwrap_or("info");
+    let json = input.on("log-json");
+    let format = if json { "&logjson" } else { "" };
+    let path = format!("/v1/agent/monitor?loglevel={}{format}", escape(level, false));
+    client::run(input, "Error starting monitor", |api| {
+        api.follow(&path, &mut |lines| {
+            let lines = String::from_utf8_lossy(lines);
+            // Names in the log may come from other datacenters. JSON escapes control characters itself.
+            if json { print_out(&lines) } else { print_out(&printable(&lines)) }
+        })?;
+        eprintln!("Remote side ended the monitor! This usually means that the remote side has exited or crashed.");
+        Ok(ExitCode::FAILURE)
+    })
+}

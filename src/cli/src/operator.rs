@@ -1,0 +1,407 @@
+//! `operator raft`, `operator autopilot`, `operator feature-level`, `operator jobs`. Texts and exit codes are Consul's.
+
+use std::process::ExitCode;
+
+use causeway_util::{boolean, duration};
+use serde_json::Value;
+
+use super::args::printable::cell;
+use super::args::Command;
+use super::args::FORMAT;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, ApiError, escape, text};
+
+/// `operator raft list-peers`.
+pub static LIST_PEERS: Command = Command {
+    name: "operator raft list-peers",
+    operands: "",
+    about: "List the Raft peers",
+    more: "",
+    flags: &[],
+    http: true,
+    run: list_peers,
+};
+/// `operator raft remove-peer`.
+pub static REMOVE_PEER: Command = Command {
+    name: "operator raft remove-peer",
+    operands: "",
+    about: "Remove a server from the Raft configuration",
+    more: "For a server that is gone for good. A live server is added again after a minute: let it leave, or use force-leave. Rejected if\n\
+           the live servers would not be a quorum of those that remain.",
+    flags: &[flag("address", "string", "RPC address of the server."), flag("id", "string", "Node ID of the server.")],
+    http: true,
+    run: remove_peer,
+};
+/// `operator raft transfer-leader`.
+pub static TRANSFER_LEADER: Command = Command {
+    name: "operator raft transfer-leader",
+    operands: "",
+    about: "Transfer leadership to another server",
+    more: "",
+    flags: &[flag("id", "string", "Node ID of the new leader. Default: the most up-to-date server.")],
+    http: true,
+    run: transfer_leader,
+};
+/// `operator autopilot get-config`.
+pub static AUTOPILOT_GET: Command = Command {
+    name: "operator autopilot get-config",
+    operands: "",
+    about: "Show the autopilot configuration",
+    more: "",
+    flags: &[],
+    http: true,
+    run: get_config,
+};
+/// `operator autopilot set-config`.
+pub static AUTOPILOT_SET: Command = Command {
+    name: "operator autopilot set-config",
+    operands: "",
+    about: "Change the autopilot configuration",
+    more: "Settings without a flag stay as they are.",
+    flags: &[
+        flag("cleanup-dead-servers", "true|false", "Remove failed servers once others have replaced them."),
+        flag("disable-upgrade-migration", "true|false", "Stored, without effect."),
+        flag("last-contact-threshold", "200ms", "Maximum time since a healthy server heard from the leader."),
+        flag("max-trailing-logs", "number", "Maximum number of log entries that a healthy server may lag behind."),
+        flag("min-quorum", "number", "Minimum number of voters; failed servers are not removed below it."),
+        flag("redundancy-zone-tag", "string", "Stored, without effect."),
+        flag("server-stabilization-time", "10s", "Time for which a new server must be healthy before it votes."),
+        flag("upgrade-version-tag", "string", "Stored, without effect."),
+    ],
+    http: true,
+    run: set_config,
+};
+/// `operator autopilot state`.
+pub static AUTOPILOT_STATE: Command = Command {
+    name: "operator autopilot state",
+    operands: "",
+    about: "Show the health of servers",
+    more: "",
+    flags: &[FORMAT],
+    http: true,
+    run: state,
+};
+
+/// `operator feature-level`.
+pub static FEATURE_LEVEL: Command = Command {
+    name: "operator feature-level",
+    operands: "",
+    about: "Show or raise the feature level of the datacenter",
+    more: "A feature that earlier releases lack raises the level when it is first used, once all servers support it. Until then, each server\n\
+           can go back to the release before.",
+    flags: &[
+        flag(
+            "raise",
+            "",
+            "Raise it to the highest level that all servers support. Servers of earlier releases cannot join afterwards.",
+        ),
+        FORMAT,
+    ],
+    http: true,
+    run: feature_level,
+};
+/// `operator jobs`.
+pub static JOBS: Command = Command {
+    name: "operator jobs",
+    operands: "",
+    about: "List background jobs of an agent",
+    more: "Jobs of the leader are idle on other agents. Queue: waiting items of the maximum.",
+    flags: &[FORMAT],
+    http: true,
+    run: jobs,
+};
+
+/// `operator usage instances`.
+pub static USAGE: Command = Command {
+    name: "operator usage instances",
+    operands: "",
+    about: "Show the number of services and instances",
+    more: "",
+    flags: &[
+        flag("all-datacenters", "", "Show all datacenters."),
+        flag("billable", "", "Show the instances that Consul Enterprise bills for."),
+        flag("connect", "", "Show the instances of the service mesh: none."),
+    ],
+    http: true,
+    run: usage,
+};
+
+fn usage(input: &Input) -> ExitCode {
+    client::run(input, "Error fetching usage information", |api| {
+        let all = if input.on("all-datacenters") { "?global" } else { "" };
+        let found = api.get(&format!("/v1/operator/usage{all}"))?;
+        if input.on("connect") {
+            print_out("No Connect enabled service instances: Causeway has no service mesh\n");
+            return Ok(ExitCode::SUCCESS);
+        }
+        let (title, key) = match input.on("billable") {
+            true => ("Billable Service Instances", "BillableServiceInstances"),
+            false => ("Service instances", "ServiceInstances"),
+        };
+        let mut rows = vec![["Datacenter", "Services", title].map(str::to_owned).to_vec()];
+        let mut total = [0, 0];
+        for (datacenter, usage) in found["Usage"].as_object().into_iter().flatten() {
+            let counts = ["Services", key].map(|name| usage[name].as_u64().unwrap_or(0));
+            rows.push(vec![datacenter.clone(), counts[0].to_string(), counts[1].to_string()]);
+            total = [total[0] + counts[0], total[1] + counts[1]];
+        }
+        if rows.len() > 2 {
+            rows.push(vec!["Total".to_owned(), total[0].to_string(), total[1].to_string()]);
+        }
+        print_out(&columns(&rows));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+const CONFIG: &str = "/v1/operator/autopilot/configuration";
+const LEVEL: &str = "/v1/operator/feature-level";
+
+fn jobs(input: &Input) -> ExitCode {
+    client::run(input, "Error listing jobs", |api| {
+        let found = api.get("/v1/operator/jobs")?;
+        if input.value("format") == Some("json") {
+            print_out(&format!("{found:#}\n"));
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut rows =
+            vec![["Job", "State", "Runs", "Failures", "Last run", "Queue", "Last error"].map(str::to_owned).to_vec()];
+        for job in found.as_array().map_or(&[] as &[Value], Vec::as_slice) {
+            let ago = |key: &str| job[key].as_u64().map(|ms| format!("{:.1}s ago", ms as f64 / 1000.0));
+            let queue = match (job["Queue"].as_u64(), job["Bound"].as_u64()) {
+                (Some(0) | None, Some(0) | None) => "-".to_owned(),
+                (queue, Some(0) | None) => queue.unwrap_or(0).to_string(),
+                (queue, Some(bound)) => format!("{}/{bound}", queue.unwrap_or(0)),
+            };
+            let error = ago("LastErrorMs").map(|ago| format!("{ago}: {}", text(job, "LastError")));
+            rows.push(vec![
+                text(job, "Name"),
+                text(job, "State"),
+                text(job, "Runs"),
+                text(job, "Failures"),
+                ago("LastRunMs").unwrap_or_else(|| "never".to_owned()),
+                queue,
+                error.unwrap_or_else(|| "-".to_owned()),
+            ]);
+        }
+        print_out(&columns(&rows));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn feature_level(input: &Input) -> ExitCode {
+    client::run(input, "Error asking for the feature level", |api| {
+        if input.on("raise") {
+            api.put(LEVEL, "")?;
+        }
+        let found = api.get(LEVEL)?;
+        if input.value("format") == Some("json") {
+            print_out(&format!("{found:#}\n"));
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut rows = vec![["Node", "ID", "Address", "Knows"].map(str::to_owned).to_vec()];
+        for server in list(&found, "Servers") {
+            rows.push(["Name", "ID", "Address", "FeatureLevel"].map(|key| text(server, key)).to_vec());
+        }
+        print_out(&format!("Feature level: {}\n\n{}", text(&found, "FeatureLevel"), columns(&rows)));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn misuse(text: &str) -> ExitCode {
+    eprintln!("{text}");
+    ExitCode::FAILURE
+}
+
+fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
+    value[key].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn list_peers(input: &Input) -> ExitCode {
+    client::run(input, "Error getting peers", |api| {
+        let configuration = api.get("/v1/operator/raft/configuration")?;
+        let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
+        for server in list(&configuration, "Servers") {
+            let state = if server["Leader"] == true { "leader" } else { "follower" };
+            rows.push(vec![
+                text(server, "Node"),
+                text(server, "ID"),
+                text(server, "Address"),
+                state.to_owned(),
+                text(server, "Voter"),
+                text(server, "ProtocolVersion"),
+            ]);
+        }
+        print_out(&columns(&rows));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn remove_peer(input: &Input) -> ExitCode {
+    let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
+    let (what, value) = match (given("id"), given("address")) {
+        (None, None) => return misuse("Error removing peer: an address or id is required for the peer to remove"),
+        (Some(_), Some(_)) => return misuse("Error removing peer: cannot give both an address and id"),
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
+    };
+    client::run(input, "Error removing peer", |api| {
+        api.request("DELETE", &format!("/v1/operator/raft/peer?{what}={}", escape(value, false)), "")?.ok()?;
+        print_out(&format!("Removed peer with {what} {value:?}\n"));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn transfer_leader(input: &Input) -> ExitCode {
+    let id = input.value("id").map_or(String::new(), |id| format!("?id={}", escape(id, false)));
+    client::run(input, "Error transfering leadership", |api| {
+        api.request("POST", &format!("/v1/operator/raft/transfer-leader{id}"), "")?.ok()?;
+        print_out("Success\n");
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn get_config(input: &Input) -> ExitCode {
+    client::run(input, "Error querying Autopilot configuration", |api| {
+        let config = api.get(CONFIG)?;
+        let mut out = String::new();
+        for key in [
+            "CleanupDeadServers",
+            "LastContactThreshold",
+            "MaxTrailingLogs",
+            "MinQuorum",
+            "ServerStabilizationTime",
+            "RedundancyZoneTag",
+            "DisableUpgradeMigration",
+            "UpgradeVersionTag",
+        ] {
+            let value = text(&config, key);
+            let quoted = key == "RedundancyZoneTag" || key == "UpgradeVersionTag";
+            out.push_str(&if quoted { format!("{key} = {value:?}\n") } else { format!("{key} = {value}\n") });
+        }
+        print_out(&out);
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// Converts a flag to a field of the API.
+fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
+    let bad = |why: &str| format!("Failed to parse args: invalid value {value:?} for flag -{flag}: {why}");
+    let yes_no = || {
+        let wrong = || bad(&format!("strconv.ParseBool: parsing {value:?}: invalid syntax"));
+        boolean::parse(value).map(Value::Bool).ok_or_else(wrong)
+    };
+    let number = || value.parse::<u32>().map(Value::from).map_err(|_| bad("a number is wanted"));
+    let time = || duration::parse(value).map(|_| Value::from(value)).map_err(|e| bad(&e.to_string()));
+    Ok(match flag {
+        "cleanup-dead-servers" => ("CleanupDeadServers", yes_no()?),
+        "disable-upgrade-migration" => ("DisableUpgradeMigration", yes_no()?),
+        "last-contact-threshold" => ("LastContactThreshold", time()?),
+        "max-trailing-logs" => ("MaxTrailingLogs", number()?),
+        "min-quorum" => ("MinQuorum", number()?),
+        "redundancy-zone-tag" => ("RedundancyZoneTag", value.into()),
+        "server-stabilization-time" => ("ServerStabilizationTime", time()?),
+        _ => ("UpgradeVersionTag", value.into()),
+    })
+}
+
+fn set_config(input: &Input) -> ExitCode {
+    let wanted = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
+    let wanted: Vec<_> = match wanted.collect() {
+        Ok(wanted) => wanted,
+        Err(why) => return misuse(&why),
+    };
+    client::run(input, "Error setting Autopilot configuration", |api| {
+        let mut config = api.get(CONFIG)?;
+        let index = text(&config, "ModifyIndex");
+        for (key, value) in wanted {
+            config[key] = value;
+        }
+        let done = api.put(&format!("{CONFIG}?cas={index}"), config.to_string())?;
+        if done.trim_ascii() != b"true" {
+            return Ok(misuse("Configuration could not be atomically updated, please try again"));
+        }
+        print_out("Configuration updated!\n");
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn shown(state: &Value) -> String {
+    let mut out = String::new();
+    for (name, key) in [
+        ("Healthy:", "Healthy"),
+        ("Failure Tolerance:", "FailureTolerance"),
+        ("Optimistic Failure Tolerance:", "OptimisticFailureTolerance"),
+        ("Leader:", "Leader"),
+    ] {
+        out.push_str(&format!("{name:<30}{}\n", cell(&text(state, key))));
+    }
+    out.push_str("Voters:\n");
+    for id in list(state, "Voters") {
+        out.push_str(&format!("   {}\n", cell(id.as_str().unwrap_or_default())));
+    }
+    out.push_str("Servers:\n");
+    for (id, server) in state["Servers"].as_object().into_iter().flatten() {
+        out.push_str(&format!("   {}\n", cell(id)));
+        for (name, key) in [
+            ("Name:", "Name"),
+            ("Address:", "Address"),
+            ("Version:", "Version"),
+            ("Status:", "Status"),
+            ("Node Type:", "NodeType"),
+            ("Node Status:", "NodeStatus"),
+            ("Healthy:", "Healthy"),
+            ("Last Contact:", "LastContact"),
+            ("Last Term:", "LastTerm"),
+            ("Last Index:", "LastIndex"),
+        ] {
+            out.push_str(&format!("      {name:<17}{}\n", cell(&text(server, key))));
+        }
+    }
+    out
+}
+
+fn state(input: &Input) -> ExitCode {
+    let json = match input.value("format") {
+        None | Some("pretty") => false,
+        Some("json") => true,
+        Some(other) => return misuse(&format!("Invalid output format {other:?}: pretty or json")),
+    };
+    client::run(input, "Error querying Autopilot state", |api| {
+        let state = api.get("/v1/operator/autopilot/state")?;
+        let text = if json {
+            let text = serde_json::to_string_pretty(&state).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+            format!("{text}\n")
+        } else {
+            shown(&state)
+        };
+        print_out(&text);
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The servers may be those of another datacenter.
+    #[test]
+    fn names_of_servers_steer_no_terminal() {
+        let evil = "evil\u{1b}[2K\nServers:";
+        let text = shown(&json!({ "Leader": evil, "Voters": [evil], "Servers": { evil: { "Name": evil } } }));
+        assert_eq!(text.matches("evil\\x1b[2K\\x0aServers:\n").count(), 4, "{text:?}");
+        assert!(!text.contains('\u{1b}'), "{text:?}");
+    }
+
+    #[test]
+    fn flags_become_fields() {
+        assert_eq!(change("min-quorum", "3"), Ok(("MinQuorum", 3.into())));
+        assert_eq!(change("cleanup-dead-servers", "false"), Ok(("CleanupDeadServers", false.into())));
+        let refused = change("last-contact-threshold", "x").unwrap_err();
+        assert!(refused.ends_with("for flag -last-contact-threshold: time: invalid duration \"x\""), "{refused}");
+    }
+}

@@ -1,0 +1,107 @@
+//! `peering list | read`, `services exported-services | imported-services`: shows linked datacenters in the terms of Consul's cluster
+//! peering.
+
+use std::process::ExitCode;
+
+use serde_json::Value;
+
+use super::args::Command;
+use super::args::FORMAT;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client::{self, escape, text};
+
+/// `peering list`.
+pub static LIST: Command = Command {
+    name: "peering list",
+    operands: "",
+    about: "List linked datacenters as peers",
+    more: "Links are made by `causeway federation`.",
+    flags: &[FORMAT],
+    http: true,
+    run: list,
+};
+/// `peering read`.
+pub static READ: Command = Command {
+    name: "peering read",
+    operands: "",
+    about: "Show a linked datacenter as a peer",
+    more: "Links are made by `causeway federation`.",
+    flags: &[flag("name", "string", "Name of the datacenter."), FORMAT],
+    http: true,
+    run: read,
+};
+
+/// `services exported-services`.
+pub static EXPORTED: Command = Command {
+    name: "services exported-services",
+    operands: "",
+    about: "List services that config entries export to peers",
+    more: "There are none: linked datacenters read what `causeway federation exports` shows.",
+    flags: &[FORMAT],
+    http: true,
+    run: |input| services(input, "exported"),
+};
+/// `services imported-services`.
+pub static IMPORTED: Command = Command {
+    name: "services imported-services",
+    operands: "",
+    about: "List services that peers export to this datacenter by config entries",
+    more: "There are none: services of a linked datacenter are read with -datacenter.",
+    flags: &[FORMAT],
+    http: true,
+    run: |input| services(input, "imported"),
+};
+
+fn services(input: &Input, which: &str) -> ExitCode {
+    client::run(input, &format!("Error reading {which} services"), |api| {
+        let found = api.get(&format!("/v1/{which}-services"))?;
+        let names = found.as_array().into_iter().flatten().map(|service| format!("{}\n", text(service, "Service")));
+        let text = match (input.value("format"), names.collect::<String>()) {
+            (Some("json"), _) => format!("{found:#}\n"),
+            (_, names) if names.is_empty() => format!("No {which} services found\n"),
+            (_, names) => names,
+        };
+        print_out(&text);
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn print(input: &Input, found: &Value, peers: &[&Value]) -> ExitCode {
+    if input.value("format") == Some("json") {
+        print_out(&format!("{found:#}\n"));
+        return ExitCode::SUCCESS;
+    }
+    let mut rows = vec![["Name", "State", "Addresses"].map(str::to_owned).to_vec()];
+    for peer in peers {
+        let addresses = peer["PeerServerAddresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        rows.push(vec![text(peer, "Name"), text(peer, "State"), addresses.collect::<Vec<_>>().join(", ")]);
+    }
+    print_out(&columns(&rows));
+    ExitCode::SUCCESS
+}
+
+fn list(input: &Input) -> ExitCode {
+    client::run(input, "Error listing peerings", |api| {
+        let found = api.get("/v1/peerings")?;
+        let peers: Vec<&Value> = found.as_array().into_iter().flatten().collect();
+        if peers.is_empty() {
+            print_out("There are no peering connections.\n");
+            return Ok(ExitCode::SUCCESS);
+        }
+        Ok(print(input, &found, &peers))
+    })
+}
+
+fn read(input: &Input) -> ExitCode {
+    let Some(name) = input.value("name").filter(|name| !name.is_empty()) else {
+        eprintln!("Missing the required -name flag");
+        return ExitCode::FAILURE;
+    };
+    client::run(input, "Error reading peering", |api| {
+        let found = api.get(&format!("/v1/peering/{}", escape(name, false)))?;
+        Ok(print(input, &found, &[&found]))
+    })
+}

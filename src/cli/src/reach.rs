@@ -1,0 +1,164 @@
+//! `reach list`, `enable` and `disable`: shows the services and nodes of other datacenters that are reachable from this machine, and
+//! manages the firewall rule that redirects connections to the agent.
+
+use std::io::Write;
+use std::process::{ExitCode, Stdio};
+
+use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
+use serde_json::Value;
+
+use super::args::printable::cell;
+use super::args::Command;
+use super::args::FORMAT;
+use super::args::Flag;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client;
+use super::federation::links;
+
+/// `reach list`.
+pub static LIST: Command = Command {
+    name: "reach list",
+    operands: "",
+    about: "List services and nodes of other datacenters that programs on this machine connect to",
+    more: "A datacenter exports a service with the operation \"connect\" (`causeway reference config`, \"exports\"). A name is listed\nafter the first DNS query for it. Exit code 2 if the agent cannot listen on a port.",
+    flags: &[FORMAT],
+    http: true,
+    run: list,
+};
+
+const PRINT: Flag = flag("print", "", "Print the rule instead of applying it.");
+/// `reach enable`.
+pub static ENABLE: Command = Command {
+    name: "reach enable",
+    operands: "",
+    about: "Set the firewall rule that leads connections to services of other datacenters to the agent",
+    more: "Run it as root after each boot; needs nft. Without it, the agent listens at an address of its own for each service. With it, ports\nbelow 1024 work, and programs may listen at the same ports of all addresses (0.0.0.0). Agents notice it within seconds.",
+    flags: &[PRINT],
+    http: false,
+    run: enable,
+};
+/// `reach disable`.
+pub static DISABLE: Command = Command {
+    name: "reach disable",
+    operands: "",
+    about: "Remove the firewall rule of `reach enable`",
+    more: "",
+    flags: &[],
+    http: false,
+    run: disable,
+};
+
+const TABLE: &str = "causeway_reach";
+
+fn rule() -> String {
+    format!(
+        "table ip {TABLE} {{\n    chain output {{\n        type nat hook output priority -100; policy accept;\n        ip daddr {} meta l4proto tcp redirect to :{REDIRECT_PORT}\n    }}\n}}\n",
+        network()
+    )
+}
+
+fn enable(input: &Input) -> ExitCode {
+    if input.on("print") {
+        print_out(&rule());
+        return ExitCode::SUCCESS;
+    }
+    // Declared first, since deleting a missing table fails.
+    apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\n{}", rule()))
+}
+
+fn disable(_input: &Input) -> ExitCode {
+    apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\n"))
+}
+
+/// Applies rules atomically with nft.
+fn apply(rules: &str) -> ExitCode {
+    let fail = |why: String| {
+        eprintln!("Error setting the rule: {why}");
+        ExitCode::FAILURE
+    };
+    let child =
+        std::process::Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = match child {
+        Ok(child) => child,
+        Err(e) => return fail(format!("nft cannot be run: {e}; install nftables, or add the rule that -print shows")),
+    };
+    if let Some(mut stdin) = child.stdin.take() {
+        // If nft exits early, its own error tells the reason.
+        let _ = stdin.write_all(rules.as_bytes());
+    }
+    match child.wait_with_output() {
+        Ok(out) if out.status.success() => ExitCode::SUCCESS,
+        Ok(out) => fail(format!("nft: {} (this needs root)", String::from_utf8_lossy(&out.stderr).trim())),
+        Err(e) => fail(e.to_string()),
+    }
+}
+
+fn list(input: &Input) -> ExitCode {
+    client::run(input, "Error asking for the services", |api| {
+        let found = api.get("/v1/internal/reach")?;
+        let services = found.as_array().cloned().unwrap_or_default();
+        let failed = services.iter().any(|service| service["Failed"].as_array().is_some_and(|f| !f.is_empty()));
+        if input.value("format") == Some("json") {
+            print_out(&format!("{found:#}\n"));
+        } else {
+            print_out(&table(&services));
+        }
+        Ok(if failed { ExitCode::from(2) } else { ExitCode::SUCCESS })
+    })
+}
+
+fn table(services: &[Value]) -> String {
+    let head = ["Name", "Address", "Ports", "Open", "Total", "Refused", "Sent", "Received"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    let mut reasons = String::new();
+    for service in services {
+        let (name, kind) = match client::text(service, "Node") {
+            node if node.is_empty() => (client::text(service, "Service"), "service"),
+            node => (node, "node"),
+        };
+        let name = format!("{name}.{kind}.{}", client::text(service, "Datacenter"));
+        let of = |key: &str| service[key].as_array().cloned().unwrap_or_default();
+        let mut ports: Vec<String> = of("Ports").iter().map(Value::to_string).collect();
+        ports.extend(of("UDPPorts").iter().map(|port| format!("{port}/udp")));
+        let ports = if ports.is_empty() { "-".to_owned() } else { ports.join(",") };
+        let mut row = vec![name.clone(), client::text(service, "Address"), ports];
+        row.extend(["Open", "Total", "Refused"].map(|key| client::text(service, key)));
+        row.extend(["Sent", "Received"].map(|key| links::bytes(&service[key])));
+        rows.push(row);
+        let failed = service["Failed"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let last = service["LastError"].as_str().filter(|why| !why.is_empty());
+        for why in failed.chain(last) {
+            reasons.extend([&*cell(&format!("{name}: {why}")), "\n"]);
+        }
+    }
+    let table = columns(&rows);
+    if reasons.is_empty() { table } else { format!("{table}\n{reasons}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_reason_stands_below_the_table() {
+        let service = json!({
+            "Datacenter": "dc2", "Service": "db", "Node": "", "Address": "127.79.46.247", "Ports": [], "UDPPorts": [514], "Failed": ["cannot listen"],
+            "Open": 0, "Total": 3, "Refused": 1, "Sent": 12, "Received": 20_000, "LastError": "not exported\u{7}",
+        });
+        let mut node = service.clone();
+        (node["Service"], node["Node"]) = ("".into(), "db-1".into());
+        assert!(table(&[node]).contains("\ndb-1.node.dc2 "));
+        let text = table(&[service]);
+        let lines: Vec<&str> = text.lines().collect();
+        assert!(
+            lines[1].starts_with("db.service.dc2") && lines[1].contains("20k") && lines[1].contains(" 514/udp "),
+            "{text}"
+        );
+        assert_eq!(lines[3..], ["db.service.dc2: cannot listen", "db.service.dc2: not exported\\x07"]);
+    }
+}

@@ -1,0 +1,133 @@
+//! `reference config | commands | http | dns`: generates the reference pages.
+
+use std::process::ExitCode;
+
+use super::args::Command;
+use super::args::Flag;
+use super::args::HTTP_FLAGS;
+use super::args::Input;
+use super::args::print_out;
+use causeway_config::options::reference as options;
+
+/// `reference config`.
+pub static CONFIG: Command = Command {
+    name: "reference config",
+    operands: "",
+    about: "Print the reference of configuration keys",
+    more: "",
+    flags: &[],
+    http: false,
+    run: |_: &Input| {
+        print_out(&options::page());
+        ExitCode::SUCCESS
+    },
+};
+
+/// `reference commands`.
+pub static COMMANDS_PAGE: Command = Command {
+    name: "reference commands",
+    operands: "",
+    about: "Print the reference of commands",
+    more: "",
+    flags: &[],
+    http: false,
+    run: |input: &Input| {
+        print_out(&page(input.commands));
+        ExitCode::SUCCESS
+    },
+};
+
+/// `reference http`.
+pub static HTTP: Command = Command {
+    name: "reference http",
+    operands: "",
+    about: "Print the reference of the HTTP API",
+    more: "",
+    flags: &[],
+    http: false,
+    run: |_: &Input| {
+        print_out(&causeway_http::router::reference::page());
+        ExitCode::SUCCESS
+    },
+};
+
+/// `reference dns`.
+pub static DNS: Command = Command {
+    name: "reference dns",
+    operands: "",
+    about: "Print the reference of DNS",
+    more: "",
+    flags: &[],
+    http: false,
+    run: |_: &Input| {
+        print_out(&dns_page());
+        ExitCode::SUCCESS
+    },
+};
+
+/// Generates the page on DNS: names, response codes and options.
+fn dns_page() -> String {
+    let is_dns = |key: &str| {
+        key.starts_with("dns_config.")
+            || matches!(key, "domain" | "alt_domain" | "recursors" | "recursor" | "addresses.dns" | "ports.dns")
+    };
+    let rows = options::rows(|def| is_dns(def.key));
+    format!("{}\n## Keys\n\n{rows}", causeway_dns::reference())
+}
+
+/// Generates the page on all commands, in Markdown. Common options are listed once.
+fn page(commands: &[&Command]) -> String {
+    let mut page = String::from(
+        "# Commands\n\nMade from the command table by `causeway reference commands`; do not edit.\n\nOptions have one dash or two, and their value behind `=` or a space. Exit codes: 0 success, 1 failure, 2 as described, 127 unknown command.\n\n## HTTP options\n\nOptions of all commands that ask an agent, marked with * below.\n\n",
+    );
+    page.push_str(&table(HTTP_FLAGS));
+    for command in commands {
+        let http = if command.http { " *" } else { "" };
+        let operands = if command.operands.is_empty() { String::new() } else { format!(" {}", command.operands) };
+        page.push_str(&format!("\n## `causeway {}{operands}`{http}\n\n{}.\n", command.name, command.about));
+        if !command.more.is_empty() {
+            page.push_str(&format!("\n```text\n{}\n```\n", command.more));
+        }
+        if !command.flags.is_empty() {
+            page.push_str(&format!("\n{}", table(command.flags)));
+        }
+        if command.takes_options() {
+            page.push_str("\nEvery [configuration key](config.md) with a flag is an option, too.\n");
+        }
+    }
+    page
+}
+
+/// Formats options as a Markdown table.
+fn table(flags: &[Flag]) -> String {
+    let mut table = String::from("| option | description |\n|---|---|\n");
+    for flag in flags {
+        let value = if flag.value.is_empty() { String::new() } else { format!("={}", flag.value) };
+        let cell = |text: &str| text.replace('|', "\\|");
+        table.push_str(&format!("| `-{}{}` | {} |\n", flag.name, cell(&value), cell(flag.doc)));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pages_in_the_repository_are_current() {
+        let pages = [
+            ("commands", page(crate::COMMANDS)),
+            ("config", options::page()),
+            ("dns", dns_page()),
+            ("http", causeway_http::router::reference::page()),
+        ];
+        for (name, page) in pages {
+            let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));
+            let kept = std::fs::read_to_string(&path).unwrap_or_default();
+            assert!(
+                kept == page,
+                "docs/reference/{name}.md is old: causeway reference {name} > docs/reference/{name}.md"
+            );
+        }
+    }
+}

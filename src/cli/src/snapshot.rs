@@ -1,0 +1,258 @@
+//! `snapshot save | restore | inspect | decode`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use causeway_api::archive;
+use causeway_api::archive::Meta;
+use causeway_http::snapshot_document;
+use causeway_proto::command::SnapshotRecord;
+use causeway_proto::command::snapshot_record::Record;
+use causeway_util::files;
+use prost::Message;
+use serde_json::json;
+
+use super::args::Command;
+use super::args::Input;
+use super::args::columns;
+use super::args::flag;
+use super::args::print_out;
+use super::client;
+
+/// `snapshot save`.
+pub static SAVE: Command = Command {
+    name: "snapshot save",
+    operands: "FILE",
+    about: "Save a snapshot of the servers' state",
+    more: "The snapshot is verified before it replaces FILE.",
+    flags: &[],
+    http: true,
+    run: save,
+};
+/// `snapshot restore`.
+pub static RESTORE: Command = Command {
+    name: "snapshot restore",
+    operands: "FILE",
+    about: "Restore a snapshot of the servers' state",
+    more: "Replaces the whole catalog, keys, sessions, queries and config entries. A damaged file changes nothing.",
+    flags: &[],
+    http: true,
+    run: restore,
+};
+/// `snapshot inspect`.
+pub static INSPECT: Command = Command {
+    name: "snapshot inspect",
+    operands: "FILE",
+    about: "Show the contents of a snapshot file",
+    more: "",
+    flags: &[
+        flag("kvdetails", "", "Show the number and size of keys by prefix."),
+        flag("kvdepth", "number", "Parts of a key that make a prefix. Default: 2."),
+        flag("kvfilter", "prefix", "Show only keys with this prefix."),
+    ],
+    http: false,
+    run: inspect,
+};
+
+/// `snapshot decode`.
+pub static DECODE: Command = Command {
+    name: "snapshot decode",
+    operands: "FILE",
+    about: "Print the contents of a snapshot file as JSON, one record a line",
+    more: "Each line has the \"Type\" of the record and its \"Data\" as the API shows it. Tokens are printed with their secrets.",
+    flags: &[],
+    http: false,
+    run: decode,
+};
+
+fn failed(text: &str) -> ExitCode {
+    eprintln!("{text}");
+    ExitCode::FAILURE
+}
+
+/// The file operand.
+fn file(input: &Input) -> Result<&Path, ExitCode> {
+    match input.operands.as_slice() {
+        [file] => Ok(Path::new(file)),
+        [] => Err(failed("Missing FILE argument")),
+        more => Err(failed(&format!("Too many arguments (expected 1, got {})", more.len()))),
+    }
+}
+
+fn save(input: &Input) -> ExitCode {
+    let path = match file(input) {
+        Ok(path) => path,
+        Err(code) => return code,
+    };
+    client::run(input, "Error saving snapshot", |api| {
+        let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
+        let index = match archive::unpack(&body[..]) {
+            Ok((Meta { index, .. }, _)) => index,
+            Err(error) => return Ok(failed(&format!("Error verifying snapshot file: {error}"))),
+        };
+        if let Err(error) = files::replace(path, &body, files::PRIVATE) {
+            return Ok(failed(&format!("Error writing snapshot file {}: {error}", path.display())));
+        }
+        print_out(&format!("Saved and verified snapshot to index {index}\n"));
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn restore(input: &Input) -> ExitCode {
+    let path = match file(input) {
+        Ok(path) => path,
+        Err(code) => return code,
+    };
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) => return failed(&unopened(path, &error)),
+    };
+    client::run(input, "Error restoring snapshot", |api| {
+        api.request("PUT", "/v1/snapshot", bytes)?.ok()?;
+        print_out("Restored snapshot\n");
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn inspect(input: &Input) -> ExitCode {
+    let path = match file(input) {
+        Ok(path) => path,
+        Err(code) => return code,
+    };
+    let opened = match std::fs::File::open(path) {
+        Ok(opened) => opened,
+        Err(error) => return failed(&unopened(path, &error)),
+    };
+    match archive::unpack(opened) {
+        Ok((meta, state)) => {
+            let rows = [
+                ("ID", meta.id),
+                ("Size", meta.size.to_string()),
+                ("Index", meta.index.to_string()),
+                ("Term", meta.term.to_string()),
+                ("Version", meta.version.to_string()),
+            ];
+            print_out(&rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect::<String>());
+            if !input.on("kvdetails") {
+                return ExitCode::SUCCESS;
+            }
+            let depth = match input.whole("kvdepth", 2).map(usize::try_from) {
+                Ok(Ok(depth)) if depth > 0 => depth,
+                _ => return failed("-kvdepth must be a number from 1"),
+            };
+            match prefixes(&state, depth, input.value("kvfilter").unwrap_or_default()) {
+                Ok(found) => {
+                    print_out(&format!("\n{}", table(&found)));
+                    ExitCode::SUCCESS
+                }
+                Err(text) => failed(&text),
+            }
+        }
+        Err(error) => failed(&format!("Error verifying snapshot: {error}")),
+    }
+}
+
+fn decode(input: &Input) -> ExitCode {
+    let path = match file(input) {
+        Ok(path) => path,
+        Err(code) => return code,
+    };
+    let opened = match std::fs::File::open(path) {
+        Ok(opened) => opened,
+        Err(error) => return failed(&unopened(path, &error)),
+    };
+    let state = match archive::unpack(opened) {
+        Ok((_, state)) => state,
+        Err(error) => return failed(&format!("Error verifying snapshot: {error}")),
+    };
+    match lines(&state, print_out) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(text) => failed(&text),
+    }
+}
+
+/// Formats each record as a line of JSON.
+fn lines(mut state: &[u8], give: impl Fn(&str)) -> Result<(), String> {
+    while !state.is_empty() {
+        let Some(record) = next(&mut state)? else { continue };
+        let document = snapshot_document(&record).map_err(|error| format!("Error encoding a record: {error}"))?;
+        if let Some((kind, data)) = document {
+            give(&format!("{}\n", json!({ "Type": kind, "Data": data })));
+        }
+    }
+    Ok(())
+}
+
+fn next(state: &mut &[u8]) -> Result<Option<Record>, String> {
+    let record = SnapshotRecord::decode_length_delimited(&mut *state).map_err(|_| {
+        "The state cannot be read: this is no snapshot of Causeway, or one of a later release".to_owned()
+    })?;
+    if let Some(Record::End(_)) = record.record {
+        // The rest is a checksum; those of the archive were already verified.
+        *state = &[];
+    }
+    Ok(record.record)
+}
+
+/// Number and size of keys by prefix, up to this depth.
+fn prefixes(mut state: &[u8], depth: usize, only: &str) -> Result<BTreeMap<String, (u64, u64)>, String> {
+    let mut found: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    while !state.is_empty() {
+        let Some(Record::Kv(entry)) = next(&mut state)? else { continue };
+        if entry.key.starts_with(only) && !causeway_proto::name::is_reserved_key(&entry.key) {
+            let prefix = entry.key.split('/').take(depth).collect::<Vec<_>>().join("/");
+            let of = found.entry(prefix).or_default();
+            *of = (of.0 + 1, of.1 + (entry.key.len() + entry.value.len()) as u64);
+        }
+    }
+    Ok(found)
+}
+
+fn table(found: &BTreeMap<String, (u64, u64)>) -> String {
+    let row = |name: &str, (count, size): (u64, u64)| vec![name.to_owned(), count.to_string(), size.to_string()];
+    let mut rows = vec![["Key Name", "Count", "Size"].map(str::to_owned).to_vec()];
+    rows.extend(found.iter().map(|(name, of)| row(name, *of)));
+    rows.push(row("Total", found.values().fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1))));
+    columns(&rows)
+}
+
+/// Error for a file, worded like Go's.
+fn unopened(path: &std::path::Path, error: &std::io::Error) -> String {
+    let text = error.to_string();
+    let why = text.split(" (os error").next().unwrap_or_default();
+    let mut letters = why.chars();
+    let first = letters.next().map(|c| c.to_ascii_lowercase());
+    let why: String = first.into_iter().chain(letters).collect();
+    format!("Error opening snapshot file: open {}: {why}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_proto::command::SnapshotEnd;
+    use causeway_proto::kv::Entry;
+
+    use super::*;
+
+    #[test]
+    fn keys_are_counted_by_prefix() {
+        let record = |key: &str| {
+            let entry = Entry { key: key.into(), value: vec![0; 10], ..Entry::default() };
+            SnapshotRecord { record: Some(Record::Kv(entry)) }.encode_length_delimited_to_vec()
+        };
+        let mut state = ["app/a/1", "app/a/2", "app/b", "top"].map(record).concat();
+        let end = SnapshotRecord { record: Some(Record::End(SnapshotEnd::default())) };
+        state.extend(end.encode_length_delimited_to_vec());
+        state.extend(b"\x07\xff\xff\xff");
+        let of = |depth, only| prefixes(&state, depth, only).unwrap().into_iter().collect::<Vec<_>>();
+        assert_eq!(of(1, ""), [("app".to_owned(), (3, 49)), ("top".to_owned(), (1, 13))]);
+        assert_eq!(of(2, "app/a"), [("app/a".to_owned(), (2, 34))]);
+        assert!(prefixes(b"\xff\xff\xff", 2, "").is_err());
+        assert!(table(&prefixes(&state, 1, "").unwrap()).contains("Total"));
+        let printed = std::cell::RefCell::new(String::new());
+        lines(&state, |line| printed.borrow_mut().push_str(line)).unwrap();
+        let first: serde_json::Value = serde_json::from_str(printed.borrow().lines().next().unwrap()).unwrap();
+        assert_eq!((first["Type"].as_str(), first["Data"]["Key"].as_str()), (Some("KVS"), Some("app/a/1")));
+    }
+}

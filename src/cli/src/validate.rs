@@ -1,0 +1,53 @@
+//! `validate`: checks whether an agent would start with configuration files.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use super::agent::{CONFIG_FORMAT, config_format};
+use super::args::Command;
+use super::args::Input;
+use super::args::flag;
+use super::args::print_out;
+use causeway_config::plan::sources::Sources;
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "validate",
+    operands: "FILE_OR_DIRECTORY ...",
+    about: "Validate configuration files and directories",
+    more: "",
+    flags: &[flag("quiet", "", "Print nothing if the configuration is valid."), CONFIG_FORMAT],
+    http: false,
+    run,
+};
+
+fn run(input: &Input) -> ExitCode {
+    if input.operands.is_empty() {
+        eprintln!("Must specify at least one config file or directory");
+        return ExitCode::FAILURE;
+    }
+    let paths: Vec<PathBuf> = input.operands.iter().map(PathBuf::from).collect();
+    // `data_dir` is often set by a flag.
+    let outcome =
+        config_format(input).and_then(|format| Sources { paths, format, partial: true, ..Sources::default() }.read());
+    let outcome = outcome.and_then(|mut plan| {
+        let mut warnings = causeway_node::check(&plan)?;
+        warnings.extend(causeway_node::check_machine(&mut plan)?);
+        Ok(warnings)
+    });
+    match outcome {
+        Ok(warnings) => {
+            if !input.on("quiet") {
+                for warning in warnings {
+                    eprintln!("warning: {warning}");
+                }
+                print_out("Configuration is valid!\n");
+            }
+            ExitCode::SUCCESS
+        }
+        Err(e) => {
+            eprintln!("Config validation failed: {e}");
+            ExitCode::FAILURE
+        }
+    }
+}

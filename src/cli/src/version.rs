@@ -1,0 +1,52 @@
+//! `version`.
+
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use super::args::Command;
+use super::args::FORMAT;
+use super::args::Input;
+use super::args::pretty;
+use super::args::print_out;
+use causeway_config::version::OURS;
+use causeway_config::version::SPOKEN;
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "version",
+    operands: "",
+    about: "Print the version",
+    more: "Linked as `consul`, it prints the version that Consul's scripts expect.",
+    flags: &[FORMAT],
+    http: false,
+    run: |input: &Input| {
+        match input.value("format") {
+            None | Some("pretty") => {}
+            Some("json") => {
+                print_out(&format!("{}\n", machine()));
+                return ExitCode::SUCCESS;
+            }
+            Some(other) => {
+                eprintln!("Unknown format: {other}");
+                return ExitCode::FAILURE;
+            }
+        }
+        let name = std::env::args().next().unwrap_or_default();
+        let as_consul = std::path::Path::new(&name).file_stem().is_some_and(|s| s == "consul");
+        if as_consul {
+            print_out(&format!(
+                "Consul v{SPOKEN}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway v{OURS}, speaking Consul's interfaces)\n"
+            ));
+        } else {
+            print_out(&format!("Causeway v{OURS}\nSpeaks the interfaces of Consul v{SPOKEN}\n"));
+        }
+        ExitCode::SUCCESS
+    },
+};
+
+/// Consul's format, which scripts parse, with Causeway's version added.
+fn machine() -> String {
+    let rpc = json!({"Default": 2, "Min": 2, "Max": 3});
+    pretty(&json!({"Version": SPOKEN, "Revision": "", "Prerelease": "", "RPC": rpc, "Causeway": OURS}), b"   ")
+}
