@@ -41,7 +41,7 @@ pub fn rpc_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<Server
 /// As [`rpc_server`], with a setting that may change. `sign`: agents may request certificates ([`SIGN_ALPN`]) without having one. TLS
 /// cannot require certificates for one protocol only, so the handshake then requires none, and the caller must enforce `demand` for other
 /// protocols before it reads anything.
-pub(crate) fn rpc_server_by(material: &Arc<Material>, demand: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
+pub fn rpc_server_by(material: &Arc<Material>, demand: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
     let mandatory = if sign { ClientAuth::default() } else { demand.clone() };
     let builder = material.builders().server_13.clone();
     let mut config = server_config(material, Rule::Authority, mandatory, builder, RPC_ALPN);
@@ -52,7 +52,7 @@ pub(crate) fn rpc_server_by(material: &Arc<Material>, demand: &ClientAuth, sign:
 }
 
 /// For an agent that requests its certificate: the peer must prove `expect`; no certificate is presented.
-pub(crate) fn sign_client(material: &Arc<Material>, expect: &Identity) -> Arc<ClientConfig> {
+pub fn sign_client(material: &Arc<Material>, expect: &Identity) -> Arc<ClientConfig> {
     let verifier = Arc::new(ServerVerifier { material: material.clone(), rule: Rule::Identity(expect.clone()) });
     let builder = material.builders().client_13.clone();
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();

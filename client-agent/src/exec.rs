@@ -8,7 +8,6 @@
 mod output;
 mod runner;
 
-use causeway_api::exec_job::Call;
 pub use runner::{Dependencies, serve};
 
 /// Why a job failed.
@@ -28,34 +27,10 @@ enum JobError {
     Start { what: String, source: std::io::Error },
 }
 
-impl Call {
-    fn job(&self) -> String {
-        join(&[&self.prefix, &self.session, "job"])
-    }
-
-    fn of_node(&self, node: &str, what: &str) -> String {
-        join(&[&self.prefix, &self.session, node, what])
-    }
-}
-
-/// Joins parts of a key as Go's `path.Join`: empty and `.` parts are left out, `..` removes the previous one.
-pub fn join(pieces: &[&str]) -> String {
-    let mut out: Vec<&str> = Vec::new();
-    for piece in pieces.iter().flat_map(|p| p.split('/')) {
-        match piece {
-            "" | "." => {}
-            ".." if out.last().is_some_and(|last| *last != "..") => {
-                out.pop();
-            }
-            piece => out.push(piece),
-        }
-    }
-    let rooted = pieces.iter().find(|p| !p.is_empty()).is_some_and(|p| p.starts_with('/'));
-    format!("{}{}", if rooted { "/" } else { "" }, out.join("/"))
-}
-
 #[cfg(test)]
 mod tests {
+    use causeway_api::exec_job::{Call, join};
+
     use super::*;
 
     #[test]

@@ -180,7 +180,7 @@ fn dotted(name: &str) -> &str {
 
 #[derive(Debug, Default, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct MetricsJson {
+pub struct MetricsJson {
     timestamp: String,
     gauges: Vec<Gauge>,
     points: Vec<()>,
@@ -384,7 +384,7 @@ impl Metrics {
     }
 
     /// Receives each completed interval in the format of [`Self::shown`]; `None`: too many clients already.
-    pub(crate) fn follow(&self, write: Write) -> Option<mpsc::Receiver<Bytes>> {
+    pub fn follow(&self, write: Write) -> Option<mpsc::Receiver<Bytes>> {
         let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
         followers.retain(|(_, follower)| !follower.is_closed());
         let (sender, lines) = mpsc::channel(FOLLOWER_QUEUE);
@@ -395,7 +395,7 @@ impl Metrics {
     }
 
     /// The last completed interval, or the current one if it is the first.
-    pub(crate) fn shown(&self) -> impl Serialize + use<> {
+    pub fn shown(&self) -> impl Serialize + use<> {
         let (ended, began) = {
             let state = self.state();
             (state.ended.clone(), state.began)
@@ -408,7 +408,7 @@ impl Metrics {
     }
 
     /// Prometheus' text format, with Consul's names in addition to ours, and a HELP line for each metric as in Consul.
-    pub(crate) fn prometheus(&self) -> String {
+    pub fn prometheus(&self) -> String {
         let naming = self.naming.load();
         let text = (self.render)();
         let mut out = String::with_capacity(text.len() * 2);

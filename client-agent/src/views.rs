@@ -3,7 +3,7 @@
 //! A view is subscribed at its first use, kept current by deltas that a server pushes, and dropped when it is idle. While its
 //! stream is down, readers get its last content with its age.
 
-pub(crate) mod expiring_cache;
+pub mod expiring_cache;
 mod node_services;
 mod prepared;
 mod reverse;

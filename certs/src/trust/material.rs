@@ -238,12 +238,12 @@ impl Material {
 
     /// End of the wait for [`Material::first_certificate`]. Counted once from the first connection, so that later ones do not wait again
     /// if the servers issue no certificates.
-    pub(crate) fn awaits_certificate_until(&self, now: Instant) -> Instant {
+    pub fn awaits_certificate_until(&self, now: Instant) -> Instant {
         *self.awaits_until.get_or_init(|| now + FIRST_CERTIFICATE)
     }
 
     /// Completes when the servers have issued our first certificate; at once if they do not issue it.
-    pub(crate) async fn first_certificate(&self) {
+    pub async fn first_certificate(&self) {
         let mut changes = self.changes();
         while !self.own_is_trusted && !self.has_certificate() {
             if changes.changed().await.is_err() {

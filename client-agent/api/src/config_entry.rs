@@ -94,7 +94,7 @@ fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeErr
     Ok(Entry { kind, name, other: Value::Object(rest).to_string(), ..Entry::default() })
 }
 
-pub(crate) fn decoded(value: &Value) -> Result<Entry, DecodeError> {
+pub fn decoded(value: &Value) -> Result<Entry, DecodeError> {
     let f = Fields::of(value, true)?;
     let kind = f.text("Kind")?;
     if kind.is_empty() {
@@ -117,7 +117,7 @@ pub fn config_entry(value: &Value) -> Result<Entry, String> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct EntryJson<'a> {
+pub struct EntryJson<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     connect_timeout: &'a str,
     kind: &'a str,
@@ -143,12 +143,12 @@ struct FailoverJson<'a> {
 
 #[derive(Serialize)]
 #[serde(untagged)]
-pub(crate) enum ConfigEntryJson<'a> {
+pub enum ConfigEntryJson<'a> {
     Resolver(EntryJson<'a>),
     Other(Value),
 }
 
-pub(crate) fn shown(entry: &Entry) -> ConfigEntryJson<'_> {
+pub fn shown(entry: &Entry) -> ConfigEntryJson<'_> {
     if entry.kind == RESOLVER {
         let resolver = shown_resolver(entry);
         let Ok(rest) = serde_json::from_str::<serde_json::Map<_, _>>(&entry.other) else {

@@ -42,7 +42,7 @@ fn object(name: &str, fields: &[(&str, u64)]) -> u64 {
 }
 
 /// The hash of a service of this agent.
-pub(crate) fn content_hash(service: &Service) -> String {
+pub fn content_hash(service: &Service) -> String {
     // Absent objects hash as the number 0.
     let (nothing, none) = (number(0), text(""));
     let port = |port: i32| number(port.into());

@@ -13,7 +13,7 @@ use causeway_util::{base64, duration, text};
 use serde_json::{Map, Value};
 
 use self::registration::BESIDES;
-pub(crate) use self::registration::{
+pub use self::registration::{
     BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
     catalog_check, catalog_node, catalog_service, check, service,
 };
@@ -24,10 +24,10 @@ const MAX_DEPTH: usize = 127;
 /// Why a body is refused, in Go's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct DecodeError(pub(crate) String);
+pub struct DecodeError(pub String);
 
 /// Parses JSON.
-pub(crate) fn parse(body: &[u8]) -> Result<Value, DecodeError> {
+pub fn parse(body: &[u8]) -> Result<Value, DecodeError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(DecodeError("EOF".to_owned()));
     }
@@ -86,20 +86,20 @@ fn mismatch(value: &Value, field: &str, wanted: &str) -> DecodeError {
 }
 
 /// A floating-point number.
-pub(crate) fn float(value: &Value, field: &str) -> Result<f64, DecodeError> {
+pub fn float(value: &Value, field: &str) -> Result<f64, DecodeError> {
     value.as_f64().ok_or_else(|| mismatch(value, field, "float64"))
 }
 
 /// Fields of an object, found by name in any case. As in Go, `null` counts as absent.
 #[derive(Debug)]
-pub(crate) struct Fields<'a> {
+pub struct Fields<'a> {
     fields: &'a Map<String, Value>,
     snake: bool,
 }
 
 impl<'a> Fields<'a> {
     /// Fields of an object. `snake`: underscores in names are ignored.
-    pub(crate) fn of(value: &'a Value, snake: bool) -> Result<Self, DecodeError> {
+    pub fn of(value: &'a Value, snake: bool) -> Result<Self, DecodeError> {
         match value {
             Value::Object(fields) => Ok(Self { fields, snake }),
             other => Err(DecodeError(format!("json: cannot unmarshal {} into Go value of type struct", kind(other)))),
@@ -119,17 +119,17 @@ impl<'a> Fields<'a> {
     }
 
     /// A field by Consul's name. As in Go, the last duplicate wins.
-    pub(crate) fn get(&self, name: &str) -> Option<&'a Value> {
+    pub fn get(&self, name: &str) -> Option<&'a Value> {
         self.fields.iter().rfind(|(key, _)| self.is(key, name)).map(|(_, v)| v).filter(|v| !v.is_null())
     }
 
     /// The first field whose name is not in `known`.
-    pub(crate) fn unknown(&self, known: &[&str]) -> Option<&'a str> {
+    pub fn unknown(&self, known: &[&str]) -> Option<&'a str> {
         self.fields.keys().map(String::as_str).find(|key| !known.iter().any(|name| self.is(key, name)))
     }
 
     /// Refuses fields whose names are not in `known`.
-    pub(crate) fn only(&self, known: &[&str]) -> Result<(), DecodeError> {
+    pub fn only(&self, known: &[&str]) -> Result<(), DecodeError> {
         match self.unknown(known) {
             Some(key) => Err(DecodeError(format!("json: unknown field {key:?}"))),
             None => Ok(()),
@@ -137,7 +137,7 @@ impl<'a> Fields<'a> {
     }
 
     /// [`Self::only`], but accepts the fields and values in [`BESIDES`].
-    pub(crate) fn understood(&self, known: &[&str]) -> Result<(), DecodeError> {
+    pub fn understood(&self, known: &[&str]) -> Result<(), DecodeError> {
         let fits = |key: &str, value: &Value| {
             let besides = || BESIDES.iter().find(|(name, _)| self.is(key, name)).map(|(_, may)| may.admits(value));
             known.iter().any(|name| self.is(key, name)) || besides().unwrap_or(false)
@@ -148,7 +148,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn text(&self, name: &str) -> Result<String, DecodeError> {
+    pub fn text(&self, name: &str) -> Result<String, DecodeError> {
         match self.get(name) {
             None => Ok(String::new()),
             Some(Value::String(s)) => Ok(s.clone()),
@@ -156,7 +156,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, DecodeError> {
+    pub fn flag(&self, name: &str) -> Result<bool, DecodeError> {
         match self.get(name) {
             None => Ok(false),
             Some(Value::Bool(b)) => Ok(*b),
@@ -164,7 +164,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn int(&self, name: &str) -> Result<i32, DecodeError> {
+    pub fn int(&self, name: &str) -> Result<i32, DecodeError> {
         match self.get(name) {
             None => Ok(0),
             Some(value) => {
@@ -173,7 +173,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn unsigned(&self, name: &str) -> Result<u64, DecodeError> {
+    pub fn unsigned(&self, name: &str) -> Result<u64, DecodeError> {
         match self.get(name) {
             None => Ok(0),
             Some(value) => value.as_u64().ok_or_else(|| mismatch(value, name, "uint64")),
@@ -181,12 +181,12 @@ impl<'a> Fields<'a> {
     }
 
     /// A duration: `"15s"`, or nanoseconds. A negative one counts as 0.
-    pub(crate) fn duration(&self, name: &str) -> Result<Duration, DecodeError> {
+    pub fn duration(&self, name: &str) -> Result<Duration, DecodeError> {
         Ok(Duration::from_nanos(u64::try_from(self.nanos(name)?).unwrap_or(0)))
     }
 
     /// A duration in nanoseconds, which may be negative.
-    pub(crate) fn nanos(&self, name: &str) -> Result<i64, DecodeError> {
+    pub fn nanos(&self, name: &str) -> Result<i64, DecodeError> {
         Ok(match self.get(name) {
             None => 0,
             Some(Value::String(s)) => duration::parse_nanos(s).map_err(|e| DecodeError(e.to_string()))?,
@@ -196,7 +196,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    pub(crate) fn list(&self, name: &str) -> Result<&'a [Value], DecodeError> {
+    pub fn list(&self, name: &str) -> Result<&'a [Value], DecodeError> {
         match self.get(name) {
             None => Ok(&[]),
             Some(Value::Array(list)) => Ok(list),
@@ -204,7 +204,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn texts(&self, name: &str) -> Result<Vec<String>, DecodeError> {
+    pub fn texts(&self, name: &str) -> Result<Vec<String>, DecodeError> {
         self.list(name)?
             .iter()
             .map(|value| match value {
@@ -227,7 +227,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, DecodeError> {
+    pub fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, DecodeError> {
         self.map(name, |value| match value {
             Value::String(s) => Ok(s.clone()),
             Value::Null => Ok(String::new()),
@@ -236,12 +236,12 @@ impl<'a> Fields<'a> {
     }
 
     /// A nested object.
-    pub(crate) fn object(&self, name: &str) -> Result<Option<Fields<'a>>, DecodeError> {
+    pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>, DecodeError> {
         self.get(name).map(|value| Fields::of(value, self.snake)).transpose()
     }
 
     /// Bytes in base64.
-    pub(crate) fn bytes(&self, name: &str) -> Result<Vec<u8>, DecodeError> {
+    pub fn bytes(&self, name: &str) -> Result<Vec<u8>, DecodeError> {
         match self.get(name) {
             None => Ok(Vec::new()),
             Some(Value::String(s)) => base64::decode(s).map_err(|e| DecodeError(e.to_string())),

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 /// Starts a program with a terminal.
-pub(crate) const START: &str = r#"{"Detach":false,"Tty":true}"#;
+pub const START: &str = r#"{"Detach":false,"Tty":true}"#;
 
 /// Creates a program with a terminal, so that Docker sends its output without frames.
-pub(crate) fn create(command: &[String]) -> String {
+pub fn create(command: &[String]) -> String {
     json!({"AttachStdin": false, "AttachStdout": true, "AttachStderr": true, "Tty": true, "Cmd": command}).to_string()
 }
 
@@ -15,12 +15,12 @@ fn read(text: &str) -> Result<Value, String> {
 }
 
 /// The ID of a created program.
-pub(crate) fn id(text: &str) -> Result<String, String> {
+pub fn id(text: &str) -> Result<String, String> {
     let id = read(text)?.get("Id").and_then(Value::as_str).map(str::to_owned);
     id.ok_or_else(|| "create exec gave no id".to_owned())
 }
 
 /// The exit code of a finished program.
-pub(crate) fn exit_code(text: &str) -> Result<i64, String> {
+pub fn exit_code(text: &str) -> Result<i64, String> {
     read(text)?.get("ExitCode").and_then(Value::as_i64).ok_or_else(|| "inspect exec gave no exit code".to_owned())
 }

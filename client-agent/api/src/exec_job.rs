@@ -11,13 +11,39 @@ const HEARTBEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::f
 /// Payload of the event that announces a job.
 #[derive(Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Call {
-    pub(crate) prefix: String,
-    pub(crate) session: String,
+pub struct Call {
+    pub prefix: String,
+    pub session: String,
+}
+
+/// Joins parts of a key as Go's `path.Join`: empty and `.` parts are left out, `..` removes the previous one.
+pub fn join(pieces: &[&str]) -> String {
+    let mut out: Vec<&str> = Vec::new();
+    for piece in pieces.iter().flat_map(|p| p.split('/')) {
+        match piece {
+            "" | "." => {}
+            ".." if out.last().is_some_and(|last| *last != "..") => {
+                out.pop();
+            }
+            piece => out.push(piece),
+        }
+    }
+    let rooted = pieces.iter().find(|p| !p.is_empty()).is_some_and(|p| p.starts_with('/'));
+    format!("{}{}", if rooted { "/" } else { "" }, out.join("/"))
 }
 
 impl Call {
-    pub(crate) fn read(payload: &[u8]) -> Result<Self, String> {
+    pub fn job(&self) -> String {
+        join(&[&self.prefix, &self.session, "job"])
+    }
+
+    pub fn of_node(&self, node: &str, what: &str) -> String {
+        join(&[&self.prefix, &self.session, node, what])
+    }
+}
+
+impl Call {
+    pub fn read(payload: &[u8]) -> Result<Self, String> {
         let call: Self = serde_json::from_slice(payload).map_err(|e| e.to_string())?;
         if causeway_util::uuid::parse(&call.session).is_none() {
             return Err(format!("{:?} is no session", call.session));
@@ -38,15 +64,15 @@ struct ExecJobJson {
 
 /// A job for remote execution.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Job {
-    pub(crate) run: Run,
+pub struct Job {
+    pub run: Run,
     /// Interval between heartbeats.
-    pub(crate) heartbeat: Duration,
+    pub heartbeat: Duration,
 }
 
 /// What a job runs.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Run {
+pub enum Run {
     /// A script.
     Script(Vec<u8>),
     /// A shell command.
@@ -56,7 +82,7 @@ pub(crate) enum Run {
 }
 
 impl Job {
-    pub(crate) fn read(value: &[u8]) -> Result<Self, String> {
+    pub fn read(value: &[u8]) -> Result<Self, String> {
         let written: ExecJobJson = serde_json::from_slice(value).map_err(|e| e.to_string())?;
         let mut args = written.args.unwrap_or_default().into_iter();
         let script = base64::decode(written.script.unwrap_or_default()).map_err(|e| format!("script: {e}"))?;

@@ -1,12 +1,12 @@
 //! Fields that filters may use on each list, by Consul's names.
 
 use Shape::{Bool, Fields, Int, List, Map, Text};
-pub(crate) use causeway_util::filter::Shape;
+pub use causeway_util::filter::Shape;
 
 const WEIGHTS: Shape = Fields(&[("Passing", Int), ("Warning", Int)]);
 const ADDRESSES: Shape = Map(&Fields(&[("Address", Text), ("Port", Int)]));
 /// A node.
-pub(crate) const NODE: Shape = Fields(&[
+pub const NODE: Shape = Fields(&[
     ("ID", Text),
     ("Node", Text),
     ("Address", Text),
@@ -15,7 +15,7 @@ pub(crate) const NODE: Shape = Fields(&[
     ("Meta", Map(&Text)),
 ]);
 /// A service instance, as the catalog and the agent list it.
-pub(crate) const SERVICE: Shape = Fields(&[
+pub const SERVICE: Shape = Fields(&[
     ("Kind", Text),
     ("ID", Text),
     ("Service", Text),
@@ -28,7 +28,7 @@ pub(crate) const SERVICE: Shape = Fields(&[
     ("EnableTagOverride", Bool),
 ]);
 /// A check.
-pub(crate) const CHECK: Shape = Fields(&[
+pub const CHECK: Shape = Fields(&[
     ("Node", Text),
     ("CheckID", Text),
     ("Name", Text),
@@ -52,14 +52,14 @@ pub(crate) const CHECK: Shape = Fields(&[
     ),
 ]);
 /// A name of `catalog/services`.
-pub(crate) const SERVICE_NAME: Shape = Fields(&[("ServiceName", Text)]);
+pub const SERVICE_NAME: Shape = Fields(&[("ServiceName", Text)]);
 /// A member.
-pub(crate) const MEMBER: Shape =
+pub const MEMBER: Shape =
     Fields(&[("Name", Text), ("Addr", Text), ("Port", Int), ("Tags", Map(&Text)), ("Status", Int)]);
 /// An entry of `health/service`.
-pub(crate) const SERVICE_HEALTH: Shape = Fields(&[("Node", NODE), ("Service", SERVICE), ("Checks", List(&CHECK))]);
+pub const SERVICE_HEALTH: Shape = Fields(&[("Node", NODE), ("Service", SERVICE), ("Checks", List(&CHECK))]);
 /// An entry of `catalog/service`.
-pub(crate) const SERVICE_NODE: Shape = Fields(&[
+pub const SERVICE_NODE: Shape = Fields(&[
     ("ID", Text),
     ("Node", Text),
     ("Address", Text),

@@ -21,12 +21,12 @@ use crate::wan_address::{node_address, service_address};
 
 /// How nodes and services are shown: their datacenter, and which addresses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Site<'a> {
-    pub(crate) datacenter: &'a str,
+pub struct Site<'a> {
+    pub datacenter: &'a str,
     /// Whether `wan` addresses replace the local ones.
-    pub(crate) translate: bool,
+    pub translate: bool,
     /// Virtual address of the requested service on this machine, shown as the tagged address `virtual`.
-    pub(crate) virtual_address: Option<Ipv4Addr>,
+    pub virtual_address: Option<Ipv4Addr>,
 }
 
 /// Tagged addresses of a service, with its virtual address if it has one.
@@ -62,7 +62,7 @@ fn nullable<V>(map: &Map<V>) -> Option<&Map<V>> {
 }
 
 /// Serializes an iterator as a list.
-pub(crate) struct Seq<I>(pub(crate) I);
+pub struct Seq<I>(pub I);
 
 impl<I> Serialize for Seq<I>
 where
@@ -75,7 +75,7 @@ where
 }
 
 /// Serializes an iterator of pairs as an object.
-pub(crate) struct Object<I>(pub(crate) I);
+pub struct Object<I>(pub I);
 
 impl<I, K, V> Serialize for Object<I>
 where
@@ -110,11 +110,11 @@ impl Serialize for NoProxy {
 }
 
 /// Adds a time in Unix milliseconds. Unknown times (0) are left out.
-pub(crate) fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Result<(), S::Error> {
+pub fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Result<(), S::Error> {
     if ms == 0 { Ok(()) } else { out.serialize_field(name, TimeText::of(ms.saturating_mul(1_000_000)).as_str()) }
 }
 
-pub(crate) struct NodeJson<'a>(pub(crate) &'a Node, pub(crate) Site<'a>);
+pub struct NodeJson<'a>(pub &'a Node, pub Site<'a>);
 
 impl Serialize for NodeJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -200,10 +200,10 @@ impl Serialize for WeightsJson {
 }
 
 /// An instance in the catalog. `tags_null`: as in transactions, an empty list of tags is `null`.
-pub(crate) struct ServiceJson<'a> {
-    pub(crate) service: &'a Service,
-    pub(crate) site: Site<'a>,
-    pub(crate) tags_null: bool,
+pub struct ServiceJson<'a> {
+    pub service: &'a Service,
+    pub site: Site<'a>,
+    pub tags_null: bool,
 }
 
 /// Tags; if there are none, `null` or `[]`.
@@ -252,11 +252,11 @@ impl Serialize for ServiceJson<'_> {
 }
 
 /// An entry of `catalog/service`.
-pub(crate) struct ServiceNodeJson<'a>(pub(crate) &'a Node, pub(crate) &'a Service, pub(crate) Site<'a>);
+pub struct ServiceNodeJson<'a>(pub &'a Node, pub &'a Service, pub Site<'a>);
 
 impl<'a> ServiceNodeJson<'a> {
     /// `None`: the message lacks the node or the service.
-    pub(crate) fn new(entry: &'a ServiceNode, site: Site<'a>) -> Option<Self> {
+    pub fn new(entry: &'a ServiceNode, site: Site<'a>) -> Option<Self> {
         Some(Self(entry.node.as_ref()?, entry.service.as_ref()?, site))
     }
 }
@@ -302,13 +302,13 @@ impl Serialize for ServiceNodeJson<'_> {
 }
 
 /// A check in the catalog. `tags_null`: as in transactions, an empty list of tags is `null`.
-pub(crate) struct CheckJson<'a> {
-    pub(crate) check: &'a Check,
-    pub(crate) tags_null: bool,
+pub struct CheckJson<'a> {
+    pub check: &'a Check,
+    pub tags_null: bool,
 }
 
 impl<'a> CheckJson<'a> {
-    pub(crate) fn new(check: &'a Check) -> Self {
+    pub fn new(check: &'a Check) -> Self {
         Self { check, tags_null: false }
     }
 }
@@ -388,7 +388,7 @@ impl Serialize for DefinitionJson<'_> {
 }
 
 /// An entry of `health/service`: an instance with its node and checks.
-pub(crate) struct ServiceHealthJson<'a> {
+pub struct ServiceHealthJson<'a> {
     node: &'a Node,
     service: &'a Service,
     checks: &'a [Check],
@@ -397,7 +397,7 @@ pub(crate) struct ServiceHealthJson<'a> {
 
 impl<'a> ServiceHealthJson<'a> {
     /// `None`: the message lacks the node or the service.
-    pub(crate) fn new(entry: &'a ServiceHealth, site: Site<'a>) -> Option<Self> {
+    pub fn new(entry: &'a ServiceHealth, site: Site<'a>) -> Option<Self> {
         Some(Self { node: entry.node.as_ref()?, service: entry.service.as_ref()?, checks: &entry.checks, site })
     }
 }
@@ -413,11 +413,11 @@ impl Serialize for ServiceHealthJson<'_> {
 }
 
 /// A service of this agent, with its content hash if requested.
-pub(crate) struct AgentServiceJson<'a> {
-    pub(crate) service: &'a Service,
-    pub(crate) hash: Option<&'a str>,
+pub struct AgentServiceJson<'a> {
+    pub service: &'a Service,
+    pub hash: Option<&'a str>,
     /// Empty: left out.
-    pub(crate) datacenter: &'a str,
+    pub datacenter: &'a str,
 }
 
 impl Serialize for AgentServiceJson<'_> {
@@ -460,7 +460,7 @@ impl Serialize for AgentServiceJson<'_> {
 }
 
 /// A check in `agent/health`: without type, and with an empty definition.
-pub(crate) struct AgentHealthCheckJson<'a>(pub(crate) &'a Check);
+pub struct AgentHealthCheckJson<'a>(pub &'a Check);
 
 struct NoDefinition;
 
@@ -494,7 +494,7 @@ impl Serialize for AgentHealthCheckJson<'_> {
 }
 
 /// A key with its value. An empty value is `null`.
-pub(crate) struct EntryJson<'a>(pub(crate) &'a Entry);
+pub struct EntryJson<'a>(pub &'a Entry);
 
 impl Serialize for EntryJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -515,7 +515,7 @@ impl Serialize for EntryJson<'_> {
 }
 
 /// A session. Consul returns the TTL as it was written. Here that holds for whole seconds, which all clients write.
-pub(crate) struct SessionJson<'a>(pub(crate) &'a Session);
+pub struct SessionJson<'a>(pub &'a Session);
 
 impl Serialize for SessionJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -554,12 +554,12 @@ impl Serialize for ServiceChecks<'_> {
 }
 
 /// A member with Serf's fields. In the WAN pool, its name is `node.dc`.
-pub(crate) struct MemberJson<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) addr: &'a str,
-    pub(crate) port: u16,
-    pub(crate) tags: Map<&'a str>,
-    pub(crate) status: MemberStatus,
+pub struct MemberJson<'a> {
+    pub name: &'a str,
+    pub addr: &'a str,
+    pub port: u16,
+    pub tags: Map<&'a str>,
+    pub status: MemberStatus,
 }
 
 impl Serialize for MemberJson<'_> {
@@ -585,7 +585,7 @@ impl Serialize for MemberJson<'_> {
 }
 
 /// Tags of a member for Consul's clients: those in gossip, and defaults for others that Consul always sets.
-pub(crate) fn member_tags(member: &Member) -> Map<&str> {
+pub fn member_tags(member: &Member) -> Map<&str> {
     let mut tags: Map<&str> = member.tags.iter().map(|(k, v)| (k.clone(), v.as_str())).collect();
     for (name, value) in [("acls", "0"), ("segment", ""), ("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")] {
         tags.entry(name.to_owned()).or_insert(value);

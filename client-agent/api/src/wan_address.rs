@@ -3,7 +3,7 @@
 use causeway_proto::catalog::{Node, Service};
 
 /// A node's address.
-pub(crate) fn node_address(node: &Node, translate: bool) -> &str {
+pub fn node_address(node: &Node, translate: bool) -> &str {
     match node.tagged_addresses.get("wan") {
         Some(wan) if translate && !wan.is_empty() => wan,
         _ => &node.address,
@@ -11,7 +11,7 @@ pub(crate) fn node_address(node: &Node, translate: bool) -> &str {
 }
 
 /// A service's address (empty: its node's) and port. Both are internal or both external.
-pub(crate) fn service_address(service: &Service, translate: bool) -> (&str, i32) {
+pub fn service_address(service: &Service, translate: bool) -> (&str, i32) {
     let wan = |name: &str| service.tagged_addresses.get(name).filter(|a| !a.address.is_empty());
     match wan("wan").or_else(|| wan("wan_ipv4")).filter(|_| translate) {
         Some(a) => (&a.address, if a.port == 0 { service.port } else { a.port }),

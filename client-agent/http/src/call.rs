@@ -412,8 +412,8 @@ pub(crate) fn headed(reply: Reply, answer: &AnswerMeta, options: &Options) -> Re
 macro_rules! read {
     ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
         let request = $request;
-        $crate::http::call::current($options, |meta| {
-            let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::http::call::MAX_RESPONSE);
+        $crate::call::current($options, |meta| {
+            let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::call::MAX_RESPONSE);
             let request = meta.request(request.clone());
             // Boxed, since each layer of timeouts above it would hold a copy of its size.
             Box::pin(async move { client.$method(request).await })
@@ -424,9 +424,9 @@ macro_rules! read {
 /// Calls a method of a generated client once, with [`once`].
 macro_rules! ask {
     ($call:expr, $meta:expr, $client:ty, $method:ident, $request:expr) => {{
-        let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::http::call::MAX_RESPONSE);
+        let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::call::MAX_RESPONSE);
         let request = $meta.request($request);
-        $crate::http::call::once(&$meta, client.$method(request)).await
+        $crate::call::once(&$meta, client.$method(request)).await
     }};
 }
 pub(crate) use ask;

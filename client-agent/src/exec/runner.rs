@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_api::exec_job::{Job, Run};
+use causeway_api::exec_job::{Call, Job, Run};
 use causeway_proto::door::Door;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
@@ -23,8 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::JobError;
 use super::output::OutputBuffer;
-use super::{Call, JobError};
 use crate::events::Event;
 use crate::process::Group;
 

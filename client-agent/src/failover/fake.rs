@@ -1,12 +1,9 @@
 #![allow(clippy::disallowed_methods, reason = "a test's clock")]
 //! Failover over the fake catalogs of three datacenters, for tests.
 
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
-use causeway_proto::rejection::Reason;
 use futures::FutureExt as _;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -92,10 +92,10 @@ pub struct LocalCheck {
     pub is_expired: bool,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl LocalCheck {
     /// A check with only the fields for the catalog.
-    pub(crate) fn of(check: catalog::Check) -> Self {
+    pub fn of(check: catalog::Check) -> Self {
         Self {
             definition: Arc::default(),
             check,

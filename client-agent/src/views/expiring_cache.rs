@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// A bounded cache of facts that expire. Evicts the oldest fact when it is full.
 #[derive(Debug)]
-pub(crate) struct ExpiringCache<V> {
+pub struct ExpiringCache<V> {
     facts: HashMap<String, (Instant, V)>,
     order: VecDeque<(Instant, String)>,
     most: usize,
@@ -13,12 +13,12 @@ pub(crate) struct ExpiringCache<V> {
 
 impl<V: Clone> ExpiringCache<V> {
     /// Holds at most `most` facts.
-    pub(crate) fn new(most: usize) -> Self {
+    pub fn new(most: usize) -> Self {
         Self { facts: HashMap::new(), order: VecDeque::new(), most: most.max(1) }
     }
 
     /// Adds or replaces a fact, which expires after `keep`.
-    pub(crate) fn learn(&mut self, now: Instant, name: &str, fact: V, keep: Duration) {
+    pub fn learn(&mut self, now: Instant, name: &str, fact: V, keep: Duration) {
         let until = now + keep;
         while let Some((end, _)) = self.order.front()
             && (*end <= now || self.order.len() >= self.most)
@@ -34,7 +34,7 @@ impl<V: Clone> ExpiringCache<V> {
     }
 
     /// The fact, unless it expired.
-    pub(crate) fn get(&self, now: Instant, name: &str) -> Option<V> {
+    pub fn get(&self, now: Instant, name: &str) -> Option<V> {
         self.facts.get(name).filter(|(until, _)| *until > now).map(|(_, fact)| fact.clone())
     }
 

@@ -31,7 +31,7 @@ pub struct ViewVersion {
 }
 
 impl ViewVersion {
-    pub(crate) fn new(started: Instant) -> Self {
+    pub fn new(started: Instant) -> Self {
         let heard = AtomicU64::new(NO_STREAM);
         Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, suspended: || Duration::ZERO }
     }
@@ -46,7 +46,7 @@ impl ViewVersion {
     }
 
     /// Records that the stream sent something.
-    pub(crate) fn hear(&self, now: Instant) {
+    pub fn hear(&self, now: Instant) {
         self.heard.store(self.millis(now), Ordering::Release);
     }
 

@@ -11,12 +11,7 @@ use causeway_proto::access::ANONYMOUS;
 use serde_json::{Value, json};
 
 use super::args::printable::printable;
-use super::args::Command;
-use super::args::Flag;
-use super::args::Input;
-use super::args::NAMESPACE;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Flag, Input, NAMESPACE, flag, print_out};
 use super::client::{self, Api, ApiError, escape};
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");

@@ -3,14 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Flag;
-use super::args::Input;
-use super::args::flag;
-use causeway_config::options::ConfigError;
-use causeway_config::options::Format;
-use causeway_config::options::find_flag;
+use causeway_config::options::{ConfigError, Format, find_flag};
 use causeway_config::plan::sources::Sources;
+
+use super::args::{Command, Flag, Input, flag};
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -10,11 +10,11 @@ mod unused_flags;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use causeway_config::options::reference as options;
 use causeway_util::{boolean, duration};
 
 pub use self::help::{beginning, family, help, overview};
 pub use self::output::{columns, is_terminal, name, names, pretty, print_out};
-use causeway_config::options::reference as options;
 
 /// A flag of a command.
 pub struct Flag {

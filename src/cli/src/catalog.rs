@@ -5,14 +5,7 @@ use std::process::ExitCode;
 
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::NAMESPACE;
-use super::args::columns;
-use super::args::flag;
-use super::args::is_terminal;
-use super::args::names;
-use super::args::print_out;
+use super::args::{Command, Input, NAMESPACE, columns, flag, is_terminal, names, print_out};
 use super::client::{self, escape, text};
 
 /// `catalog datacenters`.

@@ -6,11 +6,7 @@ use std::time::{Duration, Instant};
 use causeway_util::backoff;
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, columns, flag, print_out};
 use super::client::{self, Api, ApiError, text};
 
 /// The command.

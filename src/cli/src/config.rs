@@ -6,14 +6,7 @@ use std::process::ExitCode;
 use causeway_util::text;
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::Flag;
-use super::args::Input;
-use super::args::NAMESPACE;
-use super::args::flag;
-use super::args::is_terminal;
-use super::args::name;
-use super::args::print_out;
+use super::args::{Command, Flag, Input, NAMESPACE, flag, is_terminal, name, print_out};
 use super::client::{self, ApiError, escape};
 
 const KIND: Flag =

@@ -17,11 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::args::child::Signals;
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::pretty;
-use super::args::print_out;
+use super::args::{Command, Input, flag, pretty, print_out};
 use super::client::{Api, ApiError, text};
 
 /// The command.

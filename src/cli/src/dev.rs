@@ -10,9 +10,7 @@ mod samples;
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
+use super::args::{Command, Input, flag};
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -2,11 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::help;
-use super::args::print_out;
+use super::args::{Command, Input, flag, help, print_out};
 use super::client::{self, ApiError, escape, text};
 
 /// The command.

@@ -14,11 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::args::child::Signals;
 use super::args::printable::cell;
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::help;
-use super::args::print_out;
+use super::args::{Command, Input, flag, help, print_out};
 use super::client::store::{self, BlockingOptions, Condition, join};
 use super::client::{Api, ApiError, escape, text};
 

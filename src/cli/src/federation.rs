@@ -12,21 +12,15 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use causeway_config::plan::sources::Sources;
 use causeway_gateway::federation::join::JoinError;
 use causeway_util::{files, time};
 use serde_json::{Value, json};
 
 use self::access::TokenPlan;
-use super::args::printable::cell;
-use super::args::printable::printable;
-use super::args::Command;
-use super::args::FORMAT;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::printable::{cell, printable};
+use super::args::{Command, FORMAT, Input, columns, flag, print_out};
 use super::client::{self, ApiError};
-use causeway_config::plan::sources::Sources;
 
 /// `federation token create`.
 pub static TOKEN: Command = Command {

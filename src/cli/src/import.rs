@@ -20,10 +20,7 @@ use std::process::ExitCode;
 use self::copy::{Import, Options};
 use self::end::End;
 use self::error::ImportError;
-use super::args::Command;
-use super::args::Flag;
-use super::args::Input;
-use super::args::flag;
+use super::args::{Command, Flag, Input, flag};
 use super::client::{self, Api};
 
 /// The command.

@@ -4,9 +4,7 @@ use std::process::ExitCode;
 
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::print_out;
+use super::args::{Command, Input, print_out};
 use super::client;
 
 /// The command.

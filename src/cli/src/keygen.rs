@@ -5,9 +5,7 @@ use std::process::ExitCode;
 use base64::Engine;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::args::Command;
-use super::args::Input;
-use super::args::print_out;
+use super::args::{Command, Input, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -7,15 +7,7 @@ use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_util::{base64, text};
 use serde_json::{Value, json};
 
-use super::args::Command;
-use super::args::Input;
-use super::args::NAMESPACE;
-use super::args::flag;
-use super::args::is_terminal;
-use super::args::name;
-use super::args::names;
-use super::args::pretty;
-use super::args::print_out;
+use super::args::{Command, Input, NAMESPACE, flag, is_terminal, name, names, pretty, print_out};
 use super::client::{self, escape};
 
 /// `kv get`.

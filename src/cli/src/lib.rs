@@ -4,9 +4,9 @@
 
 mod acl;
 mod agent;
+mod args;
 mod catalog;
 mod changes;
-mod args;
 mod client;
 mod config;
 mod debug;
@@ -40,15 +40,11 @@ mod watch;
 
 use std::process::ExitCode;
 
-use self::acl::{login, primary, templates, translate};
-use self::args::Command;
-use self::args::Input;
-use self::args::Rest;
-use self::args::UsageError;
-use self::args::completion;
-use self::args::print_out;
-use self::federation::{create, exports, join, rotate};
 use causeway_config::options::nearest;
+
+use self::acl::{login, primary, templates, translate};
+use self::args::{Command, Input, Rest, UsageError, completion, print_out};
+use self::federation::{create, exports, join, rotate};
 
 /// All commands, in the order of the help.
 pub static COMMANDS: &[&Command] = &[

@@ -11,14 +11,8 @@ use serde_json::{Value, json};
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use super::args::child;
-use super::args::child::GRACE;
-use super::args::child::Signals;
-use super::args::child::Target;
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::print_out;
+use super::args::child::{GRACE, Signals, Target};
+use super::args::{Command, Input, child, flag, print_out};
 use super::client::store::{self, BlockingOptions, join};
 use super::client::{Api, ApiError};
 

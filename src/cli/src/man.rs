@@ -2,13 +2,10 @@
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Flag;
-use super::args::HTTP_FLAGS;
-use super::args::Input;
-use super::args::print_out;
 use causeway_config::options::reference as options;
 use causeway_config::version;
+
+use super::args::{Command, Flag, HTTP_FLAGS, Input, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {

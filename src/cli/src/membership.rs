@@ -2,10 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, flag, print_out};
 use super::client::{self, escape};
 
 /// `join`.

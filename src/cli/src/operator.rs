@@ -6,12 +6,7 @@ use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::args::printable::cell;
-use super::args::Command;
-use super::args::FORMAT;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, FORMAT, Input, columns, flag, print_out};
 use super::client::{self, ApiError, escape, text};
 
 /// `operator raft list-peers`.

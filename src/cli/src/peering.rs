@@ -5,12 +5,7 @@ use std::process::ExitCode;
 
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::FORMAT;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, FORMAT, Input, columns, flag, print_out};
 use super::client::{self, escape, text};
 
 /// `peering list`.

@@ -8,13 +8,7 @@ use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
 use serde_json::Value;
 
 use super::args::printable::cell;
-use super::args::Command;
-use super::args::FORMAT;
-use super::args::Flag;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, FORMAT, Flag, Input, columns, flag, print_out};
 use super::client;
 use super::federation::links;
 

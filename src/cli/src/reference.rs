@@ -2,12 +2,9 @@
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Flag;
-use super::args::HTTP_FLAGS;
-use super::args::Input;
-use super::args::print_out;
 use causeway_config::options::reference as options;
+
+use super::args::{Command, Flag, HTTP_FLAGS, Input, print_out};
 
 /// `reference config`.
 pub static CONFIG: Command = Command {

@@ -6,11 +6,7 @@ use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi;
 use serde_json::Value;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::help;
-use super::args::print_out;
+use super::args::{Command, Input, flag, help, print_out};
 use super::client::{self, Api, ApiError, text};
 
 /// The command.

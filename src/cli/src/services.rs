@@ -5,19 +5,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_api::definition::{CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort};
+use causeway_config::options::{ConfigError, Settings};
+use causeway_config::plan::definitions;
 use causeway_util::duration;
 use serde_json::{Map, Value, json};
 
 use super::args::printable::printable;
-use super::args::Command;
-use super::args::Input;
-use super::args::NAMESPACE;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, NAMESPACE, flag, print_out};
 use super::client::{self, escape, text};
-use causeway_config::options::ConfigError;
-use causeway_config::options::Settings;
-use causeway_config::plan::definitions;
 
 /// `services register`.
 pub static REGISTER: Command = Command {

@@ -14,11 +14,7 @@ use causeway_util::files;
 use prost::Message;
 use serde_json::json;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::columns;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, columns, flag, print_out};
 use super::client;
 
 /// `snapshot save`.

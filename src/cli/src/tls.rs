@@ -6,10 +6,7 @@ use std::process::ExitCode;
 use causeway_certs::tls_command as certs_tls;
 use causeway_certs::tls_command::{CaOptions, CertOptions, TlsError};
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, flag, print_out};
 
 /// `tls ca create`.
 pub static CA_CREATE: Command = Command {

@@ -4,10 +4,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::print_out;
+use super::args::{Command, Input, flag, print_out};
 
 /// `troubleshoot ports`.
 pub static PORTS: Command = Command {

@@ -2,8 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::args::Command;
-use super::args::Input;
+use super::args::{Command, Input};
 
 macro_rules! refused {
     ($($name:ident = $command:literal, $about:literal, $why:expr;)*) => {$(

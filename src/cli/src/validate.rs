@@ -3,12 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::agent::{CONFIG_FORMAT, config_format};
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::print_out;
 use causeway_config::plan::sources::Sources;
+
+use super::agent::{CONFIG_FORMAT, config_format};
+use super::args::{Command, Input, flag, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {

@@ -2,15 +2,10 @@
 
 use std::process::ExitCode;
 
+use causeway_config::version::{OURS, SPOKEN};
 use serde_json::json;
 
-use super::args::Command;
-use super::args::FORMAT;
-use super::args::Input;
-use super::args::pretty;
-use super::args::print_out;
-use causeway_config::version::OURS;
-use causeway_config::version::SPOKEN;
+use super::args::{Command, FORMAT, Input, pretty, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {

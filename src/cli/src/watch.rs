@@ -10,15 +10,8 @@ use causeway_util::boolean;
 use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt;
 
-use super::args::child;
-use super::args::child::Signals;
-use super::args::child::Target;
-use super::args::Command;
-use super::args::Input;
-use super::args::flag;
-use super::args::help;
-use super::args::pretty;
-use super::args::print_out;
+use super::args::child::{Signals, Target};
+use super::args::{Command, Input, child, flag, help, pretty, print_out};
 use super::client::{Api, ApiError};
 
 /// The command.

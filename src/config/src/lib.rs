@@ -3,9 +3,9 @@
 #![allow(clippy::disallowed_methods, reason = "it reads configuration files")]
 #![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 
-pub mod options;
-pub mod plan;
-pub mod version;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+pub mod options;
+pub mod plan;
+pub mod version;

@@ -1,7 +1,7 @@
 //! The plan of a node: validated settings, with derived values for those that are not set.
 
 mod address;
-pub(crate) mod advertise;
+pub mod advertise;
 mod agents;
 pub mod definitions;
 mod dns;

@@ -8,17 +8,14 @@ use std::time::Duration;
 use causeway_agent::acl as agent;
 use causeway_agent::sync::AntiEntropy;
 use causeway_agent::views::Views;
+use causeway_config::options::{ConfigError, Settings, table as t};
+use causeway_config::plan::Plan;
 use causeway_http::call::backend::{Action, TokenBackend};
 use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens};
 use causeway_proto::door::{Door, Request};
 use causeway_proto::meta::TOKEN;
 use causeway_server::access::acl as server;
 use causeway_util::files;
-
-use causeway_config::options::ConfigError;
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// File with tokens that were set over HTTP; Consul's name.
 pub(super) const KEPT: &str = "acl-tokens.json";

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::sync::AntiEntropy;
+use causeway_config::plan;
+use causeway_config::plan::Plan;
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use tokio_util::sync::CancellationToken;
 
 use super::agent;
-use causeway_config::plan;
-use causeway_config::plan::Plan;
 
 /// Interval at which the host's addresses are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

@@ -13,6 +13,10 @@ use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META
 use causeway_agent::tunnel::callers::CallerRules;
 use causeway_agent::tunnel::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::views::{self, Views};
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::Plan;
+use causeway_config::plan::definitions::Definitions;
+use causeway_config::version;
 use causeway_dns::Dns;
 use causeway_gateway::Gateway;
 use causeway_gossip::{Event, Gossip};
@@ -23,11 +27,6 @@ use tokio::sync::broadcast;
 use super::error::StartError;
 use super::shared::Shared;
 use super::{calls, remote_exec, tunnel};
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::definitions::Definitions;
-use causeway_config::version;
 
 /// Settings that were validated before any component started.
 pub(super) struct Settings {

@@ -12,6 +12,7 @@ use causeway_agent::sync::AntiEntropy;
 use causeway_certs::agents::{AgentRoots, renewal};
 use causeway_certs::material::Material;
 use causeway_certs::requests::KeyRequest;
+use causeway_config::plan::CertificateRequest;
 use causeway_gossip::Gossip;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::Role;
@@ -30,7 +31,6 @@ use super::agent::Agent;
 use super::certificates::issued;
 use super::checks;
 use super::shared::Shared;
-use causeway_config::plan::CertificateRequest;
 
 /// Timeout for a request to one server.
 const TIME: Duration = Duration::from_secs(5);

@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use causeway_certs::material::{Files, LoadError, Material, StagedMaterial};
 use causeway_certs::tls_config::Https;
+use causeway_config::options::table as t;
+use causeway_config::plan::{CertificateRequest, Plan};
 use causeway_proto::peer::Role;
 use causeway_rpc::serve::ClientAuth;
 use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
-
-use causeway_config::options::table as t;
-use causeway_config::plan::CertificateRequest;
-use causeway_config::plan::Plan;
 
 /// How often certificate files are checked for changes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(3);

@@ -6,14 +6,12 @@ use std::path::PathBuf;
 
 use causeway_agent::registry;
 use causeway_agent::registry::Policy;
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::{Listen, Plan};
 use causeway_proto::peer::Role;
 
 use super::telemetry::sinks::Sinks;
 use super::{acl, agent, checks, dns, gossip, http, rate_limits, server, telemetry};
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Listen;
-use causeway_config::plan::Plan;
 
 /// Validates the configuration of an agent. Returns warnings for the user.
 ///
@@ -141,9 +139,9 @@ mod tests {
 
     use causeway_certs::authority::Authority;
     use causeway_certs::certificates::{Kind, Subject};
+    use causeway_config::plan::sources::Sources;
 
     use super::*;
-    use causeway_config::plan::sources::Sources;
 
     /// Checks of this machine, which agents repeat at startup.
     #[test]

@@ -4,9 +4,7 @@ use std::path::PathBuf;
 
 use causeway_agent::checks::{self, AgentTls, StagedTls, TlsInUse};
 use causeway_certs::material::Files;
-
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
+use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 
 /// Maximum size of a check's stored output, in bytes.

@@ -1,6 +1,9 @@
 //! Wires the gateway of a datacenter that runs Consul: the door that replaces the servers, and the access control in front of it.
 
 use causeway_agent::views::Views;
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::Plan;
+use causeway_consul::{Consul, external};
 use causeway_proto::door::Door;
 use causeway_server::access::acl::DownPolicy;
 use causeway_server::access::bridge::{Bridge, Settings};
@@ -8,11 +11,6 @@ use causeway_server::access::exports::enforcer::Exports;
 
 use super::calls::DeferredDoor;
 use super::shared::Shared;
-use causeway_consul::Consul;
-use causeway_consul::external;
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// The parts of such a gateway that the rest of the node uses.
 pub(super) struct ConsulMember {

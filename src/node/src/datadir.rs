@@ -5,10 +5,9 @@ mod consul;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use causeway_util::{files, uuid};
-
 use causeway_config::options::table as t;
 use causeway_config::plan::Plan;
+use causeway_util::{files, uuid};
 
 /// Reason why a data directory cannot be used. It is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -222,8 +221,9 @@ impl DataDir {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use causeway_config::options::Settings;
+
+    use super::*;
 
     fn plan(dir: &Path, more: &str) -> Plan {
         let mut settings = Settings::default();

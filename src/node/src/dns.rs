@@ -5,9 +5,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::options::value;
+use causeway_config::options::{ConfigError, table as t, value};
 use causeway_config::plan;
 use causeway_config::plan::Plan;
 

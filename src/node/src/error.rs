@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
+use causeway_config::options::ConfigError;
 use tokio::net::TcpListener;
 
 use super::ports;
 use crate::datadir;
-use causeway_config::options::ConfigError;
 
 /// Reason of a failed start, in one line: the file, key or port, and the remedy.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use causeway_agent::servers::Servers;
 use causeway_certs::authority::Authority;
 use causeway_certs::material::Material;
+use causeway_config::options::{ConfigError, nearest};
+use causeway_config::plan::{GatewayPlan, GatewayProxy, Plan};
 use causeway_gateway::diagnostics::doctor;
 use causeway_gateway::federation::join;
 use causeway_gateway::federation::join::{CreateError, Purpose};
@@ -27,11 +29,6 @@ use futures::future::BoxFuture;
 
 use super::error::StartError;
 use super::shared::Shared;
-use causeway_config::options::ConfigError;
-use causeway_config::options::nearest;
-use causeway_config::plan::GatewayPlan;
-use causeway_config::plan::GatewayProxy;
-use causeway_config::plan::Plan;
 
 /// Connections from the gateway to the servers, which present the gateway's certificate: only with that do servers accept forwarded calls
 /// of other datacenters and their tokens. The rest of this node may use another certificate, as `federation join` configures gateways

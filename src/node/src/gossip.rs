@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::Plan;
+use causeway_config::version;
 use causeway_gossip::{Event, Gossip, RetryJoin};
 use causeway_proto::member::{Members, listeners_tag, tag};
 use tokio::sync::{broadcast, watch};
 
 use super::error::StartError;
 use super::shared::Shared;
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::version;
 
 /// Joins the datacenter. `server`: receives the members if this process is a server. The returned receiver has all events since the
 /// start.

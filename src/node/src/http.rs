@@ -10,6 +10,8 @@ use std::sync::{Arc, PoisonError};
 
 use ::http::header::ACCESS_CONTROL_ALLOW_ORIGIN;
 use causeway_agent::metrics::Metrics;
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::{Listen, Plan};
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use causeway_http as api;
@@ -28,10 +30,6 @@ use super::error::{StartError, bind};
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
 use super::{gateway, process_limits};
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Listen;
-use causeway_config::plan::Plan;
 
 pub(super) fn follow_log(tap: crate::log::Tap) -> FollowLog {
     Arc::new(move |level, json| {

@@ -11,11 +11,13 @@ mod certificates;
 mod check;
 mod checks;
 mod consul_member;
+pub mod datadir;
 mod dns;
 mod error;
 mod gateway;
 mod gossip;
 mod http;
+pub mod log;
 mod node;
 mod ports;
 mod process_limits;
@@ -31,20 +33,18 @@ mod systemd;
 mod telemetry;
 mod tunnel;
 mod watches;
-pub mod log;
-pub mod datadir;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 use tokio::runtime::Runtime;
 
 pub use self::check::{check, check_machine};
 use self::error::StartError;
 pub use self::gateway::examine_peers;
 pub use self::node::END_WITH_STDIN;
-use causeway_config::plan::Plan;
-use causeway_config::plan::sources::Sources;
 
 /// Runs an agent until it is stopped.
 pub fn main(plan: Plan, sources: Sources) -> ExitCode {

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use causeway_config::options::{ConfigError, Settings, table as t};
 pub use tap::Tap;
 use tracing_subscriber::filter::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
@@ -16,9 +17,6 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use self::rotate::{LogFile, Rotation};
-use causeway_config::options::ConfigError;
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
 
 /// Changes the level of a running log.
 #[derive(Clone)]

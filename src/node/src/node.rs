@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_agent::checks::Checks;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::Action;
@@ -19,8 +21,6 @@ use super::server::passing_dir;
 use super::shared::Shared;
 use super::systemd;
 use crate::datadir::DataDir;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// If set, the process ends when its standard input closes: for children that must not outlive their parent.
 pub const END_WITH_STDIN: &str = "CAUSEWAY_END_WITH_STDIN";

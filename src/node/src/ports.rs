@@ -3,8 +3,7 @@
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use causeway_config::plan::Plan;
-use causeway_config::plan::listeners::Listener;
-use causeway_config::plan::listeners::Protocol;
+use causeway_config::plan::listeners::{Listener, Protocol};
 
 /// A port is not available.
 #[derive(Debug, thiserror::Error)]

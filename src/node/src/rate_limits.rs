@@ -5,16 +5,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_agent::servers::Servers;
+use causeway_config::options::{ConfigError, Def, table as t};
+use causeway_config::plan::Plan;
 use causeway_proto::door::{Door, Request};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
 use causeway_util::bound::Bound;
 use causeway_util::rate::{Bucket, Rate};
-
-use causeway_config::options::ConfigError;
-use causeway_config::options::Def;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// Consul's error for calls over a server's rate limit.
 const ELSEWHERE: &str = "rate limit exceeded, try again later or against a different server";
@@ -199,12 +196,12 @@ impl Requests {
 
 #[cfg(test)]
 mod tests {
+    use causeway_config::options::Settings;
+    use causeway_config::plan;
     use causeway_proto::door::TransportError;
     use tonic::body::Body;
 
     use super::*;
-    use causeway_config::options::Settings;
-    use causeway_config::plan;
 
     fn planned(limits: &str) -> Plan {
         let mut settings = Settings::default();

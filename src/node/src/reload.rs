@@ -11,6 +11,9 @@ use causeway_agent::metrics::Metrics;
 use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::servers::Servers;
 use causeway_agent::watches::Watches;
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 use causeway_gateway::Gateway;
 use causeway_http::call::backend::Action;
 use causeway_server::access::exports::enforcer::Exports;
@@ -22,10 +25,6 @@ use super::certificates::{self, TlsRules};
 use super::rate_limits::LimitSettings;
 use super::shared::Shared;
 use super::{agent, checks, dns, gateway, server, telemetry, watches};
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::sources::Sources;
 
 /// Components that a reload changes.
 pub(super) struct Reloader {

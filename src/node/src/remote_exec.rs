@@ -2,12 +2,11 @@
 
 use causeway_agent::events::Events;
 use causeway_agent::exec::{Dependencies, serve};
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 use causeway_proto::door::Door;
 use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
-
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// Starts to accept jobs, unless disabled. `door` adds the agent's token to calls.
 pub fn start(plan: &Plan, door: Door, events: &Events, stop: &CancellationToken, tasks: &Tasks) {

@@ -10,6 +10,9 @@ use std::time::Duration;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::signed_statement::Signature;
 use causeway_certs::succession;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
 use causeway_gossip::keyring::KeyringError;
 use causeway_gossip::settings::SettingsBackend;
 use causeway_gossip::successor;
@@ -27,9 +30,6 @@ use tokio::time::timeout;
 use super::reload::Reloader;
 use super::renewal::{CommandLine, RenewError};
 use super::{acl, gateway, renewal};
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::sources::Sources;
 
 /// Interval at which the gateway's authority key is checked, besides after each reload.
 const LOOK: Duration = Duration::from_secs(60);

@@ -4,6 +4,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::Plan;
+use causeway_config::version;
 use causeway_gossip::Gossip;
 use causeway_proto::door::Door;
 use causeway_proto::member::Members;
@@ -20,10 +23,6 @@ use super::calls::DeferredDoor;
 use super::error::StartError;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::version;
 
 /// Components that the server calls. They need the server themselves, so they are connected after all are built.
 #[derive(Clone, Default)]
@@ -163,9 +162,10 @@ pub(super) fn passing_dir(node_id: &str) -> std::path::PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use causeway_config::options::Settings;
     use causeway_config::plan;
+
+    use super::*;
 
     #[test]
     fn what_servers_are_told_of_calls_and_sessions() {

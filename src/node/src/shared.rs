@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use causeway_agent::servers::Servers;
 use causeway_certs::material::Material;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
 use causeway_proto::door::Door;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve;
@@ -18,8 +20,6 @@ use super::certificates::{Materials, TlsRules};
 use super::error::{StartError, bind};
 use super::process_limits;
 use super::rate_limits::RateLimits;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
 
 /// The plan, and resources that several components need.
 pub(super) struct Shared {

@@ -3,6 +3,10 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use causeway_agent::servers::Servers;
+use causeway_config::options::table as t;
+use causeway_config::plan::Plan;
+use causeway_config::plan::sources::Sources;
+use causeway_config::version;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::tag;
 use causeway_rpc::dial::Dialer;
@@ -29,12 +33,8 @@ use super::{
     address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server, systemd, telemetry,
     watches,
 };
-use crate::log::Level;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::sources::Sources;
 use crate::datadir;
-use causeway_config::version;
+use crate::log::Level;
 
 /// Starts all components. Returns when the API and DNS are listening.
 pub(super) async fn start(

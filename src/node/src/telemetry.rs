@@ -8,6 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::metrics::{INTERVAL, Metrics};
+use causeway_config::options::{ConfigError, table as t};
+use causeway_config::plan::{Plan, host_name};
 use causeway_proto::door::Door;
 use causeway_proto::member::{MemberStatus, Members};
 use causeway_proto::meta::Meta;
@@ -19,10 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::sinks::Sinks;
 use super::shared::Shared;
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::host_name;
 
 /// Interval at which samples are folded into histograms, which would otherwise grow.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

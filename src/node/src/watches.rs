@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use causeway_agent::watches::{Answer, SendRequest, Watches};
+use causeway_config::plan::Plan;
+use causeway_config::plan::watches::WatchPlans;
 use causeway_http::Api;
 use http::Request;
 use http_body_util::{BodyExt, Full};
-
-use causeway_config::plan::Plan;
-use causeway_config::plan::watches::WatchPlans;
 
 /// Starts the watches in the configuration.
 pub fn start(plan: &Plan, api: Api) -> Watches {

@@ -119,7 +119,7 @@ pub struct Federation {
     pub dir: Dir,
     gateways: BTreeMap<String, Files>,
     servers: BTreeMap<String, Files>,
-    machine: Arc<Machine>,
+    pub machine: Arc<Machine>,
 }
 
 impl Federation {

@@ -299,7 +299,7 @@ pub struct Lab {
     pub hub: Space,
     pub spokes: Vec<Spoke>,
     pub inet: Space,
-    wire: Wire,
+    pub wire: Wire,
 }
 
 impl Lab {
@@ -453,7 +453,7 @@ impl Pair {
 }
 
 /// Connects two namespaces through this process, which delays every packet. Uses VXLAN over UDP, since not every kernel has netem.
-struct Wire {
+pub struct Wire {
     stop: Arc<AtomicBool>,
     /// Per thousand packets.
     loss: Arc<AtomicU32>,

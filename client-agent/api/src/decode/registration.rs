@@ -68,7 +68,7 @@ pub(super) const BESIDES: &[(&str, AllowedValue)] = &[
 ];
 
 /// Fields of a service registration.
-pub(crate) const SERVICE_FIELDS: &[&str] = &[
+pub const SERVICE_FIELDS: &[&str] = &[
     "ID",
     "Name",
     "Tags",
@@ -87,7 +87,7 @@ pub(crate) const SERVICE_FIELDS: &[&str] = &[
     "Checks",
 ];
 /// Fields of a check registration.
-pub(crate) const CHECK_FIELDS: &[&str] = &[
+pub const CHECK_FIELDS: &[&str] = &[
     "ID",
     "CheckID",
     "Name",
@@ -139,17 +139,17 @@ fn status(fields: &Fields<'_>, refused: &str) -> Result<Option<definition::Statu
 }
 
 /// Text for an invalid status. Callers compare it, since Consul does not report it as a decoding error.
-pub(crate) const BAD_CHECK_STATUS: &str = "Bad check status";
+pub const BAD_CHECK_STATUS: &str = "Bad check status";
 /// Text for a check in a service that sets only a negative time. Compared as [`BAD_CHECK_STATUS`] is.
-pub(crate) const BAD_SERVICE_CHECK_TTL: &str = "Invalid check: TTL must be > 0 for TTL checks";
+pub const BAD_SERVICE_CHECK_TTL: &str = "Invalid check: TTL must be > 0 for TTL checks";
 /// [`BAD_CHECK_STATUS`] for a check in a service.
-pub(crate) const BAD_SERVICE_CHECK_STATUS: &str = "Status for checks must 'passing', 'warning', 'critical'";
+pub const BAD_SERVICE_CHECK_STATUS: &str = "Status for checks must 'passing', 'warning', 'critical'";
 
 /// Text for a negative output size. Compared as [`BAD_CHECK_STATUS`] is.
-pub(crate) const BAD_OUTPUT_SIZE: &str = "Invalid check: MaxOutputMaxSize must be positive";
+pub const BAD_OUTPUT_SIZE: &str = "Invalid check: MaxOutputMaxSize must be positive";
 
 /// A check in a registration with the agent.
-pub(crate) fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, DecodeError> {
+pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, DecodeError> {
     let f = Fields::of(value, true)?;
     f.understood(CHECK_FIELDS)?;
     let number = |name| f.int(name).map(|n| u32::try_from(n).unwrap_or(0));
@@ -229,7 +229,7 @@ fn service_check(value: &Value) -> Result<Option<CheckDefinition>, DecodeError> 
 }
 
 /// A service in a registration with the agent.
-pub(crate) fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
+pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
     let f = Fields::of(value, true)?;
     f.understood(SERVICE_FIELDS)?;
     let checks = f
@@ -259,7 +259,7 @@ pub(crate) fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
 }
 
 /// A node in the catalog. `meta`: name of the field with its metadata, which differs between registrations and transactions.
-pub(crate) fn catalog_node(f: &Fields<'_>, meta: &str) -> Result<Node, DecodeError> {
+pub fn catalog_node(f: &Fields<'_>, meta: &str) -> Result<Node, DecodeError> {
     Ok(Node {
         id: f.text("ID")?,
         name: f.text("Node")?,
@@ -274,7 +274,7 @@ pub(crate) fn catalog_node(f: &Fields<'_>, meta: &str) -> Result<Node, DecodeErr
 }
 
 /// A service in the catalog. The ID defaults to the name, and weights to 1: Go's client sends 0 if its user set none.
-pub(crate) fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
+pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
     f.understood(&[
         "ID",
         "Service",
@@ -320,7 +320,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// A check in the catalog. The ID defaults to the name. As in Consul, the type follows from the definition.
-pub(crate) fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
+pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
     f.understood(&[
         "Node",
         "CheckID",

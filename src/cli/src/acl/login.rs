@@ -8,16 +8,9 @@ use causeway_util::files;
 use serde_json::{Map, Value, json};
 
 use super::{DESCRIPTION, FORMAT, META, NO_MERGE, misuse, shown, text};
-use crate::args::Command;
-use crate::args::Flag;
-use crate::args::Input;
-use crate::args::NAMESPACE;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Flag, Input, NAMESPACE, flag, print_out};
 use crate::client;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::escape;
+use crate::client::{Api, ApiError, escape};
 
 const NAME: Flag = flag("name", "string", "Name.");
 const TYPE: Flag = flag("type", "jwt|kubernetes", "Type.");

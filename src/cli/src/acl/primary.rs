@@ -2,13 +2,9 @@
 
 use std::process::ExitCode;
 
-use crate::args::Command;
-use crate::args::Input;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Input, flag, print_out};
 use crate::client;
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{escape, text};
 
 /// `acl primary move`.
 pub static MOVE: Command = Command {

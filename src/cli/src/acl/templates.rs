@@ -5,11 +5,7 @@ use std::process::ExitCode;
 use serde_json::{Value, json};
 
 use super::{misuse, shown, text};
-use crate::args::Command;
-use crate::args::FORMAT;
-use crate::args::Flag;
-use crate::args::Input;
-use crate::args::flag;
+use crate::args::{Command, FORMAT, Flag, Input, flag};
 use crate::client;
 use crate::client::escape;
 

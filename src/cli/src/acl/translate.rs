@@ -6,10 +6,7 @@ use causeway_proto::access::{RuleError, Ruleset};
 use causeway_util::hcl;
 
 use super::{misuse, read_rules};
-use crate::args::Command;
-use crate::args::Input;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Input, flag, print_out};
 
 /// `acl translate-rules`.
 pub static COMMAND: Command = Command {

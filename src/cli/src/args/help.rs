@@ -1,7 +1,8 @@
 //! Generates help for all commands, for a family, and for a single one.
 
-use super::{Command, Flag, HTTP_FLAGS};
 use causeway_config::options::reference as options;
+
+use super::{Command, Flag, HTTP_FLAGS};
 
 /// Shortens an unknown flag for an error message: it may be a secret that was meant as a value.
 pub fn beginning(word: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use causeway_agent::exec::join;
+pub use causeway_api::exec_job::join;
 use causeway_util::base64;
 use serde_json::{Value, json};
 

@@ -1,9 +1,8 @@
 //! Removes secrets from recorded data. Causeway's agents already hide theirs; this covers all others. Pure.
 
+use causeway_config::plan::watches;
 use causeway_util::redact;
 use serde_json::Value;
-
-use causeway_config::plan::watches;
 
 /// Replaces secrets; Consul's.
 const HIDDEN: &str = "hidden";

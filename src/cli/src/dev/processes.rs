@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
+use causeway_node::END_WITH_STDIN;
+
 use super::agent_api::get;
 use super::hints;
 use super::layout::{Layout, Node};
 use super::progress::say;
-use crate::args::Input;
-use crate::args::columns;
-use crate::args::print_out;
-use causeway_node::END_WITH_STDIN;
+use crate::args::{Input, columns, print_out};
 
 /// Timeout for the start of the federation.
 const START: Duration = Duration::from_secs(60);

@@ -4,9 +4,7 @@
 use serde_json::{Value, json};
 
 use super::folder::{TokenSpec, Tokens};
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::text;
+use crate::client::{Api, ApiError, text};
 
 /// Tokens to create for a new datacenter, or for another gateway of one. Their secrets are chosen before they are created.
 ///

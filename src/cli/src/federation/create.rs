@@ -9,10 +9,7 @@ use serde_json::{Value, json};
 
 use super::folder::{Secrets, Site, TokenSpec, Tokens, addresses, is_plain};
 use super::{FederationError, write};
-use crate::args::Command;
-use crate::args::Input;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Input, flag, print_out};
 
 /// File of the authority.
 const CA: &str = "consul-agent-ca.pem";

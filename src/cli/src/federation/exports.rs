@@ -4,11 +4,7 @@ use std::process::ExitCode;
 
 use serde_json::Value;
 
-use crate::args::Command;
-use crate::args::FORMAT;
-use crate::args::Input;
-use crate::args::columns;
-use crate::args::print_out;
+use crate::args::{Command, FORMAT, Input, columns, print_out};
 use crate::client;
 
 /// `federation exports`.

@@ -4,6 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
+use causeway_config::options::load::CONFIG_DIR;
+use causeway_config::plan::sockaddr::is_private;
 use causeway_gateway::Access;
 use causeway_proto::access::GLOBAL_MANAGEMENT;
 use causeway_proto::name;
@@ -12,8 +14,6 @@ use serde_json::{Value, json};
 
 use super::{FederationError, disk, write};
 use crate::keygen;
-use causeway_config::options::load::CONFIG_DIR;
-use causeway_config::plan::sockaddr::is_private;
 
 /// Port of HTTPS; Consul's.
 const HTTPS: u16 = 8501;

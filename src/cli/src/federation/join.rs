@@ -14,10 +14,7 @@ use causeway_gateway::federation::join::{JoinError, JoinGrant, Keys, Kind, Purpo
 
 use super::folder::{self, Site};
 use super::{FederationError, disk, write};
-use crate::args::Command;
-use crate::args::Input;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Input, flag, print_out};
 
 /// The command.
 pub static JOIN: Command = Command {

@@ -11,15 +11,9 @@ use std::time::Duration;
 use retries::{Retries, is_passing};
 
 use super::misuse;
-use crate::args::Command;
-use crate::args::Input;
-use crate::args::flag;
-use crate::args::print_out;
+use crate::args::{Command, Input, flag, print_out};
 use crate::client;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{Api, ApiError, escape, text};
 
 /// Default time for retrying a failed step, in nanoseconds.
 const TIMEOUT: i64 = 300 * 1_000_000_000;

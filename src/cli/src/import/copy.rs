@@ -17,8 +17,7 @@ use super::record::Record;
 use super::report::{Report, progress};
 use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
 use crate::args::printable::cell;
-use crate::client::ApiError;
-use crate::client::text;
+use crate::client::{ApiError, text};
 
 /// Reads of the destination while written items are replicated back from the primary datacenter, and the pause between two.
 const REPLICATION_READS: usize = 120;

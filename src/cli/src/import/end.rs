@@ -7,10 +7,7 @@ use serde_json::Value;
 
 use super::error::ImportError;
 use super::item::list;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{Api, ApiError, escape, text};
 
 /// The source or the destination.
 pub(super) struct End<'a> {

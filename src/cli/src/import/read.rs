@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use causeway_consul::external::SOURCE;
 use causeway_proto::access::{GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
 use causeway_proto::kinds::{SERVICE_RESOLVER, WITHOUT_EFFECT};
 use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
@@ -11,10 +12,7 @@ use serde_json::{Value, json};
 use super::end::End;
 use super::error::ImportError;
 use super::item::{Item, Items, Kind, by_name, digest, list, pick, without_unset};
-use crate::client::ApiError;
-use crate::client::escape;
-use crate::client::text;
-use causeway_consul::external::SOURCE;
+use crate::client::{ApiError, escape, text};
 
 /// Reads all items of a kind. Items that exist but are never copied are marked as protected.
 pub(super) fn read(at: &End<'_>, kind: Kind) -> Result<Items, ImportError> {

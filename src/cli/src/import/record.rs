@@ -13,8 +13,7 @@ use serde_json::json;
 use super::end::End;
 use super::error::ImportError;
 use super::item::{Item, Kind, digest};
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{escape, text};
 
 /// Entries in one key, of 92 bytes each.
 const ENTRIES_PER_KEY: usize = 1024;

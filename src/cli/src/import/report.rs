@@ -6,8 +6,7 @@ use std::process::ExitCode;
 
 use super::item::Kind;
 use crate::args::printable::cell;
-use crate::args::columns;
-use crate::args::print_out;
+use crate::args::{columns, print_out};
 
 /// Numbers of items of one kind.
 #[derive(Default)]

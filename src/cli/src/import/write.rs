@@ -7,10 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::item::{Item, Kind};
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{Api, ApiError, escape, text};
 
 /// An item to write, and the version at the destination that it replaces.
 pub(super) struct Write<'a> {

@@ -11,10 +11,7 @@ use serde_json::{Value, json};
 
 use super::PATH;
 use crate::args::print_out;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::escape;
-use crate::client::text;
+use crate::client::{Api, ApiError, escape, text};
 use crate::keygen;
 
 /// Maximum steps for a datacenter: three, and one for each remaining key of earlier changes.

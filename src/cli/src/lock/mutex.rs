@@ -5,10 +5,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{LockError, LockOptions};
-use crate::client::Api;
-use crate::client::store;
-use crate::client::store::BlockingOptions;
-use crate::client::store::Condition;
+use crate::client::store::{BlockingOptions, Condition};
+use crate::client::{Api, store};
 
 /// Flags of a lock's key; Consul's.
 pub const FLAGS: u64 = 3_304_740_253_564_472_344;

@@ -6,12 +6,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{LockError, LockOptions};
-use crate::client::Api;
-use crate::client::store;
-use crate::client::store::BlockingOptions;
-use crate::client::store::Condition;
-use crate::client::store::Pair;
-use crate::client::store::join;
+use crate::client::store::{BlockingOptions, Condition, Pair, join};
+use crate::client::{Api, store};
 
 /// Flags of a semaphore's keys; Consul's.
 pub const FLAGS: u64 = 16_210_313_421_097_356_768;

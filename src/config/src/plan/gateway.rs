@@ -5,13 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use causeway_certs::material::Files;
+use causeway_consul::external::Remote;
+use causeway_consul::{AddressError, Consul};
 use causeway_proto::access::Secret;
 use causeway_proto::name;
 use causeway_util::network::Network;
 
-use causeway_consul::external::Remote;
-use causeway_consul::AddressError;
-use causeway_consul::Consul;
 use crate::options::{ConfigError, Settings, table as t};
 
 /// Settings of a gateway.

@@ -10,11 +10,8 @@ use causeway_util::percent::encode as escape;
 use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};
-use crate::client::Answer;
-use crate::client::Consul;
-use crate::client::Query;
-use crate::json::Node;
-use crate::json::NodeServices;
+use crate::client::{Answer, Consul, Query};
+use crate::json::{Node, NodeServices};
 
 /// Interval of comparisons, which read local views and send no queries.
 const EVERY: Duration = Duration::from_secs(2);

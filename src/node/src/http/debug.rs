@@ -2,15 +2,10 @@
 
 use causeway_api::definition::{CheckDefinition, ServiceDefinition};
 use causeway_api::render::Setting;
+use causeway_config::options::{Def, Kind, Settings, table as t};
+use causeway_config::plan::{Plan, watches};
 use causeway_util::redact;
 use serde_json::Value;
-
-use causeway_config::options::Def;
-use causeway_config::options::Kind;
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
-use causeway_config::plan::Plan;
-use causeway_config::plan::watches;
 
 /// Fields that are the value of an option.
 const SAME: &[(&str, &Def)] = &[

@@ -5,15 +5,11 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use causeway_api::render::Setting;
+use causeway_config::options::{Settings, table as t};
+use causeway_config::plan::{Listen, Plan, host_name};
+use causeway_config::version;
 use causeway_http::Info;
 use serde_json::Value;
-
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
-use causeway_config::plan::Listen;
-use causeway_config::plan::Plan;
-use causeway_config::plan::host_name;
-use causeway_config::version;
 
 /// Collects the contents of `agent/self`.
 pub fn info(plan: &Plan, node_id: &str) -> Info {

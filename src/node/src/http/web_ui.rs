@@ -2,12 +2,10 @@
 
 use std::path::PathBuf;
 
-use causeway_http::web_ui::Settings;
-
-use causeway_config::options::ConfigError;
-use causeway_config::options::table as t;
+use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_config::version;
+use causeway_http::web_ui::Settings;
 
 /// Reads the settings; `None`: the web interface is off.
 pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {

@@ -7,13 +7,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use causeway_agent::metrics::{Kind, Measurement};
+use causeway_config::options::{ConfigError, Def, Settings, table as t};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, lookup_host};
-
-use causeway_config::options::ConfigError;
-use causeway_config::options::Def;
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
 
 /// Maximum datagram size, which fits an Ethernet frame, as in Consul.
 const DATAGRAM: usize = 1400;

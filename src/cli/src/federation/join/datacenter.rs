@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use causeway_config::plan::advertise;
 use causeway_gateway::Access;
 use causeway_gateway::federation::join::{JoinGrant, Keys, Kind};
 use serde_json::json;
@@ -9,7 +10,6 @@ use serde_json::json;
 use super::super::folder::{self, Secrets, Site, Tokens, beside};
 use super::super::{FederationError, disk, write};
 use super::{Machine, command_line};
-use causeway_config::plan::advertise;
 
 /// Joins, and returns the instructions to print.
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use causeway_config::options::{Settings, table as t};
 use causeway_gateway::Access;
 use causeway_gateway::federation::join::{JoinGrant, Kind};
 use causeway_util::files;
@@ -11,8 +12,6 @@ use serde_json::{Value, json};
 use super::super::folder::{self, Site, beside};
 use super::super::{FederationError, disk, write};
 use super::Machine;
-use causeway_config::options::Settings;
-use causeway_config::options::table as t;
 
 /// Settings of another machine in the datacenter.
 #[derive(Debug, Default, PartialEq)]
@@ -194,7 +193,8 @@ mod tests {
             pair.iter().for_each(|key| config[*key] = json!(format!("/x/{key}")));
         }
         (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!("/x/cert"), json!("/x/key"));
-        let plan = causeway_config::plan::plan(&settings(&config.to_string())).unwrap_or_else(|e| panic!("{e}: {config}"));
+        let plan =
+            causeway_config::plan::plan(&settings(&config.to_string())).unwrap_or_else(|e| panic!("{e}: {config}"));
         assert!(!plan.server && plan.gateway.is_some() && plan.datacenter == "dc3");
     }
 }

@@ -15,11 +15,8 @@ use serde_json::{Value, json};
 
 use super::retries::{Retries, is_passing};
 use super::{RotationError, ask};
-use crate::args::Input;
-use crate::args::print_out;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::text;
+use crate::args::{Input, print_out};
+use crate::client::{Api, ApiError, text};
 
 /// Lifetime of the new authority in days, as in `tls ca create`.
 const DAYS: u32 = 1825;

@@ -6,8 +6,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use super::{RotationError, tell};
-use crate::client::Api;
-use crate::client::ApiError;
+use crate::client::{Api, ApiError};
 
 /// Pause between attempts.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -10,9 +10,7 @@ use serde_json::{Value, json};
 use super::retries::{Retries, is_passing};
 use super::{RotationError, ask};
 use crate::args::Input;
-use crate::client::Api;
-use crate::client::ApiError;
-use crate::client::text;
+use crate::client::{Api, ApiError, text};
 
 /// Description of the initial management token, which the operators of the primary datacenter use.
 const FIRST: &str = "Initial Management Token";
