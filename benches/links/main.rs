@@ -30,8 +30,8 @@ fn main() {
 #[cfg(target_os = "linux")]
 fn main() {
     bare::serve_if_asked();
-    if let Some(why) = lab::lacking() {
-        println!("links: needs root, ip and nft; nothing is measured here ({why})");
+    if let Some(reason) = lab::lacking() {
+        println!("links: needs root, ip and nft; nothing is measured here ({reason})");
         return;
     }
     let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();

@@ -65,8 +65,8 @@ pub fn by_dns(port: u16, name: &str) -> ReadResult {
     }
 }
 
-fn unanswered(took: Duration, why: &str) -> String {
-    if took >= PATIENCE { format!("none in {} s", PATIENCE.as_secs()) } else { format!("no answer: {why}") }
+fn unanswered(took: Duration, reason: &str) -> String {
+    if took >= PATIENCE { format!("none in {} s", PATIENCE.as_secs()) } else { format!("no answer: {reason}") }
 }
 
 /// Runs concurrent readers for this time, each with at least one read; `read` gets the number of the reader.

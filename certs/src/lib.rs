@@ -4,7 +4,7 @@
 //!
 //! [`material`] holds the certificate, key and trusted authorities of a process, and reloads them; [`tls_config`] builds a TLS configuration
 //! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
-//! issue certificates. [`causeway_rpc::dial`] makes doors to other processes, [`causeway_rpc::serve`] accepts their calls.
+//! issue certificates. [`causeway_rpc::dial`] makes channels to other processes, [`causeway_rpc::serve`] accepts their calls.
 
 mod error;
 mod issue;

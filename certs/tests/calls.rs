@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::Role;
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
@@ -60,8 +60,8 @@ fn dialer(tls: Option<Arc<Material>>) -> Dialer {
     Dialer::with_timeouts(tls, "dc1", "consul", Timeouts { connect: PATIENCE, ping: PATIENCE })
 }
 
-async fn leader(door: &Door) -> Result<String, tonic::Status> {
-    let mut client = StatusClient::new(door.clone());
+async fn leader(channel: &Channel) -> Result<String, tonic::Status> {
+    let mut client = StatusClient::new(channel.clone());
     let reply = tokio::time::timeout(PATIENCE, client.leader(LeaderRequest {}));
     reply.await.expect("an answer within the time").map(|r| r.into_inner().address)
 }
@@ -69,9 +69,9 @@ async fn leader(door: &Door) -> Result<String, tonic::Status> {
 #[tokio::test]
 async fn in_clear() {
     let server = Server::start(None).await;
-    let door = dialer(None).door(server.addr, Role::Server);
-    assert_eq!(leader(&door).await.unwrap(), "false:");
-    let refusal = StatusClient::new(door).raft_configuration(RaftConfigurationRequest {}).await.unwrap_err();
+    let channel = dialer(None).channel(server.addr, Role::Server);
+    assert_eq!(leader(&channel).await.unwrap(), "false:");
+    let refusal = StatusClient::new(channel).raft_configuration(RaftConfigurationRequest {}).await.unwrap_err();
     assert_eq!(refusal.message(), "no, with trailers");
     server.end().await;
 }
@@ -82,7 +82,7 @@ async fn with_tls_the_peer_is_known() {
     let server = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), true)).await;
     for (kind, name) in [(Kind::Client, "agent.dc1.consul"), (Kind::Gateway, "gateway.dc1.consul")] {
         let dialer = dialer(Some(material(&dir, &ours, kind, "dc1")));
-        assert_eq!(leader(&dialer.door(server.addr, Role::Server)).await.unwrap(), format!("true:{name}"));
+        assert_eq!(leader(&dialer.channel(server.addr, Role::Server)).await.unwrap(), format!("true:{name}"));
     }
     server.end().await;
 }
@@ -98,10 +98,10 @@ async fn whom_we_do_not_want_we_do_not_call() {
         (material(&elsewhere, &other, Kind::Server, "dc1"), "UnknownIssuer"),
     ] {
         let server = Server::start(tls(&listener, false)).await;
-        let door = dialer(Some(agent.clone())).door(server.addr, Role::Server);
-        let broken = door.call(http::Request::new(tonic::body::Body::empty())).await.unwrap_err();
+        let channel = dialer(Some(agent.clone())).channel(server.addr, Role::Server);
+        let broken = channel.call(http::Request::new(tonic::body::Body::empty())).await.unwrap_err();
         assert!(!broken.sent, "{broken}");
-        let text = leader(&door).await.unwrap_err().to_string();
+        let text = leader(&channel).await.unwrap_err().to_string();
         assert!(text.contains(needle) && text.contains(&server.addr.to_string()), "{text}");
         server.end().await;
     }
@@ -148,9 +148,9 @@ async fn a_door_knows_whether_anything_was_sent() {
     for (tls, addr, sent) in
         [(None, closed, false), (with_tls(), closed, false), (with_tls(), deaf, false), (None, deaf, true)]
     {
-        let door = dialer(tls).door(addr, Role::Server);
+        let channel = dialer(tls).channel(addr, Role::Server);
         let request = http::Request::post("/status").body(tonic::body::Body::empty()).unwrap();
-        let broken = tokio::time::timeout(Duration::from_secs(90), door.call(request)).await.unwrap().unwrap_err();
+        let broken = tokio::time::timeout(Duration::from_secs(90), channel.call(request)).await.unwrap().unwrap_err();
         assert_eq!(broken.sent, sent, "{broken}");
     }
 }
@@ -164,8 +164,8 @@ async fn whom_we_do_not_want_cannot_call_us() {
     let stranger = Material::load(Files { ca: vec![both], ..stranger }, "consul").unwrap();
     let nameless = Material::load(Files { ca: vec![dir.0.join("ca.pem")], cert: None, key: None }, "consul").unwrap();
     for client in [stranger, nameless] {
-        let door = dialer(Some(client)).door(server.addr, Role::Server);
-        let text = leader(&door).await.unwrap_err().to_string();
+        let channel = dialer(Some(client)).channel(server.addr, Role::Server);
+        let text = leader(&channel).await.unwrap_err().to_string();
         assert!(text.contains(&server.addr.to_string()), "{text}");
     }
     server.end().await;
@@ -175,12 +175,12 @@ async fn whom_we_do_not_want_cannot_call_us() {
 async fn clear_text_and_tls_do_not_mix() {
     let (dir, ours) = (Dir::new(), authority());
     let with_tls = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), false)).await;
-    let text = leader(&dialer(None).door(with_tls.addr, Role::Server)).await.unwrap_err().to_string();
+    let text = leader(&dialer(None).channel(with_tls.addr, Role::Server)).await.unwrap_err().to_string();
     assert!(text.contains("the peer may require TLS") && text.contains(&with_tls.addr.to_string()), "{text}");
 
     let in_clear = Server::start(None).await;
     let agent = material(&dir, &ours, Kind::Client, "dc1");
-    let text = leader(&dialer(Some(agent)).door(in_clear.addr, Role::Server)).await.unwrap_err().to_string();
+    let text = leader(&dialer(Some(agent)).channel(in_clear.addr, Role::Server)).await.unwrap_err().to_string();
     assert!(text.contains("without certificates") && text.contains(&in_clear.addr.to_string()), "{text}");
     with_tls.end().await;
     in_clear.end().await;
@@ -191,18 +191,18 @@ async fn a_server_that_restarts_is_found_again() {
     let (dir, ours) = (Dir::new(), authority());
     let one = material(&dir, &ours, Kind::Server, "dc1");
     for tls in [None, tls(&one, true)] {
-        let door = dialer(tls.as_ref().map(|t| t.material.clone()));
+        let channel = dialer(tls.as_ref().map(|t| t.material.clone()));
         let server = Server::start(tls.clone()).await;
         let addr = server.addr;
-        let door = door.door(addr, Role::Server);
-        leader(&door).await.unwrap();
+        let channel = channel.channel(addr, Role::Server);
+        leader(&channel).await.unwrap();
         server.end().await;
-        let broken = door.call(http::Request::new(tonic::body::Body::empty())).await.unwrap_err();
+        let broken = channel.call(http::Request::new(tonic::body::Body::empty())).await.unwrap_err();
         assert!(!broken.sent, "{broken}");
         assert!(broken.text.contains(&addr.to_string()), "{broken}");
         let server = Server::at(addr, tls, Limits::default()).await;
         // The very next call uses the new files.
-        leader(&door).await.unwrap();
+        leader(&channel).await.unwrap();
         server.end().await;
     }
 }
@@ -254,10 +254,10 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     let server = Server::start(tls(&shown, true)).await;
     let of = |dir: &Dir| {
         let material = material(dir, &ours, Kind::Client, "dc1");
-        (dialer(Some(material.clone())).door(server.addr, Role::Server), material)
+        (dialer(Some(material.clone())).channel(server.addr, Role::Server), material)
     };
-    let waits = |door: &Door| {
-        let mut client = StatusClient::new(door.clone());
+    let waits = |channel: &Channel| {
+        let mut client = StatusClient::new(channel.clone());
         tokio::spawn(async move { client.stats(StatsRequest {}).await.map(drop) })
     };
     let ((one, _), (two, its)) = (of(&dirs[1]), of(&dirs[2]));
@@ -291,19 +291,19 @@ async fn one_connection_serves_all_that_ask_for_an_address() {
     let one = dialer(None);
     let calls: Vec<_> = (0..50)
         .map(|_| {
-            let door = one.clone().door(server.addr, Role::Server);
-            tokio::spawn(async move { leader(&door).await })
+            let channel = one.clone().channel(server.addr, Role::Server);
+            tokio::spawn(async move { leader(&channel).await })
         })
         .collect();
     for call in calls {
         call.await.unwrap().unwrap();
     }
     // Another role needs another connection, which exceeds the limit.
-    leader(&one.door(server.addr, Role::Gateway)).await.unwrap_err();
-    // Dropping the doors closes the connection.
+    leader(&one.channel(server.addr, Role::Gateway)).await.unwrap_err();
+    // Dropping the channels closes the connection.
     one.retain(&[]);
     let other = dialer(None);
-    until("the place is free", async || leader(&other.door(server.addr, Role::Server)).await.is_ok()).await;
+    until("the place is free", async || leader(&other.channel(server.addr, Role::Server)).await.is_ok()).await;
     server.end().await;
 }
 
@@ -312,10 +312,10 @@ async fn one_connection_serves_all_that_ask_for_an_address() {
 #[tokio::test]
 async fn who_waits_for_long_keeps_nobody_else_waiting() {
     let server = Server::start(None).await;
-    let door = dialer(None).door(server.addr, Role::Server);
+    let channel = dialer(None).channel(server.addr, Role::Server);
     let mut waiting = Vec::new();
     for call in 0..4_200 {
-        let mut client = StatusClient::new(door.clone());
+        let mut client = StatusClient::new(channel.clone());
         waiting.push(tokio::spawn(async move { client.stats(StatsRequest {}).await.map(|_| ()) }));
         // A connection carries a thousand calls. The first one opens it; the others wait for that, so that the connect timeout does not
         // run while this process is busy with a thousand calls.
@@ -324,10 +324,10 @@ async fn who_waits_for_long_keeps_nobody_else_waiting() {
             until("one more connection", async || connections(server.addr).await >= wanted).await;
         }
     }
-    assert_eq!(leader(&door).await.unwrap(), "false:");
+    assert_eq!(leader(&channel).await.unwrap(), "false:");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
     until("the spare ones to end", async || connections(server.addr).await == 1).await;
-    assert_eq!(leader(&door).await.unwrap(), "false:");
+    assert_eq!(leader(&channel).await.unwrap(), "false:");
     server.end().await;
 }
 
@@ -343,14 +343,14 @@ async fn connections(to: SocketAddr) -> usize {
 #[tokio::test]
 async fn a_panic_in_one_call_harms_no_other() {
     let server = Server::start(None).await;
-    let door = dialer(None).door(server.addr, Role::Server);
+    let channel = dialer(None).channel(server.addr, Role::Server);
     let waiting = tokio::spawn({
-        let door = door.clone();
-        async move { StatusClient::new(door).stats(StatsRequest {}).await }
+        let channel = channel.clone();
+        async move { StatusClient::new(channel).stats(StatsRequest {}).await }
     });
-    leader(&door).await.unwrap();
-    StatusClient::new(door.clone()).peers(PeersRequest {}).await.unwrap_err();
-    leader(&door).await.unwrap();
+    leader(&channel).await.unwrap();
+    StatusClient::new(channel.clone()).peers(PeersRequest {}).await.unwrap_err();
+    leader(&channel).await.unwrap();
     assert!(!waiting.is_finished());
     waiting.abort();
     server.end().await;
@@ -360,7 +360,8 @@ async fn a_panic_in_one_call_harms_no_other() {
 #[tokio::test]
 async fn stopping_ends_open_calls_after_a_while_and_idle_connections_at_once() {
     let (busy, idle) = (Server::start(None).await, Server::start(None).await);
-    let (to_busy, to_idle) = (dialer(None).door(busy.addr, Role::Server), dialer(None).door(idle.addr, Role::Server));
+    let (to_busy, to_idle) =
+        (dialer(None).channel(busy.addr, Role::Server), dialer(None).channel(idle.addr, Role::Server));
     let mut client = StatusClient::new(to_busy.clone());
     let open = tokio::spawn(async move { client.stats(StatsRequest {}).await });
     // Sent after the open call, on the same connection.
@@ -412,14 +413,14 @@ async fn a_host_that_is_silent_costs_one_timeout() {
         let text = outcome.unwrap_err().to_string();
         assert!(text.contains("no answer within 1 s") && text.contains(&addr.to_string()), "{text}");
     };
-    let door = Dialer::new(None, "dc1", "consul").door(addr, Role::Server);
+    let channel = Dialer::new(None, "dc1", "consul").channel(addr, Role::Server);
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..20 {
-        let door = door.clone();
-        calls.spawn(async move { leader(&door).await });
+        let channel = channel.clone();
+        calls.spawn(async move { leader(&channel).await });
     }
     told(calls.join_next().await.unwrap().unwrap());
-    let another = Dialer::new(None, "dc1", "consul").door(addr, Role::Server);
+    let another = Dialer::new(None, "dc1", "consul").channel(addr, Role::Server);
     tokio::select! {
         biased;
         rest = calls.join_all() => rest.into_iter().for_each(told),
@@ -447,9 +448,9 @@ async fn a_connection_that_falls_silent_is_given_up() {
         }
     });
     let timeouts = Timeouts { connect: PATIENCE, ..Timeouts::default() };
-    let door = Dialer::with_timeouts(None, "dc1", "consul", timeouts).door(addr, Role::Server);
-    leader(&door).await.unwrap();
-    let waiting = tokio::spawn(async move { StatusClient::new(door).stats(StatsRequest {}).await });
+    let channel = Dialer::with_timeouts(None, "dc1", "consul", timeouts).channel(addr, Role::Server);
+    leader(&channel).await.unwrap();
+    let waiting = tokio::spawn(async move { StatusClient::new(channel).stats(StatsRequest {}).await });
     cut.cancel();
     let ended = tokio::time::timeout(PATIENCE, waiting).await.expect("given up").unwrap();
     assert!(ended.unwrap_err().to_string().contains(&addr.to_string()));
@@ -511,13 +512,13 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         }
     });
     // Pings are held back, too.
-    let door = dialer(None).door(addr, Role::Server);
+    let channel = dialer(None).channel(addr, Role::Server);
     for round in 1..=3 {
-        leader(&door).await.unwrap();
+        leader(&channel).await.unwrap();
         open.send_replace(false);
         let calls = std::iter::repeat_with(|| {
-            let door = door.clone();
-            tokio::spawn(async move { leader(&door).await })
+            let channel = channel.clone();
+            tokio::spawn(async move { leader(&channel).await })
         });
         let calls: Vec<_> = calls.take(CALLS).collect();
         let all = tokio::time::timeout(PATIENCE, responded.wait_for(|n| *n >= round * (CALLS + 1)));
@@ -527,7 +528,7 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         all.await.expect("calls that are given up").unwrap();
         open.send_replace(true);
     }
-    leader(&door).await.unwrap();
+    leader(&channel).await.unwrap();
     between.abort();
     server.end().await;
 }
@@ -535,10 +536,10 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
 #[tokio::test]
 async fn a_deadline_is_kept() {
     let server = Server::start(None).await;
-    let door = dialer(None).door(server.addr, Role::Server);
+    let channel = dialer(None).channel(server.addr, Role::Server);
     let mut request = tonic::Request::new(StatsRequest {});
     request.set_timeout(Duration::from_millis(50));
-    let refusal = StatusClient::new(door).stats(request).await.unwrap_err();
+    let refusal = StatusClient::new(channel).stats(request).await.unwrap_err();
     assert_eq!(Reason::of(&refusal), Reason::Deadline, "{refusal}");
     server.end().await;
 }

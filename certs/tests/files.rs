@@ -12,7 +12,7 @@ use causeway_certs::tls_command::{CaOptions, CertOptions, create_ca, create_cert
 use causeway_certs::{Identity, Role};
 use common::{Dir, authority, data, files, subject};
 
-fn why(files: Files) -> String {
+fn reason(files: Files) -> String {
     Material::load(files, "consul").unwrap_err().0
 }
 
@@ -39,17 +39,17 @@ fn every_refusal_names_the_file_and_what_to_do() {
         (Files { ca: vec![dir.0.join("nothing.pem")], ..good.clone() }, ["nothing.pem", "look at the path"]),
         (Files { ca: leaf_as_ca, ..good.clone() }, ["dc1-server.pem", "is not of an authority"]),
     ] {
-        let text = why(files);
+        let text = reason(files);
         assert!(needles.iter().all(|n| text.contains(n)), "{text}");
     }
     let old = Authority::create(30, &[], now - Duration::from_secs(86_400 * 9)).unwrap();
-    let text = why(files(&dir, &old, &subject(Kind::Server, "dc1"), now - Duration::from_secs(86_400 * 3)));
+    let text = reason(files(&dir, &old, &subject(Kind::Server, "dc1"), now - Duration::from_secs(86_400 * 3)));
     assert!(
         text.contains("dc1-server.pem") && text.contains("expired on") && text.contains("causeway tls cert create"),
         "{text}"
     );
     let dead = Authority::create(1, &[], now - Duration::from_secs(86_400 * 9)).unwrap();
-    let text = why(files(&dir, &dead, &subject(Kind::Server, "dc1"), now));
+    let text = reason(files(&dir, &dead, &subject(Kind::Server, "dc1"), now));
     assert!(
         text.contains("ca.pem") && text.contains("expired on") && text.contains("causeway tls ca create"),
         "{text}"
@@ -73,7 +73,7 @@ fn authorities_may_lie_in_a_directory_and_old_ones_beside_new() {
     assert!(material.not_before() < SystemTime::now() && SystemTime::now() < material.not_after());
     assert!(material.not_after() < SystemTime::now() + Duration::from_secs(86_400 + 60));
     let empty = Dir::new();
-    assert!(why(Files { ca: vec![empty.0.clone()], ..files }).contains("there is no certificate"));
+    assert!(reason(Files { ca: vec![empty.0.clone()], ..files }).contains("there is no certificate"));
 }
 
 /// Trusts only the system's authorities; without any, the error says what to install.

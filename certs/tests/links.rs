@@ -490,8 +490,8 @@ fn an_expired_caller_is_told_apart_and_remembered() {
         let text = shake(&Arc::new(config), &tls_config::wan_server(&one), "gateway.dc1.consul").unwrap_err();
         assert!(text.starts_with("server: ") && (datacenter == "dc3" || text.contains("expired")), "{text}");
     }
-    let why = one.refused_caller("dc2", now).unwrap().to_string();
-    assert!(why.contains("no longer valid"), "{why}");
+    let reason = one.refused_caller("dc2", now).unwrap().to_string();
+    assert!(reason.contains("no longer valid"), "{reason}");
     assert_eq!(one.refused_caller("dc3", now), None);
 }
 

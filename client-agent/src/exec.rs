@@ -17,10 +17,10 @@ enum JobError {
     Payload(String),
     #[error("no job at {0}; it was cancelled, or this agent reads the keys of another datacenter")]
     Missing(String),
-    #[error("the job at {key} cannot be read: {why}")]
-    Garbled { key: String, why: String },
-    #[error("key {key} cannot be {what}: {why}")]
-    Store { key: String, what: &'static str, why: String },
+    #[error("the job at {key} cannot be read: {reason}")]
+    Garbled { key: String, reason: String },
+    #[error("key {key} cannot be {what}: {reason}")]
+    Store { key: String, what: &'static str, reason: String },
     #[error("key {0} was not written: the job's session has ended")]
     Over(String),
     #[error("{what}: {source}")]

@@ -85,12 +85,12 @@ pub enum OpenError {
     Recovery(#[from] recovery::RecoveryError),
     /// openraft refused to start.
     #[error(
-        "Raft cannot start from the data in {dir}: {why}. Restore it from the other servers: stop this one, move {dir} away, start it; it will rejoin"
+        "Raft cannot start from the data in {dir}: {reason}. Restore it from the other servers: stop this one, move {dir} away, start it; it will rejoin"
     )]
     Raft {
         /// The directory.
         dir: PathBuf,
         /// The cause.
-        why: String,
+        reason: String,
     },
 }

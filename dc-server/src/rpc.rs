@@ -31,12 +31,12 @@ use std::time::Duration;
 
 use causeway_proto::acl::acl_server::AclServer;
 use causeway_proto::catalog::catalog_server::CatalogServer;
+use causeway_proto::channel::MAX_MESSAGE;
 use causeway_proto::command::{self, Outcome};
 use causeway_proto::config::config_server::ConfigServer;
 use causeway_proto::config::{ApplyReply as ConfigReply, ApplyRequest as ConfigRequest};
 use causeway_proto::coordinate::coordinates_server::CoordinatesServer;
 use causeway_proto::coordinate::{NodeCoordinate, Site};
-use causeway_proto::door::MAX_MESSAGE;
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
 use causeway_proto::meta::{AnswerMeta, IdempotencyKey, Meta, grpc_timeout};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::agents::Agents;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::event::events_server::EventsServer;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::keyring::keyrings_server::KeyringsServer;
@@ -37,7 +37,7 @@ use crate::access::acl::Acls;
 use crate::access::exports::enforcer::Exports;
 use crate::access::signing::ProofCheck;
 use crate::access::{acl, signing};
-use crate::consensus::network::{Addresses, Doors, MAX_MESSAGE};
+use crate::consensus::network::{Addresses, Channels, MAX_MESSAGE};
 use crate::consensus::types::{Peer, raft_id};
 use crate::consensus::{Consensus, Leadership, OpenError, Settings};
 use crate::gateways::Gateways;
@@ -79,7 +79,7 @@ pub struct ServerStatus {
 pub struct Server {
     node: Arc<Node>,
     uuid: String,
-    door: Door,
+    channel: Channel,
     in_process: Arc<InProcessCalls>,
     draining: watch::Sender<bool>,
     router: Arc<Router>,
@@ -98,20 +98,20 @@ impl Server {
     pub fn start(config: ServerConfig, dependencies: Dependencies) -> BoxFuture<'static, Result<Self, StartError>> {
         let Dependencies { members, dialer, local_gateway, events, keyring, large_reads } = dependencies;
         let (to_servers, to_gateways) = (dialer.clone(), dialer);
-        let doors: Doors = Arc::new(move |address| to_servers.door(address, Role::Server));
+        let channels: Channels = Arc::new(move |address| to_servers.channel(address, Role::Server));
         let gateways = Gateways {
             members: members.clone(),
-            dial: Arc::new(move |address| to_gateways.door(address, Role::Gateway)),
+            dial: Arc::new(move |address| to_gateways.channel(address, Role::Gateway)),
             local: local_gateway,
         };
-        Box::pin(Self::start_with(config, members, doors, gateways, Agent { events, keyring, large_reads }))
+        Box::pin(Self::start_with(config, members, channels, gateways, Agent { events, keyring, large_reads }))
     }
 
-    /// Starts a server with the given doors.
+    /// Starts a server with the given channels.
     pub(crate) async fn start_with(
         config: ServerConfig,
         members: watch::Receiver<Members>,
-        doors: Doors,
+        channels: Channels,
         gateways: Gateways,
         agent: Agent,
     ) -> Result<Self, StartError> {
@@ -133,7 +133,7 @@ impl Server {
             let timers = timers.clone();
             Arc::new(move |events| timers.note(events))
         };
-        let consensus = Arc::new(Consensus::open(settings, store.clone(), doors, addresses.clone(), hook).await?);
+        let consensus = Arc::new(Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?);
         let primary = config.primary_datacenter.filter(|dc| *dc != config.datacenter);
         let acls = config.acl.map(|settings| {
             Acls::new(settings, config.datacenter.clone(), primary.clone(), store.clone(), gateways.clone())
@@ -143,7 +143,10 @@ impl Server {
             None => (gateways.clone(), gateways),
             Some(acls) => {
                 let (out, own) = (acls.clone(), acls.clone());
-                (gateways.with(move |door| out.for_clients(door)), gateways.with(move |door| own.for_replication(door)))
+                (
+                    gateways.with(move |channel| out.for_clients(channel)),
+                    gateways.with(move |channel| own.for_replication(channel)),
+                )
             }
         };
         let copying = copying.with(acl::outbound::require_complete);
@@ -191,7 +194,7 @@ impl Server {
         let draining = watch::Sender::new(false);
         let router = Router::new(
             consensus.clone(),
-            Door::new(tower::ServiceExt::<Request>::map_request(services, move |request: Request| {
+            Channel::new(tower::ServiceExt::<Request>::map_request(services, move |request: Request| {
                 requests.increment(1);
                 request
             })),
@@ -240,13 +243,13 @@ impl Server {
         };
         let mut tasks = JoinSet::new();
         tasks.spawn(leader.run(stop.child_token()));
-        let door = router.clone().door();
-        Ok(Self { node, uuid, door, router, in_process, draining, exports, copies, signs, stop, tasks })
+        let channel = router.clone().channel();
+        Ok(Self { node, uuid, channel, router, in_process, draining, exports, copies, signs, stop, tasks })
     }
 
-    /// The door to this server: routing and services.
-    pub fn door(&self) -> Door {
-        self.door.clone()
+    /// The channel to this server: routing and services.
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
     }
 
     /// In-process calls, without encoding.
@@ -254,10 +257,10 @@ impl Server {
         self.in_process.clone()
     }
 
-    /// The service that issues certificates to agents that prove to know a gossip key, if enabled. The door serves nothing else.
-    pub fn signing(&self, proven: ProofCheck) -> Option<Door> {
+    /// The service that issues certificates to agents that prove to know a gossip key, if enabled. The channel serves nothing else.
+    pub fn signing(&self, proven: ProofCheck) -> Option<Channel> {
         let (datacenter, domain, life) = self.signs.as_ref()?;
-        Some(signing::signer::door(self.node.store.clone(), datacenter, domain, *life, proven))
+        Some(signing::signer::channel(self.node.store.clone(), datacenter, domain, *life, proven))
     }
 
     /// Trust anchors for agents' certificates, also for those that another server of this datacenter issued.
@@ -339,8 +342,8 @@ impl Server {
             return false;
         }
         for (id, peer) in membership.nodes().filter(|(id, _)| **id != own) {
-            let Some(door) = consensus.network().door(*id, Some(peer)) else { continue };
-            let mut client = StatusClient::new(door);
+            let Some(channel) = consensus.network().channel(*id, Some(peer)) else { continue };
+            let mut client = StatusClient::new(channel);
             let asked =
                 tokio::time::timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
                     .await;

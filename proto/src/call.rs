@@ -1,7 +1,7 @@
 //! RPCs between processes: metadata, methods, peers and errors.
 
 pub mod body_token;
-pub mod door;
+pub mod channel;
 pub mod in_process;
 pub mod meta;
 pub mod method;

@@ -100,7 +100,7 @@ impl Cell {
             runs: past.runs,
             failures: past.failures,
             last_run: past.last_run.map(ago),
-            last_error: past.last_error.as_ref().map(|(at, why)| (ago(*at), why.clone())),
+            last_error: past.last_error.as_ref().map(|(at, reason)| (ago(*at), reason.clone())),
             queue: self.queue.load(Ordering::Relaxed),
             bound: self.bound,
         }
@@ -128,11 +128,11 @@ impl Job {
         past.last_run = Some(now);
     }
 
-    /// Records a failed run. `why` must hold no secret.
-    pub fn failed(&self, now: Instant, why: &str) {
+    /// Records a failed run. `reason` must hold no secret.
+    pub fn failed(&self, now: Instant, reason: &str) {
         let mut past = lock(&self.0.past);
         past.failures = past.failures.saturating_add(1);
-        past.last_error = Some((now, why.chars().take(MAX_ERROR).collect()));
+        past.last_error = Some((now, reason.chars().take(MAX_ERROR).collect()));
     }
 
     /// Records the queue length.

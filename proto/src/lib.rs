@@ -4,7 +4,7 @@
 //! one conversion only, from and to JSON, in `client-agent/http/src`.
 //!
 //! A call carries its [`meta`] (datacenter, token, consistency, index, wait, deadline) in headers only, so that routers and gateways
-//! never decode a body. A [`door`] is anything that takes a request for a method.
+//! never decode a body. A [`channel`] is anything that takes a request for a method.
 
 pub mod access;
 mod call;
@@ -17,7 +17,7 @@ pub mod registration;
 pub mod tunnel;
 pub mod vivaldi;
 
-pub use call::{body_token, door, in_process, meta, method, peer, rejection, services, trace};
+pub use call::{body_token, channel, in_process, meta, method, peer, rejection, services, trace};
 
 macro_rules! package {
     ($name:ident, $path:literal, $doc:literal) => {

@@ -59,9 +59,9 @@ impl Machine {
     }
 
     fn failed(mut self, client: &str) -> ! {
-        let mut why = String::new();
-        let _ = self.init.stderr.take().map(|mut err| err.read_to_string(&mut why));
-        missing(client, &format!("a machine of its own needs root: {}", why.trim()))
+        let mut reason = String::new();
+        let _ = self.init.stderr.take().map(|mut err| err.read_to_string(&mut reason));
+        missing(client, &format!("a machine of its own needs root: {}", reason.trim()))
     }
 
     /// A command inside the machine.

@@ -12,7 +12,7 @@ use std::time::Instant;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::{Identity, Role, tls_config};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::kv::GetRequest;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::raft::VoteRequest;
@@ -60,11 +60,11 @@ fn rpc(node: &Node) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], node.rpc))
 }
 
-async fn leader(door: &Door) -> Result<String, tonic::Status> {
-    StatusClient::new(door.clone()).leader(LeaderRequest {}).await.map(|reply| reply.into_inner().address)
+async fn leader(channel: &Channel) -> Result<String, tonic::Status> {
+    StatusClient::new(channel.clone()).leader(LeaderRequest {}).await.map(|reply| reply.into_inner().address)
 }
 
-/// Repeats a call until it is refused as expected: a door may first report that connecting took longer than a second.
+/// Repeats a call until it is refused as expected: a channel may first report that connecting took longer than a second.
 async fn refusal<T>(
     call: impl AsyncFn() -> Result<T, tonic::Status>,
     is_wanted: impl Fn(&tonic::Status) -> bool,
@@ -122,10 +122,10 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
     // Calls without a certificate are refused.
     let server = rpc(federation.node("dc1-server-1"));
     let nameless = Dialer::new(Some(Material::load(ca(&federation), "consul").unwrap()), "dc1", "consul");
-    let refused = leader(&nameless.door(server, Role::Server)).await.unwrap_err();
+    let refused = leader(&nameless.channel(server, Role::Server)).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Reason::Unreachable, "{refused:?}");
     // So are they on the signing endpoint, unless the caller has the gossip key.
-    let signing = nameless.signing_door(server).unwrap();
+    let signing = nameless.signing_channel(server).unwrap();
     let csr = KeyRequest::new(None).unwrap().csr;
     let sign = async || {
         let request = SignRequest { csr: csr.clone(), ..SignRequest::default() };
@@ -143,14 +143,14 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
 
     // The certificate is an agent's: it cannot call as a server, and clients do not accept it as one.
     let agents = Dialer::new(Some(own.clone()), "dc1", "consul");
-    let door = agents.door(server, Role::Server);
-    let vote = async || RaftClient::new(door.clone()).vote(VoteRequest::default()).await;
+    let channel = agents.channel(server, Role::Server);
+    let vote = async || RaftClient::new(channel.clone()).vote(VoteRequest::default()).await;
     let vote = refusal(vote, |status| Reason::of(status) == Reason::Denied).await;
     assert_eq!(Reason::of(&vote), Reason::Denied, "{vote:?}");
-    assert!(leader(&door).await.is_ok());
+    assert!(leader(&channel).await.is_ok());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
-    let stands_in = Door::closed(tonic::Status::ok("not reached"));
+    let stands_in = Channel::closed(tonic::Status::ok("not reached"));
     let standing = tokio::spawn(serve(
         listener,
         Some(Tls::new(own.clone(), false)),
@@ -159,8 +159,9 @@ async fn an_agent_is_given_a_certificate_and_nobody_anything_else() {
         std::future::pending(),
     ));
     for dialer in [&nameless, &agents] {
-        let door = dialer.door(at, Role::Server);
-        let refused = refusal(async || leader(&door).await, |status| status.message().contains("UnknownIssuer")).await;
+        let channel = dialer.channel(at, Role::Server);
+        let refused =
+            refusal(async || leader(&channel).await, |status| status.message().contains("UnknownIssuer")).await;
         assert!(refused.message().contains("UnknownIssuer"), "{refused:?}");
     }
     standing.abort();

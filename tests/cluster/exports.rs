@@ -177,9 +177,9 @@ fn a_site_sees_what_is_exported_to_it_and_no_more() {
     let granted = child.get("/v1/internal/exports?dc=dc1").json().unwrap();
     assert_eq!((&granted["Datacenter"], &granted["Rules"][0]["KV"]), (&json!("dc1"), &json!(["shared/"])));
     assert_eq!(other.get("/v1/internal/exports?dc=dc1").json().unwrap()["Rules"], json!([]), "only what concerns it");
-    let why = cli(child, &["federation", "why", "dc1"]).1;
-    assert!(why.contains("it may ask here: read all services, all keys"), "{why}");
-    assert!(why.contains("this datacenter may ask there: read+write services web d*, keys shared/"), "{why}");
+    let reason = cli(child, &["federation", "why", "dc1"]).1;
+    assert!(reason.contains("it may ask here: read all services, all keys"), "{reason}");
+    assert!(reason.contains("this datacenter may ask there: read+write services web d*, keys shared/"), "{reason}");
     assert!(cli(hub, &["federation", "list"]).1.contains("nothing"), "dc3 may ask nothing of the hub");
 
     // A rate limit applies to all calls of one datacenter, and not to the others.

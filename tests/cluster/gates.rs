@@ -14,7 +14,7 @@ use causeway_certs::Role;
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind as For, Subject};
 use causeway_certs::material::{Files, Material};
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::{FILTERED, Meta};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
@@ -548,12 +548,17 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
 }
 
 /// Makes a gRPC call as a client of the servers. Returns status, reason, message, and whether the response was filtered.
-async fn call(door: &Door, path: &str, token: Option<&str>) -> (tonic::Code, Reason, String, bool) {
-    call_with(door, path, token, &[]).await
+async fn call(channel: &Channel, path: &str, token: Option<&str>) -> (tonic::Code, Reason, String, bool) {
+    call_with(channel, path, token, &[]).await
 }
 
 /// As [`call`], with a message of less than 256 bytes.
-async fn call_with(door: &Door, path: &str, token: Option<&str>, body: &[u8]) -> (tonic::Code, Reason, String, bool) {
+async fn call_with(
+    channel: &Channel,
+    path: &str,
+    token: Option<&str>,
+    body: &[u8],
+) -> (tonic::Code, Reason, String, bool) {
     let message = Bytes::from([&[0, 0, 0, 0, u8::try_from(body.len()).unwrap()], body].concat());
     let request = || {
         let mut request = Request::new(Body::new(Full::new(message.clone())));
@@ -566,9 +571,9 @@ async fn call_with(door: &Door, path: &str, token: Option<&str>, body: &[u8]) ->
     };
     let began = Instant::now();
     let response = loop {
-        match door.call(request()).await {
+        match channel.call(request()).await {
             Ok(response) => break response,
-            // A door gives up connecting after one second.
+            // A channel gives up connecting after one second.
             Err(broken) if !broken.sent && began.elapsed() < SOON => {}
             Err(broken) => return (tonic::Code::Unavailable, Reason::Unreachable, broken.to_string(), false),
         }
@@ -613,21 +618,21 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     ask(server, "PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
     let at = SocketAddr::from(([127, 0, 0, 1], server.rpc));
     let certs = federation.dir.0.join("certs");
-    let door = |of: &str| {
+    let channel = |of: &str| {
         let own = Material::load(material(federation, &certs, of), "consul").unwrap();
-        Dialer::new(Some(own), "dc1", "consul").door(at, Role::Server)
+        Dialer::new(Some(own), "dc1", "consul").channel(at, Role::Server)
     };
 
     // Skips methods that need no token: they reveal only the caller's own data, or are restricted by certificate.
-    let (agent, gateway) = (door("dc1-client"), door("dc1-gateway"));
+    let (agent, gateway) = (channel("dc1-client"), channel("dc1-gateway"));
     let made_up = "9f2b7c1e-0000-4000-8000-00000000000a";
     for (path, need) in TABLE {
         let kind = method::find(path).unwrap().kind;
         if matches!(kind, Kind::Servers) {
             // Raft methods, with an agent's and with a gateway's certificate.
-            for (of, door) in [("an agent", &agent), ("a gateway", &gateway)] {
+            for (of, channel) in [("an agent", &agent), ("a gateway", &gateway)] {
                 for token in [None, Some(root.as_str())] {
-                    let (code, reason, text, _) = call(door, path, token).await;
+                    let (code, reason, text, _) = call(channel, path, token).await;
                     assert_eq!(
                         (code, reason),
                         (tonic::Code::PermissionDenied, Reason::Denied),
@@ -667,7 +672,7 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         assert_eq!(found, code, "{token:?}: {text}");
     }
     // Control: a server's own certificate is accepted.
-    let (_, reason, text, _) = call(&door("dc1-server"), "/causeway.raft.v1.Raft/Vote", None).await;
+    let (_, reason, text, _) = call(&channel("dc1-server"), "/causeway.raft.v1.Raft/Vote", None).await;
     assert_ne!(reason, Reason::Denied, "{text}");
     let (code, _, text, _) = call(&agent, "/causeway.catalog.v1.Catalog/ListNodes", Some(&root)).await;
     assert_eq!(code, tonic::Code::Ok, "{text}");

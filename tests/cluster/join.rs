@@ -216,18 +216,18 @@ fn a_site_joins_with_one_command() {
         });
     }
 
-    // `list`, `status` and `why`. Each is a snapshot, and a busy machine may have delayed a gateway's probes.
+    // `list`, `status` and `reason`. Each is a snapshot, and a busy machine may have delayed a gateway's probes.
     let addr1 = addr(federation.node("dc1-gateway"));
     wait("dc2 to be shown as linked", SOON, || {
         let listed = said(&run(&["federation", "list", &addr1]));
         let shown = run(&["federation", "status", "-format=json", &addr1]);
         let sites: Value = serde_json::from_slice(&shown.stdout).map_err(|_| said(&shown))?;
-        let why = said(&run(&["federation", "why", "dc2", &addr1]));
+        let reason = said(&run(&["federation", "why", "dc2", &addr1]));
         let linked = |site: &Value| site["Datacenter"] == "dc2" && site["State"] == "linked";
         let all = listed.lines().any(|l| l.starts_with("dc2") && l.contains("linked"))
             && sites.as_array().is_some_and(|all| all.iter().any(linked))
-            && why.contains("dc2 is reached by");
-        if all { Ok(()) } else { Err(format!("{listed}\n{sites}\n{why}")) }
+            && reason.contains("dc2 is reached by");
+        if all { Ok(()) } else { Err(format!("{listed}\n{sites}\n{reason}")) }
     });
     let addr2 = addr(federation.node("dc2-gateway"));
     let examined = |at: &str, datacenter: &str, checks: &[&str]| {

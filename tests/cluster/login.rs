@@ -317,11 +317,11 @@ fn keys_are_fetched_and_again_when_they_change() {
         said(&ask(agent, "PUT", "/v1/acl/auth-method", ROOT, &body))
     };
     let plain = json!({ "JWKSURL": format!("http://127.0.0.1:{}/v1/kv/idp/jwks?raw", agent.http) });
-    let (code, why) = method("plain", &plain);
+    let (code, reason) = method("plain", &plain);
     assert_eq!(
-        (code, why.contains("error checking JWKSURL: fetching keys") && why.contains("404")),
+        (code, reason.contains("error checking JWKSURL: fetching keys") && reason.contains("404")),
         (500, true),
-        "{why}"
+        "{reason}"
     );
     put("idp/jwks", "nonsense");
     assert!(method("plain", &plain).1.contains("no JSON Web Key Set"));
@@ -334,10 +334,10 @@ fn keys_are_fetched_and_again_when_they_change() {
         other => Err(format!("{other:?}")),
     });
     // Without the CA, HTTPS is refused; so is HTTP to another host.
-    let (code, why) = method("unknown", &json!({ "JWKSURL": url }));
-    assert_eq!((code, why.contains("fetching keys")), (500, true), "{why}");
-    let (code, why) = method("away", &json!({ "JWKSURL": "http://example.com/jwks" }));
-    assert_eq!((code, why.contains("must begin with https://")), (500, true), "{why}");
+    let (code, reason) = method("unknown", &json!({ "JWKSURL": url }));
+    assert_eq!((code, reason.contains("fetching keys")), (500, true), "{reason}");
+    let (code, reason) = method("away", &json!({ "JWKSURL": "http://example.com/jwks" }));
+    assert_eq!((code, reason.contains("must begin with https://")), (500, true), "{reason}");
     for name in ["plain", "tls"] {
         made(
             agent,

@@ -329,7 +329,7 @@ fn each_link_is_shown() {
         let dials = |link: &Value| (link["Dialled"] == true, link["Reason"] != dialled);
         let (ours, theirs) = (dials(near), dials(far));
         let dialler = if ours.0 { near } else { far };
-        let tells = dialler["Reason"].as_str().is_some_and(|why| why.starts_with("UDP answer"));
+        let tells = dialler["Reason"].as_str().is_some_and(|reason| reason.starts_with("UDP answer"));
         let one = ours == (ours.0, ours.0) && theirs == (!ours.0, !ours.0) && tells;
         if one { Ok(()) } else { Err(format!("{near} and {far}")) }
     });
@@ -367,7 +367,7 @@ fn each_link_is_shown() {
         assert!(text.contains(word), "no {word:?} in\n{text}");
     }
     // Either side may have dialled the link, as above.
-    assert!([dialled, "UDP answer"].iter().any(|why| text.contains(why)), "{text}");
+    assert!([dialled, "UDP answer"].iter().any(|reason| text.contains(reason)), "{text}");
     println!("{text}");
 
     // qlog traces, enabled by a reload.

@@ -34,9 +34,9 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let (one, two) = (federation.agent("dc1"), federation.agent("dc2"));
     let (_, reader) = token(one, &root, "reader", "operator = \"write\" acl = \"read\"", &json!({}));
     wait("the copy", SOON, || get(two, "/v1/agent/members", &reader).ok().map(drop));
-    for (to, why) in [("dc9", "dc9"), ("", "-to")] {
+    for (to, reason) in [("dc9", "dc9"), ("", "-to")] {
         let (done, says) = move_to(one, &root, to, &[]);
-        assert!(!done && says.contains(why), "{says}");
+        assert!(!done && says.contains(reason), "{says}");
     }
     let (done, says) = move_to(one, &reader, "dc2", &[]);
     assert!(!done && says.contains("Permission denied"), "{says}");

@@ -58,10 +58,10 @@ fn spokes_answer_each_other_through_the_hub() {
 
     // The path is shown, with the reasons against others.
     wait("the way to be shown", SOON, || {
-        let (list, why) = (said(two, &["federation", "list"]), said(two, &["federation", "why", "dc3"]));
+        let (list, reason) = (said(two, &["federation", "list"]), said(two, &["federation", "why", "dc3"]));
         let words = ["dc3 is reached by relay via dc1", "* relay via dc1", "it tells no address that could be dialled"];
-        let all = list.contains("relay via dc1") && words.iter().all(|word| why.contains(word));
-        if all { Ok(()) } else { Err(format!("{list}\n{why}")) }
+        let all = list.contains("relay via dc1") && words.iter().all(|word| reason.contains(word));
+        if all { Ok(()) } else { Err(format!("{list}\n{reason}")) }
     });
     wait("the way back to be shown", SOON, || {
         let sites = three.get("/v1/federation/sites").json()?;

@@ -157,7 +157,7 @@ impl Site {
 
     /// As [`Site::cli`], repeated until it succeeds.
     pub(super) fn run(&self, line: &str) -> String {
-        wait(line, SOON, || self.cli(line).map_err(|why| format!("{why}\n{}", self.server.log())))
+        wait(line, SOON, || self.cli(line).map_err(|reason| format!("{reason}\n{}", self.server.log())))
     }
 
     /// Prepares the configuration of another machine in a folder with its node name: that of agents, with this token and more keys.
@@ -212,8 +212,10 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
 
     let told = wait("the agent to be named", SOON, || match site.cli("causeway federation rotate tokens") {
         // A busy member may be named as well, since it did not answer in time.
-        Err(why) if why.contains("web-1: it uses a token of the servers, which ends") && !why.contains("gate-1:") => {
-            Ok(why)
+        Err(reason)
+            if reason.contains("web-1: it uses a token of the servers, which ends") && !reason.contains("gate-1:") =>
+        {
+            Ok(reason)
         }
         other => Err(format!("{other:?}\n{}", gate.log())),
     });
@@ -234,7 +236,7 @@ fn nobody_loses_what_it_needs_by_a_rotation() {
     assert_eq!(new(&place.join("agent.json")), new(&site.dir.0.join("dc1/server.json")));
     assert_ne!(new(&place.join("agent.json")), token);
     wait("the old token to be refused", SOON, || match site.cli(&still) {
-        Err(why) if why.contains("403") => Ok(()),
+        Err(reason) if reason.contains("403") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
@@ -256,7 +258,7 @@ fn an_authority_whose_key_is_kept_elsewhere_is_replaced_as_the_command_says() {
     let site = Site::start("rotate-offline", &format!("causeway federation create -offline-ca dc1={}:8443", ip(31)));
     let rotate = "causeway federation rotate authority -key consul-agent-ca-key.pem";
     let told = wait("what is to be done", SOON, || match site.cli(rotate) {
-        Err(why) if why.contains("No gateway has the authority's key") => Ok(why),
+        Err(reason) if reason.contains("No gateway has the authority's key") => Ok(reason),
         other => Err(format!("{other:?}\n{}", site.server.log())),
     });
     let made = site.dir.0.join("made");

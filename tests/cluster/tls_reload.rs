@@ -131,8 +131,8 @@ fn change(node: &Node, more: &Value) {
 }
 
 fn refused(result: Result<TlsConnection, String>, what: &str) {
-    let Err(why) = result else { panic!("{what}: was let in") };
-    assert!(!why.contains("TimedOut") && !why.contains("WouldBlock"), "{what}: {why}");
+    let Err(reason) = result else { panic!("{what}: was let in") };
+    assert!(!reason.contains("TimedOut") && !reason.contains("WouldBlock"), "{what}: {reason}");
 }
 
 #[test]

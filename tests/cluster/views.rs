@@ -173,9 +173,9 @@ fn remote_answers_cost_one_stream_come_in_one_way_and_go_on_through_a_cut() {
         });
     }
     let told = dig(here, "web.service.dc2.consul.").unwrap();
-    let (code, why) = told.ede.unwrap();
-    assert_eq!((told.code, told.ttls.len(), code), (ResponseCode::NoError, 2, 3), "{why}");
-    assert!(told.ttls.iter().all(|ttl| *ttl <= 30) && why.contains("last heard from"), "{why}");
+    let (code, reason) = told.ede.unwrap();
+    assert_eq!((told.code, told.ttls.len(), code), (ResponseCode::NoError, 2, 3), "{reason}");
+    assert!(told.ttls.iter().all(|ttl| *ttl <= 30) && reason.contains("last heard from"), "{reason}");
     // An agent that starts now gets the views of the other agents.
     let mut late = super::identity::another(&federation, "late", "dc1-late", &json!({}));
     late.start_quietly();

@@ -37,7 +37,7 @@ pub struct Difference {
     /// What Causeway does.
     pub ours: &'static str,
     /// The reason.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// A difference by design, which scripts cannot show.
@@ -47,8 +47,14 @@ pub struct Design {
     ours: &'static str,
 }
 
-const fn row(area: Area, id: &'static str, consul: &'static str, ours: &'static str, why: &'static str) -> Difference {
-    Difference { area, id, general: false, consul, ours, why }
+const fn row(
+    area: Area,
+    id: &'static str,
+    consul: &'static str,
+    ours: &'static str,
+    reason: &'static str,
+) -> Difference {
+    Difference { area, id, general: false, consul, ours, reason }
 }
 
 const fn general(
@@ -56,9 +62,9 @@ const fn general(
     id: &'static str,
     consul: &'static str,
     ours: &'static str,
-    why: &'static str,
+    reason: &'static str,
 ) -> Difference {
-    Difference { area, id, general: true, consul, ours, why }
+    Difference { area, id, general: true, consul, ours, reason }
 }
 
 const fn design(area: Area, topic: &'static str, ours: &'static str) -> Design {
@@ -84,7 +90,9 @@ pub fn page() -> String {
         if rows.peek().is_some() {
             page.push_str("\n| Consul 1.8.7 | Causeway | why |\n|---|---|---|\n");
         }
-        rows.for_each(|it| page.push_str(&format!("| {} | {} | {} |\n", cell(it.consul), cell(it.ours), cell(it.why))));
+        rows.for_each(|it| {
+            page.push_str(&format!("| {} | {} | {} |\n", cell(it.consul), cell(it.ours), cell(it.reason)))
+        });
     }
     page
 }

@@ -310,5 +310,5 @@ fn every_difference_is_shown_by_a_step() {
     }
     let listed: BTreeSet<String> = DIFFERENCES.iter().filter(|d| !d.general).map(|d| d.id.to_owned()).collect();
     assert_eq!(used, listed);
-    assert!(DIFFERENCES.iter().all(|d| !d.consul.is_empty() && !d.ours.is_empty() && !d.why.is_empty()));
+    assert!(DIFFERENCES.iter().all(|d| !d.consul.is_empty() && !d.ours.is_empty() && !d.reason.is_empty()));
 }

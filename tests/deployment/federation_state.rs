@@ -11,7 +11,7 @@ use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::RenewRequest;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::kv::kv_client::KvClient;
@@ -49,13 +49,13 @@ fn issue(authority: &Authority, kind: Kind, datacenter: &str, age: Duration, to:
 }
 
 /// Calls the RPC port of a server with this certificate.
-fn call<T: Send>(server: &Machine, certificate: &Files, work: impl AsyncFnOnce(Door) -> T + Send) -> T {
+fn call<T: Send>(server: &Machine, certificate: &Files, work: impl AsyncFnOnce(Channel) -> T + Send) -> T {
     let material = Material::load(certificate.clone(), "consul").unwrap();
     server.within(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let dialer = Dialer::new(Some(material), &server.datacenter, "consul");
-            work(dialer.door(SocketAddr::from((server.address, 8300)), Role::Server)).await
+            work(dialer.channel(SocketAddr::from((server.address, 8300)), Role::Server)).await
         })
     })
 }
@@ -146,7 +146,7 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
         csr: KeyRequest::new(Some(&fs::read_to_string(outsider.key.as_ref().unwrap()).unwrap())).unwrap().csr,
         proof: Vec::new(),
     };
-    let refused = call(first, &outsider, async |door| DirectoryClient::new(door).renew(request).await);
+    let refused = call(first, &outsider, async |channel| DirectoryClient::new(channel).renew(request).await);
     let refused = refused.expect_err("the new authority renewed a certificate that no member has");
     assert!(refused.message().contains("of another authority"), "{refused}");
 
@@ -234,8 +234,8 @@ fn use_all_keys(deployment: &Deployment) {
 
     // Agents of earlier releases pass their users' requests on.
     let meta = Meta { token: Some(token), ..Meta::default() };
-    let refusals = call(server, &files(server, "cli"), async |door| {
-        let mut client = KvClient::new(door);
+    let refusals = call(server, &files(server, "cli"), async |channel| {
+        let mut client = KvClient::new(channel);
         let write = ApplyRequest { verb: Verb::Cas.into(), key: format!("{IDENTITY}2"), ..ApplyRequest::default() };
         [
             client.get(meta.request(GetRequest { key: IDENTITY.into() })).await.err(),

@@ -79,8 +79,8 @@ fn gateways_without_links_use_the_one_that_has_them() {
     for caller in [second, third, agent] {
         reaches(caller, "dc2");
     }
-    let why = second.run(&["federation", "why", "dc2"]);
-    assert!(why.contains("through the gateway dc1-server-1 of this datacenter"), "{why}");
+    let reason = second.run(&["federation", "why", "dc2"]);
+    assert!(reason.contains("through the gateway dc1-server-1 of this datacenter"), "{reason}");
 
     // dc1 cannot dial the private address of dc2, which is no error of dc1.
     wait("a failed dial", SOON, || match status(&deployment, second, "dc2")?["Candidates"].to_string() {

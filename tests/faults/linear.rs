@@ -353,8 +353,8 @@ fn judge(harvest: &Harvest) -> Vec<String> {
     println!("operations on keys: {counts:?}, in {} histories", pairs.len());
     for (pair, history) in &mut pairs {
         history.sort_by_key(|op| op.start);
-        if let Err(why) = registers::check(history) {
-            wrong.push(format!("pair {pair:?}: {why}"));
+        if let Err(reason) = registers::check(history) {
+            wrong.push(format!("pair {pair:?}: {reason}"));
         }
     }
     // The index of each value's write, and when that was acknowledged.
@@ -390,7 +390,7 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         let acknowledged = known.filter_map(|(index, value)| Some((*index, *acked.get(value)?))).collect();
         match stale::check(sightings, &acknowledged, u64::try_from(GRACE.as_nanos()).unwrap()) {
             Ok(age) => oldest = oldest.max(age),
-            Err(why) => wrong.push(format!("stale, {at:?}: {why}")),
+            Err(reason) => wrong.push(format!("stale, {at:?}: {reason}")),
         }
     }
     println!("stale answers: {count}, the oldest {:.1} ms older than it said", oldest as f64 / 1e6);
@@ -406,10 +406,10 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap();
         match locks::exclusive(history, expires.then(|| nanos(TTL)), nanos(DELAY), &harvest.jumps) {
             Ok(count) => held[usize::from(expires)] += count,
-            Err(why) => wrong.push(format!("lock {lock:?}: {why}")),
+            Err(reason) => wrong.push(format!("lock {lock:?}: {reason}")),
         }
-        if !expires && let Err(why) = locks::linearizable(history) {
-            wrong.push(format!("lock {lock:?}: {why}"));
+        if !expires && let Err(reason) = locks::linearizable(history) {
+            wrong.push(format!("lock {lock:?}: {reason}"));
         }
     }
     println!(
@@ -424,8 +424,8 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         let mut values = BTreeMap::new();
         for reader in readers {
             told += reader.len();
-            if let Err(why) = watch::check(reader, *stale, &mut values) {
-                wrong.push(format!("watch of {path}: {why}"));
+            if let Err(reason) = watch::check(reader, *stale, &mut values) {
+                wrong.push(format!("watch of {path}: {reason}"));
             }
         }
     }

@@ -308,8 +308,8 @@ impl Federation {
         let healed = self.now;
         loop {
             self.pass(self.now + LOOK);
-            let Some(why) = self.unsettled(healed) else { return self.now };
-            assert!(self.now < healed + BOUND, "{BOUND:?} after the last fault {why}");
+            let Some(reason) = self.unsettled(healed) else { return self.now };
+            assert!(self.now < healed + BOUND, "{BOUND:?} after the last fault {reason}");
         }
     }
 
@@ -317,8 +317,8 @@ impl Federation {
         if let Some(i) = self.wan.outside.first() {
             return Some(format!("dc{i} has not joined"));
         }
-        if let Some(why) = self.sites.iter().find_map(Site::unsettled) {
-            return Some(why);
+        if let Some(reason) = self.sites.iter().find_map(Site::unsettled) {
+            return Some(reason);
         }
         let gone = self.sites[0].gone();
         let members = (0..self.sites.len()).filter(|i| !self.wan.removed.contains(i));
@@ -337,7 +337,8 @@ impl Federation {
         };
         let (now, removed) = (self.wan.start + self.now, &self.wan.removed);
         let members = self.followers.iter().filter(|follower| follower.between().iter().all(|i| !removed.contains(i)));
-        let open = open.or_else(|| members.map(|follower| follower.unsettled(now, &self.sites)).find_map(|why| why));
+        let open =
+            open.or_else(|| members.map(|follower| follower.unsettled(now, &self.sites)).find_map(|reason| reason));
         let open = open.or_else(|| self.failovers.iter().find_map(|it| it.unsettled(&self.sites, &self.wan)));
         let open = open.or_else(|| self.tunnels.iter().find_map(|it| it.unsettled(healed, &self.wan)));
         open.or_else(|| unknown(&self.wan)).or_else(|| self.wan.unsettled())

@@ -113,11 +113,11 @@ impl Settings {
             loop {
                 match told.recv_timeout(progress_at.saturating_duration_since(Instant::now())) {
                     Ok((_, Ok(time))) => (ran, done) = (ran + time, done + 1),
-                    Ok((seed, Err(why))) => {
+                    Ok((seed, Err(reason))) => {
                         if self.keeps_going {
-                            println!("seed {seed} fails: {why}");
+                            println!("seed {seed} fails: {reason}");
                         }
-                        failures.insert(seed, why);
+                        failures.insert(seed, reason);
                         done += 1;
                     }
                     Err(RecvTimeoutError::Timeout) => {
@@ -131,15 +131,15 @@ impl Settings {
     }
 
     /// Shrinks the faults of a failing seed, and describes that run.
-    fn explain(self, seed: u64, why: &str) -> String {
+    fn explain(self, seed: u64, reason: &str) -> String {
         let all = plan(seed, self.time);
         let until = Instant::now() + SEARCH;
         let fails = |fewer: &[Fault]| Instant::now() < until && self.run(seed, fewer, &Trace::default()).is_err();
         let faults = shortest(all.clone(), fails);
         let trace = Trace::kept();
         let again = self.run(seed, &faults, &trace).err();
-        let why = again.unwrap_or_else(|| {
-            format!("{why}\n    (the second time it passed: something here is not decided by the seed)")
+        let reason = again.unwrap_or_else(|| {
+            format!("{reason}\n    (the second time it passed: something here is not decided by the seed)")
         });
         let flaw = self.flaw.map_or_else(String::new, |flaw| format!("FLAW={flaw:?} "));
         let is_optimised = std::env::current_exe().is_ok_and(|path| path.iter().any(|part| part == "release"));
@@ -147,7 +147,7 @@ impl Settings {
         let seconds = self.time.as_secs();
         let list: String = faults.iter().map(|fault| format!("{:>9.3} s  {fault}\n", fault.at.as_secs_f64())).collect();
         format!(
-            "seed {seed} fails with {} of its {} faults:\n{list}\n{why}\n\nWhat happened:\n{trace}\nAgain: \
+            "seed {seed} fails with {} of its {} faults:\n{list}\n{reason}\n\nWhat happened:\n{trace}\nAgain: \
              {flaw}SEED={seed} SECONDS={seconds} cargo test {release}--test federation -- no_fault --nocapture\n",
             faults.len(),
             all.len()
@@ -172,9 +172,9 @@ fn no_fault_breaks_a_promise_of_the_federation() {
     let count = number("SEEDS").unwrap_or(count);
     let (ran, failures) = settings.run_all(first..first + count);
     // Of concurrent failures, explain the lowest seed, so that the result is reproducible.
-    if let Some((seed, why)) = failures.first_key_value() {
+    if let Some((seed, reason)) = failures.first_key_value() {
         assert!(!keeps_going, "{} of {count} seeds fail: {:?}", failures.len(), failures.keys());
-        panic!("{}", settings.explain(*seed, why));
+        panic!("{}", settings.explain(*seed, reason));
     }
     println!("{count} seeds: {ran:?} of a federation in {:?}", began.elapsed());
 }

@@ -154,8 +154,8 @@ fn the_model_keeps_what_it_acknowledged() {
 fn each_flaw_of_the_model_is_found() {
     for flaw in Flaw::ALL {
         let found = (1..1000).find_map(|seed| Some((seed, caught(|| run(seed, Some(flaw))).err()?)));
-        let (seed, why) = found.unwrap_or_else(|| panic!("{flaw:?} is not found by 1000 seeds"));
-        println!("{flaw:?} is found by seed {seed}: {why}");
+        let (seed, reason) = found.unwrap_or_else(|| panic!("{flaw:?} is not found by 1000 seeds"));
+        println!("{flaw:?} is found by seed {seed}: {reason}");
     }
 }
 

@@ -1026,8 +1026,8 @@ impl Site {
                 return Some(format!("at {name}-{at} {alive} of {HOSTS} members are alive"));
             }
         }
-        if let Some(why) = self.lacks() {
-            return Some(why);
+        if let Some(reason) = self.lacks() {
+            return Some(reason);
         }
         let servers: Vec<&Server> = self.hosts.iter().filter_map(|host| host.server.as_ref()).collect();
         let entries = |server: &Server| server.store.state().kv_list("").0;

@@ -55,7 +55,7 @@ impl End {
             let size = if rng.random_bool(0.2) { rng.random_range(0..=waiting.len()) } else { waiting.len() };
             let (mut bytes, is_all) = (waiting.split_to(size), waiting.is_empty());
             while let Some(frame) = self.decoder.next(&mut bytes).expect("an end reads what the other one sends") {
-                self.flow.receive(frame).unwrap_or_else(|why| panic!("a connection at dc{}: {why}", self.site));
+                self.flow.receive(frame).unwrap_or_else(|reason| panic!("a connection at dc{}: {reason}", self.site));
             }
             if !is_all {
                 return;
@@ -169,7 +169,9 @@ impl Tunnel {
             }
         };
         for (end, other) in self.ends.iter_mut().flatten().zip(positions.into_iter().rev()) {
-            end.flow.connected(other).unwrap_or_else(|why| panic!("a connection at dc{} resumes: {why}", end.site));
+            end.flow
+                .connected(other)
+                .unwrap_or_else(|reason| panic!("a connection at dc{} resumes: {reason}", end.site));
         }
     }
 

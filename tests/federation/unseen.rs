@@ -84,7 +84,7 @@ mod tests {
     fn unseen(name: &str, files: &[&str]) -> Option<&'static str> {
         let of = |what: &str| {
             let rows = UNSEEN.iter().filter(|(of, _)| what.starts_with(of));
-            rows.max_by_key(|(of, _)| of.len()).map(|(_, why)| *why)
+            rows.max_by_key(|(of, _)| of.len()).map(|(_, reason)| *reason)
         };
         of(name).or_else(|| files.iter().find_map(|file| of(file)))
     }
@@ -105,8 +105,8 @@ mod tests {
                 println!("{name}: found");
             } else if text.contains("\nfound by: server consensus::simulation::") {
                 println!("{name}: found with the real openraft");
-            } else if let Some(why) = unseen(&name, &files) {
-                println!("{name}: not seen, not here: {why}");
+            } else if let Some(reason) = unseen(&name, &files) {
+                println!("{name}: not seen, not here: {reason}");
             } else {
                 wrong.push(format!("{name} changes {}", files.join(", ")));
             }

@@ -562,9 +562,9 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     wan.block_udp(true);
     browser.see(&reached("tcp"));
     browser.see("document.querySelector('.map line.own.warn.tcp')");
-    let why = "[...document.querySelectorAll('.causes li')]\
+    let reason = "[...document.querySelectorAll('.causes li')]\
                .some(e => e.innerText.includes('went from quic to tcp') && e.querySelector('.output')?.innerText)";
-    browser.see(why);
+    browser.see(reason);
     browser.go(&address(federation.agent("dc2"), ""));
     browser.read("The link to dc1 is worse than usual");
     wan.block_udp(false);
@@ -575,7 +575,7 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     gateway.start();
     browser.go(&map);
     browser.see(&reached("quic"));
-    browser.see(why);
+    browser.see(reason);
     let agent = federation.agent("dc2");
     wait("the fallback among the changes", SOON, || {
         let told = agent.get("/v1/changes?kind=link").json()?;

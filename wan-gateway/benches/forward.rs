@@ -18,7 +18,7 @@ use causeway_gateway::{Dependencies, Gateway};
 use causeway_gateway_testkit::support;
 use causeway_gateway_testkit::support::{Federation, GET};
 use causeway_gateway_testkit::usage::cpu;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::member::Members;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
@@ -86,7 +86,7 @@ where
 
 /// Two gateways and a server behind the second.
 struct Gateways {
-    door: Door,
+    channel: Channel,
     sites: Vec<(Runtime, Gateway)>,
 }
 
@@ -96,7 +96,7 @@ impl Gateways {
         for dc in ["dc2", "dc1"] {
             let dialled: Vec<SocketAddr> = sites.iter().map(|(_, gateway)| gateway.local_addr()).collect();
             let plan = federation.site(dc).dials(&dialled);
-            let servers = Door::from_fn(|request: Request| async move { Ok(echo(request).await) });
+            let servers = Channel::from_fn(|request: Request| async move { Ok(echo(request).await) });
             let members = watch::channel(Members::default()).1;
             let world = Dependencies { material: plan.material, servers, members };
             let runtime = runtime();
@@ -107,11 +107,11 @@ impl Gateways {
         }
         let mut known = sites[1].1.sites();
         known.wait_for(|sites| sites.iter().any(|s| !s.local && s.path == "quic")).await.unwrap();
-        Self { door: sites[1].1.door(), sites }
+        Self { channel: sites[1].1.channel(), sites }
     }
 
-    async fn call(door: Door, message: Bytes) -> usize {
-        let response = door.call(support::request(GET, "dc2", message)).await.unwrap();
+    async fn call(channel: Channel, message: Bytes) -> usize {
+        let response = channel.call(support::request(GET, "dc2", message)).await.unwrap();
         response.into_body().collect().await.unwrap().to_bytes().len()
     }
 }
@@ -222,8 +222,8 @@ fn main() {
         let shared = bare.near.spawn(Bare::open(bare.conn.clone())).await.unwrap();
         let (message, mut found) = (message(), [const { Vec::new() }; 4]);
         for round in 0..rounds {
-            let (door, body) = (gateways.door.clone(), message.clone());
-            found[0].push(measure(seconds, move || Gateways::call(door.clone(), body.clone())).await);
+            let (channel, body) = (gateways.channel.clone(), message.clone());
+            found[0].push(measure(seconds, move || Gateways::call(channel.clone(), body.clone())).await);
             let (requests, body) = (shared.clone(), message.clone());
             found[1].push(measure(seconds, move || Bare::call(requests.clone(), body.clone())).await);
             let (conn, body) = (bare.conn.clone(), message.clone());

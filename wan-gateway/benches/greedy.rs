@@ -89,7 +89,7 @@ impl Neighbours {
             federation: Arc::clone(federation),
             datacenter,
             gateway: gateway.addr(),
-            agent: limited(gateway.door(), datacenter),
+            agent: limited(gateway.channel(), datacenter),
             beyond: "sink",
             rogue: Arc::new(rogue),
             silent,

@@ -75,10 +75,10 @@ async fn alone() {
             let (_federation, wan, one, two) = pair().await;
             standby(&one, &two).await;
             wan.loss(50);
-            let (door, mut took) = (one.door(), Vec::new());
+            let (channel, mut took) = (one.channel(), Vec::new());
             for _ in 0..200 {
                 let begun = Instant::now();
-                ask(&door, GET, "dc2", "x").await.unwrap();
+                ask(&channel, GET, "dc2", "x").await.unwrap();
                 took.push(begun.elapsed());
             }
             took
@@ -95,7 +95,7 @@ async fn median(site: &Site, datacenter: &str) -> Duration {
     let mut took = Vec::new();
     for _ in 0..25 {
         let begun = Instant::now();
-        ask(&site.door(), GET, datacenter, "x").await.unwrap();
+        ask(&site.channel(), GET, datacenter, "x").await.unwrap();
         took.push(begun.elapsed());
     }
     took.sort();
@@ -195,13 +195,13 @@ async fn cut() {
         } else {
             wan.blackout(true);
         }
-        ask(&one.door(), GET, "dc2", "x").await.unwrap_err();
+        ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         let (what, goal) = if killed { ("killed", ms(3000)) } else { ("cut off", ms(4500)) };
         row(&format!("dc2 is {what}: calls in flight end"), begun.elapsed(), goal);
         one.state("dc2", Some(SiteState::Unreachable), SOON).await;
         let begun = Instant::now();
         for _ in 0..20 {
-            ask(&one.door(), GET, "dc2", "x").await.unwrap_err();
+            ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         }
         row(&format!("dc2 is {what}, and known to be: a call is refused"), begun.elapsed() / 20, ms(5));
     }
@@ -215,7 +215,7 @@ async fn removal() {
     let plan = federation.site("a");
     let toy = Arc::default();
     let members = tokio::sync::watch::channel(Members::default()).1;
-    let world = Dependencies { material: plan.material, servers: support::door(&toy), members };
+    let world = Dependencies { material: plan.material, servers: support::channel(&toy), members };
     let extras =
         Extras { authority: Some(Arc::new(authority)), shared_state: Some(SharedState::memory()), ..Extras::default() };
     let a = Gateway::start_with(plan.config, world, extras, CancellationToken::new()).await.unwrap();

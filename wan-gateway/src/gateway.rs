@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use causeway_certs::material::Material;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::Members;
 pub use runtime::Gateway;
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ pub struct Dependencies {
     /// Certificate, key and authorities of this gateway.
     pub material: Arc<Material>,
     /// The servers of this datacenter; takes the calls that come from other datacenters.
-    pub servers: Door,
+    pub servers: Channel,
     /// Members of this datacenter from LAN gossip; its servers are announced to other datacenters.
     pub members: watch::Receiver<Members>,
 }
@@ -33,7 +33,7 @@ pub struct Extras {
     /// State shared by the datacenter's gateways; `None`: this gateway shares nothing.
     pub shared_state: Option<crate::federation::shared_state::SharedState>,
     /// Takes connections of programs in other datacenters (see `causeway_proto::flow`); `None`: they are refused.
-    pub services: Option<Door>,
+    pub services: Option<Channel>,
 }
 
 /// Why a gateway does not start.

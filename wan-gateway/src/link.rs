@@ -116,7 +116,7 @@ pub enum Event {
         /// As in [`Effect::Dial`].
         attempt: u64,
         /// Cause, for operators.
-        why: String,
+        reason: String,
     },
     /// A handshake is done, and the peer's certificate belongs to a gateway of this datacenter.
     Connected {
@@ -171,7 +171,7 @@ pub enum Event {
         /// How it ended.
         end: End,
         /// Cause, for operators.
-        why: String,
+        reason: String,
     },
     /// A certificate was renewed after the handshake: replace the connection. Only for connections dialled from here.
     Renew {
@@ -461,12 +461,12 @@ impl Links {
         let before = self.effects.len();
         match event {
             Event::Targets(targets) => self.set_targets(now, targets),
-            Event::DialFailed { key, attempt, why } => {
+            Event::DialFailed { key, attempt, reason } => {
                 for standby in self.standbys.values_mut() {
-                    standby.ended(now, attempt, &why, &mut self.rng);
+                    standby.ended(now, attempt, &reason, &mut self.rng);
                 }
                 if let Some(dialing) = self.dialings.get_mut(&key) {
-                    dialing.failed(now, attempt, why, &mut self.rng);
+                    dialing.failed(now, attempt, reason, &mut self.rng);
                 }
             }
             Event::Connected { conn, dialled, datacenter, kind } => {
@@ -497,7 +497,7 @@ impl Links {
                     conn.transferred = Some(now);
                 }
             }
-            Event::Closed { conn, end, why } => self.closed(now, conn, end, why),
+            Event::Closed { conn, end, reason } => self.closed(now, conn, end, reason),
             Event::Renew { conn } => {
                 if let Some(conn) = self.conns.get_mut(&conn).filter(|c| c.dialled.is_some()) {
                     conn.renew = true;
@@ -804,7 +804,7 @@ impl Links {
         }
     }
 
-    fn closed(&mut self, now: Instant, id: ConnId, end: End, why: String) {
+    fn closed(&mut self, now: Instant, id: ConnId, end: End, reason: String) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.effects.push(Effect::State(id, State::Closed));
         let talked = matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy) && conn.gateway.is_some();
@@ -823,7 +823,7 @@ impl Links {
             }
         }
         if let Some(dialing) = conn.dialled.and_then(|key| self.dialings.get_mut(&key)) {
-            dialing.ended(now, end, why, &mut self.rng);
+            dialing.ended(now, end, reason, &mut self.rng);
         }
     }
 

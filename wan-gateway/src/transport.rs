@@ -144,17 +144,17 @@ pub(crate) const BROKEN_OFF: &str = "the connection was reset by the peer or a m
 
 /// Why a connection ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
+#[error("{reason}")]
 pub(crate) struct DisconnectReason {
     /// Effect on the next dial.
     pub(crate) end: End,
     /// Cause, for operators.
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 impl DisconnectReason {
-    pub(crate) fn gone(why: impl ToString) -> Self {
-        Self { end: End::Gone, why: why.to_string() }
+    pub(crate) fn gone(reason: impl ToString) -> Self {
+        Self { end: End::Gone, reason: reason.to_string() }
     }
 
     /// A socket error. If the kernel gave up sending, the peer said nothing, which is [`End::Silent`].
@@ -168,12 +168,12 @@ impl DisconnectReason {
             _ if silent => End::Silent,
             _ => End::Gone,
         };
-        Self { end, why: text }
+        Self { end, reason: text }
     }
 
     /// The peer closed the connection with this code.
     pub(crate) fn by_peer(code: u64) -> Self {
-        let (end, why) = match code {
+        let (end, reason) = match code {
             c if c == CloseCode::Stopping as u64 => {
                 (End::Gone, "closed by the other gateway: it stops, or another link took its place")
             }
@@ -203,7 +203,7 @@ impl DisconnectReason {
             }
             _ => return Self::gone(format!("closed by the other gateway (code {code})")),
         };
-        Self { end, why: why.to_owned() }
+        Self { end, reason: reason.to_owned() }
     }
 }
 
@@ -225,9 +225,9 @@ mod tests {
             CloseCode::NameTaken,
         ];
         for code in codes {
-            let why = DisconnectReason::by_peer(code as u64).why;
-            assert!(!why.contains("code"), "{code:?}: {why}");
+            let reason = DisconnectReason::by_peer(code as u64).reason;
+            assert!(!reason.contains("code"), "{code:?}: {reason}");
         }
-        assert!(DisconnectReason::by_peer(99).why.contains("code 99"));
+        assert!(DisconnectReason::by_peer(99).reason.contains("code 99"));
     }
 }

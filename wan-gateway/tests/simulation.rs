@@ -62,13 +62,13 @@ fn random(rng: &mut StdRng, sites: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)
 
 fn settle(world: &mut World, within: Duration, when: &str) -> Duration {
     let began = world.now;
-    let mut why = None;
+    let mut reason = None;
     let done = world.run(within, |w| {
         w.check_circles();
-        why = w.unsettled();
-        why.is_none()
+        reason = w.unsettled();
+        reason.is_none()
     });
-    assert!(done, "{}: not settled {within:?} after {when}: {}", world.at(), why.unwrap_or_default());
+    assert!(done, "{}: not settled {within:?} after {when}: {}", world.at(), reason.unwrap_or_default());
     world.now - began
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use causeway_certs::material::Material;
 use causeway_certs::tls_config;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::peer::{Identity, Role};
 use rustls_pki_types::ServerName;
 use tokio::runtime::Handle;
@@ -39,7 +39,7 @@ impl Default for Timeouts {
     }
 }
 
-/// Makes doors: gRPC channels over TCP, with TLS where there is material, each verified to be `role.datacenter.domain`.
+/// Makes channels: gRPC channels over TCP, with TLS where there is material, each verified to be `role.datacenter.domain`.
 #[derive(Debug, Clone)]
 pub struct Dialer(Arc<Inner>);
 
@@ -51,7 +51,7 @@ struct Inner {
     timeouts: Timeouts,
     /// Runtime that runs the connections; `None`: the caller's, since the dialer was created outside of any.
     home: Option<Handle>,
-    doors: Mutex<HashMap<(SocketAddr, Role), Door>>,
+    channels: Mutex<HashMap<(SocketAddr, Role), Channel>>,
 }
 
 impl Dialer {
@@ -68,38 +68,38 @@ impl Dialer {
             domain: domain.to_owned(),
             timeouts,
             home: Handle::try_current().ok(),
-            doors: Mutex::default(),
+            channels: Mutex::default(),
         }))
     }
 
-    /// Returns the door to this address. It connects on the first call, reconnects after a failure, and shares a connection among all
+    /// Returns the channel to this address. It connects on the first call, reconnects after a failure, and shares a connection among all
     /// users of the address and role. Above a thousand calls in flight it opens more connections, at 32,000 it fails with
     /// [`causeway_proto::rejection::Reason::Overloaded`]. A connect attempt times out after 1 s, for all calls that wait for it; a
     /// connection that is silent for 3 s ([`PING_EVERY`] and [`PING_TIMEOUT`]) is closed.
     ///
     /// A call with `grpc-timeout` fails with [`causeway_proto::rejection::Reason::Deadline`] if no response starts within it. A
-    /// connection lives until its last door and last response are dropped.
-    pub fn door(&self, addr: SocketAddr, role: Role) -> Door {
-        let mut doors = self.0.doors.lock().unwrap_or_else(PoisonError::into_inner);
-        doors.entry((addr, role)).or_insert_with(|| self.make(addr, role)).clone()
+    /// connection lives until its last channel and last response are dropped.
+    pub fn channel(&self, addr: SocketAddr, role: Role) -> Channel {
+        let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        channels.entry((addr, role)).or_insert_with(|| self.make(addr, role)).clone()
     }
 
-    /// As [`Dialer::door`], on connections that are not shared: for calls that would delay others.
-    pub fn separate(&self, addr: SocketAddr, role: Role) -> Door {
+    /// As [`Dialer::channel`], on connections that are not shared: for calls that would delay others.
+    pub fn separate(&self, addr: SocketAddr, role: Role) -> Channel {
         self.make(addr, role)
     }
 
-    /// Drops the doors to all other addresses.
+    /// Drops the channels to all other addresses.
     pub fn retain(&self, addrs: &[SocketAddr]) {
-        self.0.doors.lock().unwrap_or_else(PoisonError::into_inner).retain(|(addr, _), _| addrs.contains(addr));
+        self.0.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(addr, _), _| addrs.contains(addr));
     }
 
-    /// A door to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
-    pub fn signing_door(&self, addr: SocketAddr) -> Option<Door> {
+    /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
+    pub fn signing_channel(&self, addr: SocketAddr) -> Option<Channel> {
         self.0.tls.is_some().then(|| self.make_with(addr, Role::Server, false, tls_config::sign_client))
     }
 
-    fn make(&self, addr: SocketAddr, role: Role) -> Door {
+    fn make(&self, addr: SocketAddr, role: Role) -> Channel {
         self.make_with(addr, role, true, tls_config::rpc_client)
     }
 
@@ -109,7 +109,7 @@ impl Dialer {
         role: Role,
         shows_certificate: bool,
         config: impl Fn(&Arc<Material>, &Identity) -> Arc<rustls::ClientConfig>,
-    ) -> Door {
+    ) -> Channel {
         let expect = Identity { role, datacenter: self.0.datacenter.clone(), domain: self.0.domain.clone() };
         let name = expect.dns_name();
         let tls = match &self.0.tls {
@@ -123,11 +123,11 @@ impl Dialer {
                     let text = format!(
                         "{name:?} is not a DNS name, so no certificate can prove it: look at datacenter and domain"
                     );
-                    return Door::closed(causeway_proto::rejection::Reason::Internal.status(text));
+                    return Channel::closed(causeway_proto::rejection::Reason::Internal.status(text));
                 }
             },
         };
-        pool::door(Target { addr, name, tls, timeouts: self.0.timeouts, home: self.0.home.clone() })
+        pool::channel(Target { addr, name, tls, timeouts: self.0.timeouts, home: self.0.home.clone() })
     }
 }
 

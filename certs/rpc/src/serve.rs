@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use causeway_certs::material::Material;
 pub use causeway_certs::tls_config::verifier::ClientAuth;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_util::bound::Bound;
 use causeway_util::quota::{QuotaGuard, Quotas};
 pub use listener::dropped::{OPEN_FILES, dropped_at_limit};
@@ -50,7 +50,7 @@ pub struct Tls {
     pub verify_incoming: ClientAuth,
     /// Signing service for agents without a certificate ([`causeway_certs::agents::SIGN_ALPN`]), which can reach nothing else. `None`: not
     /// offered.
-    pub signing: Option<Door>,
+    pub signing: Option<Channel>,
 }
 
 impl Tls {

@@ -99,28 +99,28 @@ impl Material {
         issue_time::verify(leaf, &self.domain, &self.readmitted.load())
     }
 
-    /// Records whether a dialling gateway was accepted; `why`: reason of a refusal.
+    /// Records whether a dialling gateway was accepted; `reason`: reason of a refusal.
     pub(crate) fn record_caller(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-        why: Option<&rustls::Error>,
+        reason: Option<&rustls::Error>,
     ) {
         let is_ours = |at| match self.current.load().verify_client(leaf, intermediates, at) {
             Ok(()) => true,
             Err(error) => error == rustls::CertificateError::Revoked.into(),
         };
-        match why {
+        match reason {
             None if self.refused_callers.is_empty() => {}
             None => {
                 datacenters_of(leaf, &self.domain).iter().for_each(|named| self.refused_callers.accepted(named));
             }
-            Some(why) => {
-                if refused_callers::would_be_ours(why, now).is_some_and(is_ours) {
+            Some(reason) => {
+                if refused_callers::would_be_ours(reason, now).is_some_and(is_ours) {
                     let since_1970 = Duration::from_secs(now.as_secs());
                     for named in datacenters_of(leaf, &self.domain) {
-                        self.refused_callers.refused(named, since_1970, why);
+                        self.refused_callers.refused(named, since_1970, reason);
                     }
                 }
             }
@@ -130,7 +130,7 @@ impl Material {
     /// Reason why a gateway of this datacenter was recently refused, with a certificate of our authority; `None`: no refusal, or one was
     /// accepted since.
     pub fn refused_caller(&self, datacenter: &str, now: SystemTime) -> Option<rustls::Error> {
-        self.refused_callers.why(datacenter, now.duration_since(SystemTime::UNIX_EPOCH).ok()?)
+        self.refused_callers.reason(datacenter, now.duration_since(SystemTime::UNIX_EPOCH).ok()?)
     }
 
     pub(crate) fn datacenter(&self) -> Option<&str> {

@@ -22,9 +22,9 @@ pub(crate) struct RefusedCallers(Mutex<BTreeMap<String, (Duration, Error)>>);
 
 /// Time at which a certificate refused for this reason verifies against our authority. `None`: it may be of another authority, so its
 /// names prove nothing.
-pub(crate) fn would_be_ours(why: &Error, now: UnixTime) -> Option<UnixTime> {
-    let Error::InvalidCertificate(why) = why else { return None };
-    match why {
+pub(crate) fn would_be_ours(reason: &Error, now: UnixTime) -> Option<UnixTime> {
+    let Error::InvalidCertificate(reason) = reason else { return None };
+    match reason {
         CertificateError::Revoked => Some(now),
         CertificateError::Other(other) if other.0.is::<BeforeReadmission>() => Some(now),
         CertificateError::Other(other) => other.0.downcast_ref::<InvalidTime>()?.valid_at(),
@@ -42,13 +42,13 @@ impl RefusedCallers {
         self.lock().is_empty()
     }
 
-    pub(crate) fn refused(&self, datacenter: String, now: Duration, why: &Error) {
+    pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
         let mut all = self.lock();
         if all.len() >= MAX && !all.contains_key(&datacenter) {
             let oldest = all.iter().min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
             oldest.and_then(|name| all.remove(&name));
         }
-        all.insert(datacenter, (now, why.clone()));
+        all.insert(datacenter, (now, reason.clone()));
     }
 
     pub(crate) fn accepted(&self, datacenter: &str) {
@@ -56,9 +56,9 @@ impl RefusedCallers {
     }
 
     /// Reason of the last refusal, if it was recent.
-    pub(crate) fn why(&self, datacenter: &str, now: Duration) -> Option<Error> {
+    pub(crate) fn reason(&self, datacenter: &str, now: Duration) -> Option<Error> {
         let all = self.lock();
-        all.get(datacenter).filter(|(at, _)| now.saturating_sub(*at) < REMEMBERED).map(|(_, why)| why.clone())
+        all.get(datacenter).filter(|(at, _)| now.saturating_sub(*at) < REMEMBERED).map(|(_, reason)| reason.clone())
     }
 }
 
@@ -71,14 +71,14 @@ mod tests {
         let (all, at) = (RefusedCallers::default(), Duration::from_secs);
         let revoked = Error::from(CertificateError::Revoked);
         all.refused("dc3".into(), at(10), &revoked);
-        assert_eq!((all.why("dc3", at(20)), all.why("dc2", at(20))), (Some(revoked.clone()), None));
-        assert_eq!(all.why("dc3", at(10) + REMEMBERED), None);
+        assert_eq!((all.reason("dc3", at(20)), all.reason("dc2", at(20))), (Some(revoked.clone()), None));
+        assert_eq!(all.reason("dc3", at(10) + REMEMBERED), None);
         all.accepted("dc3");
         assert!(all.is_empty());
         for n in 0..=MAX as u64 {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
-        assert_eq!(all.why("dc0", at(1)), None, "the oldest made room");
+        assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");
         assert_eq!(all.lock().len(), MAX);
     }
 }

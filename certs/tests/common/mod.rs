@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::authority::Authority;
 use causeway_certs::certificates::{Kind, Subject};
 use causeway_certs::material::{Files, Material};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::peer::Peer;
 use causeway_proto::status::status_server::{Status, StatusServer};
 use causeway_proto::status::{
@@ -130,6 +130,6 @@ impl Status for TestStatus {
     }
 }
 
-pub fn who() -> Door {
-    Door::new(StatusServer::new(TestStatus))
+pub fn who() -> Channel {
+    Channel::new(StatusServer::new(TestStatus))
 }

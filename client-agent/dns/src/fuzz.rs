@@ -54,7 +54,7 @@ impl Stage {
         fake.put("dc1", instance("h2", "n7.node.consul", "own", "own", 1));
         let setup = Arc::new(Setup::new(Config { enable_truncate: true, ..Config::default() }).unwrap());
         let guard = runtime.enter();
-        let views = Views::start(fake.door(), "dc1".into(), Limits::default(), CancellationToken::new());
+        let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), CancellationToken::new());
         drop(guard);
         runtime.block_on(async {
             let deadline = Instant::now() + Duration::from_secs(30);
@@ -115,7 +115,7 @@ fn ask(stage: &mut Stage, data: &[u8]) {
             waiting.encode(&stage.setup, &reply).expect("a waiting question can be answered")
         }
         Outcome::Answered => stage.worker.answer().to_vec(),
-        Outcome::Limited(why) => unreachable!("{why:?}: a trusted source has no bounds"),
+        Outcome::Limited(reason) => unreachable!("{reason:?}: a trusted source has no bounds"),
     };
     assert!(answer.len() <= most, "{} bytes for one who takes {most}", answer.len());
     assert_eq!(answer[..2], data[..2], "the id");

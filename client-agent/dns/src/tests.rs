@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use causeway_agent::tunnel::{LocalPorts, Parts, Reach};
 use causeway_agent::views::fake::{Fake, instance};
 use causeway_agent::views::{Limits, Views};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
@@ -53,7 +53,7 @@ fn catalog() -> Fake {
 
 fn stage(config: Config) -> Stage {
     let (fake, stop) = (catalog(), CancellationToken::new());
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let dns = Dns::start(config, views.clone(), stop.clone()).unwrap();
     let at = dns.local_addrs()[0];
     Stage { fake, views, dns, at, stop }
@@ -288,10 +288,10 @@ async fn a_name_is_missing_only_where_that_is_known() {
 #[tokio::test]
 async fn a_virtual_name_is_missing_only_where_that_is_known() {
     let (fake, stop) = (catalog(), CancellationToken::new());
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let parts = Parts {
         views: views.clone(),
-        door: Door::closed(Reason::Unreachable.status("test")),
+        channel: Channel::closed(Reason::Unreachable.status("test")),
         gateways: Arc::new(Vec::new),
         node: "n1".to_owned(),
         routed: Vec::new(),
@@ -301,11 +301,11 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
     let reach = Some(Reach::start(parts, stop.clone()));
     let sources = Sources { views, failover: None, reach, material: None };
     let dns = Dns::start(config(), sources, stop.clone()).unwrap();
-    for (name, code, why) in [("web", ResponseCode::ServFail, Some(22)), ("nothing", ResponseCode::NXDomain, None)] {
+    for (name, code, reason) in [("web", ResponseCode::ServFail, Some(22)), ("nothing", ResponseCode::NXDomain, None)] {
         for _ in 0..2 {
             let name = format!("{name}.virtual.dc2.consul.");
             let answer = ask(dns.local_addrs()[0], &name, RecordType::A, Some(1232)).await;
-            assert_eq!((answer.metadata.response_code, ede(&answer)), (code, why), "{name}");
+            assert_eq!((answer.metadata.response_code, ede(&answer)), (code, reason), "{name}");
         }
     }
     stop.cancel();
@@ -314,7 +314,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
 #[tokio::test]
 async fn failures_have_their_codes() {
     let s = stage(config());
-    for (dc, reason, code, why, soa) in [
+    for (dc, reason, code, text, soa) in [
         ("dc7", Reason::NoPath, ResponseCode::NXDomain, None, 1),
         ("dc8", Reason::Unreachable, ResponseCode::ServFail, Some(22), 0),
         ("dc9", Reason::Denied, ResponseCode::NXDomain, Some(18), 1),
@@ -323,7 +323,7 @@ async fn failures_have_their_codes() {
         for _ in 0..3 {
             let answer = ask(s.at, &format!("web.service.{dc}.consul."), RecordType::A, Some(1232)).await;
             let got = (answer.metadata.response_code, ede(&answer), answer.authorities.len());
-            assert_eq!(got, (code, why, soa), "{dc}");
+            assert_eq!(got, (code, text, soa), "{dc}");
             assert!(answer.metadata.authoritative);
         }
     }
@@ -592,7 +592,7 @@ async fn ready_made_equals_made_anew() {
         }
     }
     let stop = CancellationToken::new();
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     // One time for all queries: this task never yields, so that the views get nothing meanwhile, and would count as silent later.
     let now = Instant::now();
     let soon = now + PATIENCE;

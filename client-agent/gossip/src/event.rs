@@ -59,8 +59,8 @@ pub enum FireError {
     Stopped,
 }
 
-fn broadcasting(why: &str) -> String {
-    format!("1 error occurred:\n\t* error broadcasting event to segment \"\": {why}\n\n")
+fn broadcasting(reason: &str) -> String {
+    format!("1 error occurred:\n\t* error broadcasting event to segment \"\": {reason}\n\n")
 }
 
 /// Size of a string in MessagePack. `short`: with the one-byte length that the older format lacks.

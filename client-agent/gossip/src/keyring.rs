@@ -264,14 +264,14 @@ impl Report {
                     }
                 }
                 Ok(Ok(_)) => {}
-                Ok(Err(why)) => {
+                Ok(Err(reason)) => {
                     failed += 1;
-                    by_hand += u32::from(why.needs_operator(operation));
-                    report.messages.insert(name, why.to_string());
+                    by_hand += u32::from(reason.needs_operator(operation));
+                    report.messages.insert(name, reason.to_string());
                 }
-                Err(why) => {
+                Err(reason) => {
                     silent += 1;
-                    report.messages.insert(name, format!("no answer: {why}"));
+                    report.messages.insert(name, format!("no answer: {reason}"));
                 }
             }
         }
@@ -286,9 +286,9 @@ impl Report {
     }
 
     /// All members failed for the same reason, without being asked.
-    pub fn refused(names: Vec<String>, why: &str) -> Self {
+    pub fn refused(names: Vec<String>, reason: &str) -> Self {
         let nodes = u32::try_from(names.len()).unwrap_or(u32::MAX);
-        let messages = names.into_iter().map(|name| (name, why.to_owned())).collect();
+        let messages = names.into_iter().map(|name| (name, reason.to_owned())).collect();
         Self { nodes, messages, error: Some(format!("{nodes}/{nodes} nodes reported failure")), ..Self::default() }
     }
 }
@@ -333,7 +333,7 @@ mod tests {
         let ring = Ring::parse(consul).unwrap();
         assert_eq!((ring.render().as_str(), ring.keys().len()), (consul, 2));
         assert_eq!(ring.keys()[1], key(1));
-        for (text, why) in [
+        for (text, reason) in [
             ("", "it is not a JSON list of keys"),
             ("{\"a\": 1}", "it is not a JSON list of keys"),
             ("[1]", "it is not a JSON list of keys"),
@@ -344,7 +344,7 @@ mod tests {
                 "the gossip key is 3 bytes long; it must be 16 or 32 bytes in base64; make one with `causeway keygen`",
             ),
         ] {
-            assert_eq!(Ring::parse(text).unwrap_err().to_string(), why, "{text}");
+            assert_eq!(Ring::parse(text).unwrap_err().to_string(), reason, "{text}");
         }
         assert!(!format!("{ring:?}").contains("YCEL"));
     }
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn codes_go_both_ways() {
-        assert!(CODES.iter().all(|why| KeyringError::from_code(why.code()).as_ref() == Some(why)));
+        assert!(CODES.iter().all(|reason| KeyringError::from_code(reason.code()).as_ref() == Some(reason)));
         assert_eq!(KeyringError::from_code(200), None);
     }
 }

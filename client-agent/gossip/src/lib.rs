@@ -114,12 +114,14 @@ pub enum StartError {
     #[error("the tags need {0} bytes; {max} are allowed: shorten node_meta or advertised addresses", max = wire::MAX_TAGS)]
     Tags(usize),
     /// The keyring file is unusable.
-    #[error("the gossip keyring {path} cannot be used: {why}; put back a good copy, or remove it and set \"encrypt\"")]
+    #[error(
+        "the gossip keyring {path} cannot be used: {reason}; put back a good copy, or remove it and set \"encrypt\""
+    )]
     Keyring {
         /// The file.
         path: String,
         /// The reason; never contains a key.
-        why: String,
+        reason: String,
     },
     /// The operating system returned no random numbers.
     #[error("the operating system's random number generator failed")]
@@ -137,8 +139,8 @@ impl std::fmt::Display for JoinError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let n = self.failures.len();
         write!(f, "{n} error{} occurred:", if n == 1 { "" } else { "s" })?;
-        for (addr, why) in &self.failures {
-            write!(f, "\n\t* Failed to join {addr}: {why}")?;
+        for (addr, reason) in &self.failures {
+            write!(f, "\n\t* Failed to join {addr}: {reason}")?;
         }
         f.write_str("\n\n")
     }

@@ -276,8 +276,8 @@ impl Gossip {
     /// return, both sides have merged their states.
     pub async fn join(&self, addrs: &[String], deadline: Duration) -> Result<usize, JoinError> {
         let joined = join::join(&self.0.link, addrs, deadline).await;
-        for (addr, why) in &joined.failures {
-            tracing::warn!(%addr, %why, "failed to join");
+        for (addr, reason) in &joined.failures {
+            tracing::warn!(%addr, why = %reason, "failed to join");
         }
         match joined.others + joined.ourselves {
             0 => Err(JoinError { failures: joined.failures }),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::access::Secret;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::AuthorityChange;
 use futures::future::BoxFuture;
 
@@ -25,9 +25,9 @@ pub trait SettingsBackend: Send + Sync {
     /// The tokens in use on this node, and the tokens and private keys in its settings files.
     fn secrets(&self) -> BoxFuture<'_, Vec<Secret>>;
 
-    /// Names and RPC doors of the other servers of this datacenter.
-    fn servers(&self) -> Vec<(String, Door)>;
+    /// Names and RPC channels of the other servers of this datacenter.
+    fn servers(&self) -> Vec<(String, Channel)>;
 
-    /// Names and RPC doors of its gateways that are not servers.
-    fn gateways(&self) -> Vec<(String, Door)>;
+    /// Names and RPC channels of its gateways that are not servers.
+    fn gateways(&self) -> Vec<(String, Channel)>;
 }

@@ -14,7 +14,7 @@ use causeway_agent::tunnel::{Addressing, Reach};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Seq, Site};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
@@ -86,8 +86,8 @@ impl Call<'_> {
         Reply::json(value, self.pretty())
     }
 
-    pub(crate) fn door(&self) -> Door {
-        self.ctx.door.clone()
+    pub(crate) fn channel(&self) -> Channel {
+        self.ctx.channel.clone()
     }
 
     /// The ID of the request's trace.
@@ -139,7 +139,7 @@ impl Call<'_> {
     {
         let Some(reduced) = reduce(&request) else { return Ok((write(request).await?, None)) };
         let members = self.ctx.members.members();
-        let why = match member::earlier(&members, registration::LEVEL).filter(|_| meta.datacenter.is_none()) {
+        let reason = match member::earlier(&members, registration::LEVEL).filter(|_| meta.datacenter.is_none()) {
             // As leader it would drop the fields without an error.
             Some(server) => format!("{} runs an earlier release: upgrade it", server.name),
             // A server that is down may return with its earlier release, and this agent does not know the servers of other datacenters.
@@ -150,7 +150,7 @@ impl Call<'_> {
         };
         let answer = write(reduced).await?;
         let text = "localities, named ports and TLS settings of checks were left out";
-        Ok((answer, Some(format!("{text}: {why}, then register again"))))
+        Ok((answer, Some(format!("{text}: {reason}, then register again"))))
     }
 
     /// Whether the client's token allows this, for data of this agent.
@@ -413,7 +413,7 @@ macro_rules! read {
     ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
         let request = $request;
         $crate::call::current($options, |meta| {
-            let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::call::MAX_RESPONSE);
+            let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE);
             let request = meta.request(request.clone());
             // Boxed, since each layer of timeouts above it would hold a copy of its size.
             Box::pin(async move { client.$method(request).await })
@@ -424,7 +424,7 @@ macro_rules! read {
 /// Calls a method of a generated client once, with [`once`].
 macro_rules! ask {
     ($call:expr, $meta:expr, $client:ty, $method:ident, $request:expr) => {{
-        let mut client = <$client>::new($call.door()).max_decoding_message_size($crate::call::MAX_RESPONSE);
+        let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE);
         let request = $meta.request($request);
         $crate::call::once(&$meta, client.$method(request)).await
     }};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use http::{HeaderMap, Request};
@@ -39,10 +39,10 @@ async fn ask(api: &Api, method: &str, path: &str) -> Answer {
 }
 
 /// Adds the datacenter `dc2` with the same data, unreachable while `cut` is set.
-fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Door {
-    let door = servers.door();
-    Door::from_fn(move |mut request| {
-        let (door, cut) = (door.clone(), cut.clone());
+fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Channel {
+    let channel = servers.channel();
+    Channel::from_fn(move |mut request| {
+        let (channel, cut) = (channel.clone(), cut.clone());
         async move {
             let meta = Meta::read(request.headers());
             if meta.datacenter.is_some() {
@@ -51,7 +51,7 @@ fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Door {
                 }
                 request.headers_mut().remove(causeway_proto::meta::DATACENTER);
             }
-            door.call(request).await
+            channel.call(request).await
         }
     })
 }
@@ -60,7 +60,7 @@ fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Door {
 async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
     let (servers, cut) = (Servers::new(), Arc::new(AtomicBool::new(false)));
     let (mut context, _) = context(&servers);
-    context.door = with_dc2(&servers, cut.clone());
+    context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
     ask(&api, "PUT", "/v1/kv/k").await;
     let known = ask(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
@@ -98,7 +98,7 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
 async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_that_is_cut_off() {
     let (servers, cut) = (Servers::new(), Arc::new(AtomicBool::new(false)));
     let (mut context, _) = context(&servers);
-    context.door = with_dc2(&servers, cut.clone());
+    context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
     ask(&api, "PUT", "/v1/kv/k").await;
     assert_eq!(ask(&api, "GET", "/v1/kv/k?dc=dc2&raw&consistent").await.text, "x");
@@ -120,12 +120,12 @@ async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_tha
 async fn equal_large_reads_at_once_are_made_once() {
     let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
     let (mut context, _) = context(&servers);
-    let (door, held) = (servers.door(), go.clone());
-    context.door = Door::from_fn(move |request| {
-        let (door, held) = (door.clone(), held.clone());
+    let (channel, held) = (servers.channel(), go.clone());
+    context.channel = Channel::from_fn(move |request| {
+        let (channel, held) = (channel.clone(), held.clone());
         async move {
             held.notified().await;
-            door.call(request).await
+            channel.call(request).await
         }
     });
     let api = Api::new(context);
@@ -158,12 +158,12 @@ async fn equal_large_reads_at_once_are_made_once() {
 fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
     let (mut context, _) = context(servers);
     Arc::get_mut(&mut context.info).unwrap().server = false;
-    let (door, first) = (servers.door(), Arc::new(AtomicBool::new(true)));
-    context.door = Door::from_fn(move |request| {
+    let (channel, first) = (servers.channel(), Arc::new(AtomicBool::new(true)));
+    context.channel = Channel::from_fn(move |request| {
         let held = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
-        let (door, go) = (door.clone(), go.clone());
+        let (channel, go) = (channel.clone(), go.clone());
         async move {
-            let response = door.call(request).await;
+            let response = channel.call(request).await;
             if held {
                 go.notified().await;
             }

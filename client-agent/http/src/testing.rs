@@ -14,7 +14,7 @@ use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition};
 use causeway_api::render::Setting;
 use causeway_proto::catalog::catalog_server::{Catalog, CatalogServer};
 use causeway_proto::catalog::{self, Check, Node, Service, ServiceHealth, ServiceNode, StringList, Weights};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::event::events_server::{Events, EventsServer};
 use causeway_proto::event::{FireReply, FireRequest};
 use causeway_proto::health::health_server::{Health, HealthServer};
@@ -130,7 +130,7 @@ impl Servers {
         }
     }
 
-    pub(crate) fn door(&self) -> Door {
+    pub(crate) fn channel(&self) -> Channel {
         let services = Services::default()
             .with(CatalogServer::new(self.clone()))
             .with(HealthServer::new(self.clone()))
@@ -139,7 +139,7 @@ impl Servers {
             .with(TxnServer::new(self.clone()))
             .with(EventsServer::new(self.clone()))
             .with(StatusServer::new(self.clone()));
-        Door::new(services)
+        Channel::new(services)
     }
 
     /// Records the call. Refuses calls to other datacenters unless they are linked.
@@ -706,7 +706,7 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         ..Info::default()
     };
     let context = Context {
-        door: servers.door(),
+        channel: servers.channel(),
         memory: None,
         acls: None,
         tokens: None,

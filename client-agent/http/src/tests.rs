@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_api::render::{NodeJson, ServiceJson, ServiceNodeJson, Site};
 use causeway_proto::access::{TokenKind, Tokens};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Consistency;
 use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
@@ -79,7 +79,7 @@ impl Agent {
             ttl: std::time::Duration::from_secs(30),
             tokens,
         };
-        context.acls = Some(causeway_agent::acl::Acls::new(servers.door(), settings));
+        context.acls = Some(causeway_agent::acl::Acls::new(servers.channel(), settings));
         Self { router: Api::new(context), servers, registry }
     }
 
@@ -87,7 +87,7 @@ impl Agent {
     fn alone(default_policy: &str) -> Self {
         let servers = Servers::new();
         let (mut context, registry) = context(&servers);
-        context.door = Door::from_fn(|_: causeway_proto::door::Request| async {
+        context.channel = Channel::from_fn(|_: causeway_proto::channel::Request| async {
             Ok(Reason::NoLeader.status("No known Consul servers").into_http())
         });
         let settings = causeway_agent::acl::Settings {
@@ -97,7 +97,7 @@ impl Agent {
             ttl: Duration::from_secs(30),
             tokens: causeway_proto::access::Tokens::default(),
         };
-        context.acls = Some(causeway_agent::acl::Acls::new(context.door.clone(), settings));
+        context.acls = Some(causeway_agent::acl::Acls::new(context.channel.clone(), settings));
         context.info =
             Arc::new(super::Info { acl_default_policy: default_policy.into(), ..super::Info::clone(&context.info) });
         Self { router: Api::new(context), servers, registry }
@@ -132,7 +132,7 @@ async fn calls_have_the_configured_timeout() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
     let (told, timeouts) = std::sync::mpsc::channel();
-    context.door = Door::from_fn(move |request: causeway_proto::door::Request| {
+    context.channel = Channel::from_fn(move |request: causeway_proto::channel::Request| {
         told.send(causeway_proto::meta::grpc_timeout(request.headers())).unwrap();
         std::future::pending()
     });
@@ -778,7 +778,7 @@ async fn who_follows_links_waits_for_a_gateway() {
     let (members, asked) = (Arc::new(FakeMembers::new(true)), Arc::new(AtomicUsize::new(0)));
     context.members = members.clone();
     let count = asked.clone();
-    context.door = Door::from_fn(move |_| {
+    context.channel = Channel::from_fn(move |_| {
         count.fetch_add(1, Ordering::SeqCst);
         async { Ok(Reason::NoPath.status("No path to datacenter").into_http()) }
     });
@@ -927,11 +927,11 @@ async fn an_agent_says_whether_access_control_is_on() {
 async fn only_clients_with_a_token_learn_that_results_were_left_out() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
-    let door = servers.door();
-    context.door = Door::from_fn(move |request| {
-        let door = door.clone();
+    let channel = servers.channel();
+    context.channel = Channel::from_fn(move |request| {
+        let channel = channel.clone();
         async move {
-            let mut response = door.call(request).await?;
+            let mut response = channel.call(request).await?;
             response.headers_mut().insert(causeway_proto::meta::FILTERED, HeaderValue::from_static("true"));
             Ok(response)
         }

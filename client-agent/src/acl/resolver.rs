@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use causeway_proto::access::{ResolvedToken, TokenKind, Tokens};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, is_acl_not_bootstrapped};
 use ring::digest::{SHA256, digest};
@@ -50,7 +50,7 @@ struct CacheEntry {
 }
 
 struct Inner {
-    door: Door,
+    channel: Channel,
     settings: Settings,
     recovery: Arc<TokenIdentity>,
     /// Identities by the digest of the secret.
@@ -68,10 +68,10 @@ impl std::fmt::Debug for Acls {
 }
 
 impl Acls {
-    /// Creates a resolver. `door` leads to the servers of the local datacenter.
-    pub fn new(door: Door, settings: Settings) -> Self {
+    /// Creates a resolver. `channel` leads to the servers of the local datacenter.
+    pub fn new(channel: Channel, settings: Settings) -> Self {
         let recovery = recovery(&settings.node);
-        Self(Arc::new(Inner { door, settings, recovery, cache: Mutex::default() }))
+        Self(Arc::new(Inner { channel, settings, recovery, cache: Mutex::default() }))
     }
 
     /// The agent's tokens.
@@ -130,9 +130,10 @@ impl Acls {
                 who
             }
             Err(status) if Reason::of(&status) == Reason::Denied => {
-                let why = if is_acl_not_bootstrapped(&status) { AclError::NotBootstrapped } else { AclError::NotFound };
-                self.remember(key, CacheEntry { who: Err(why.clone()), at: Instant::now(), until: None });
-                Err(why)
+                let reason =
+                    if is_acl_not_bootstrapped(&status) { AclError::NotBootstrapped } else { AclError::NotFound };
+                self.remember(key, CacheEntry { who: Err(reason.clone()), at: Instant::now(), until: None });
+                Err(reason)
             }
             // No server answered.
             Err(status) => {
@@ -161,7 +162,7 @@ impl Acls {
     /// The primary datacenter, which may have been moved; `None`: no server says.
     pub async fn primary(&self) -> Option<String> {
         let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
-        let mut client = AclClient::new(self.0.door.clone());
+        let mut client = AclClient::new(self.0.channel.clone());
         let asked = client.replication(meta.request(ReplicationRequest {}));
         let reply = tokio::time::timeout(SERVER_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
         Some(reply.primary).filter(|name| !name.is_empty())
@@ -169,7 +170,7 @@ impl Acls {
 
     async fn ask(&self, secret: Option<&str>) -> Result<ResolveReply, Status> {
         let meta = Meta { token: secret.map(str::to_owned), consistency: Consistency::Stale, ..Meta::default() };
-        let mut client = AclClient::new(self.0.door.clone());
+        let mut client = AclClient::new(self.0.channel.clone());
         match client.resolve(meta.request(ResolveRequest::default())).await {
             // A follower may not have a new token yet.
             Err(status) if Reason::of(&status) == Reason::Denied => {
@@ -308,7 +309,7 @@ mod tests {
         let tokens = Tokens::default();
         tokens.set(TokenKind::Recovery, "mend");
         let settings = Settings { datacenter: "dc1".into(), node: "n1".into(), down, ttl, tokens };
-        (Acls::new(Door::new(AclServer::new(Fake(servers.clone()))), settings), servers)
+        (Acls::new(Channel::new(AclServer::new(Fake(servers.clone()))), settings), servers)
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use causeway_certs::material::system_bundles;
 use causeway_proto::catalog::NodeServicesRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::health::NodeChecksRequest;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::jobs::{self, Job};
@@ -40,8 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Settings {
     /// Name of this node, for aliases.
     pub node: String,
-    /// Door for aliases of other nodes; `None`: they stay critical.
-    pub door: Option<Door>,
+    /// Channel for aliases of other nodes; `None`: they stay critical.
+    pub channel: Option<Channel>,
     /// PEM files of authorities that HTTPS and gRPC checks trust in addition to the system's.
     pub ca_files: Vec<PathBuf>,
     /// Client certificate for checks over TLS (`enable_agent_tls_for_checks`); `None`: none.
@@ -63,7 +63,7 @@ impl Settings {
     pub fn new(node: &str) -> Self {
         Self {
             node: node.to_owned(),
-            door: None,
+            channel: None,
             ca_files: Vec::new(),
             agent_tls: None,
             output_max_size: 0,
@@ -143,7 +143,7 @@ impl Checks {
             slots: Arc::new(Semaphore::new(settings.at_once.max(1))),
             context: Arc::new(Context {
                 tls: tls.clone(),
-                door: settings.door.clone(),
+                channel: settings.channel.clone(),
                 docker: settings.docker.clone(),
                 output_max_size: settings.output_max_size,
             }),
@@ -183,7 +183,7 @@ pub(crate) fn authorities(files: &[PathBuf]) -> Vec<Vec<u8>> {
 
 struct Context {
     tls: TlsInUse,
-    door: Option<Door>,
+    channel: Option<Channel>,
     docker: PathBuf,
     output_max_size: usize,
 }
@@ -415,24 +415,24 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
 }
 
 async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
-    let Some(door) = &context.door else {
+    let Some(channel) = &context.channel else {
         return Outcome::critical("this agent has no way to ask for checks of other nodes");
     };
-    let mut client = HealthClient::new(door.clone());
+    let mut client = HealthClient::new(channel.clone());
     let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
     match client.node_checks(meta.request(NodeChecksRequest { node: node.to_owned() })).await {
         Ok(reply) => {
             let checks = reply.into_inner().checks;
             // A service without checks of its own may exist all the same.
             if !service.is_empty() && !checks.iter().any(|c| c.service_id == service) {
-                match is_registered(node, service, door).await {
+                match is_registered(node, service, channel).await {
                     Ok(true) => {}
                     Ok(false) => {
                         return Outcome::critical(format!("Service {service} could not be found on node {node}"));
                     }
                     Err(status) => {
-                        let why = status.message();
-                        return Outcome::critical(format!("cannot ask for the services of node {node}: {why}"));
+                        let reason = status.message();
+                        return Outcome::critical(format!("cannot ask for the services of node {node}: {reason}"));
                     }
                 }
             }
@@ -443,10 +443,10 @@ async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
 }
 
 /// Whether the catalog has a service of this ID on another node.
-async fn is_registered(node: &str, service: &str, door: &Door) -> Result<bool, tonic::Status> {
+async fn is_registered(node: &str, service: &str, channel: &Channel) -> Result<bool, tonic::Status> {
     let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
     let request = meta.request(NodeServicesRequest { node: node.to_owned() });
-    let reply = CatalogClient::new(door.clone()).node_services(request).await?;
+    let reply = CatalogClient::new(channel.clone()).node_services(request).await?;
     Ok(reply.into_inner().services.iter().any(|registered| registered.id == service))
 }
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use causeway_gossip::Gossip;
+use causeway_proto::channel::Channel;
 use causeway_proto::coordinate::coordinates_client::CoordinatesClient;
 use causeway_proto::coordinate::{NodeCoordinate, UpdateRequest};
-use causeway_proto::door::Door;
 use causeway_proto::meta::Meta;
 use tokio_util::sync::CancellationToken;
 
@@ -16,9 +16,9 @@ use crate::registry::Secret;
 /// Timeout of an update. The next one replaces it.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Sends this node's coordinate to the servers behind `door` from time to time, until `stop`. Returns at once if coordinates are
+/// Sends this node's coordinate to the servers behind `channel` from time to time, until `stop`. Returns at once if coordinates are
 /// disabled.
-pub async fn tell(door: Door, gossip: Gossip, node: String, token: Secret, pace: Pace, stop: CancellationToken) {
+pub async fn tell(channel: Channel, gossip: Gossip, node: String, token: Secret, pace: Pace, stop: CancellationToken) {
     let mut told = None;
     while let Some(coord) = gossip.coordinate() {
         let members = gossip.members().borrow().len();
@@ -32,7 +32,7 @@ pub async fn tell(door: Door, gossip: Gossip, node: String, token: Secret, pace:
         }
         let update = NodeCoordinate { node: node.clone(), segment: String::new(), coord: Some(coord.clone()) };
         let meta = Meta { token: Some(token.0.clone()).filter(|t| !t.is_empty()), ..Meta::default() };
-        let mut client = CoordinatesClient::new(door.clone());
+        let mut client = CoordinatesClient::new(channel.clone());
         let asked = client.update(meta.request(UpdateRequest { update: Some(update) }));
         match stop.run_until_cancelled(tokio::time::timeout(PATIENCE, asked)).await {
             None => return,

@@ -14,12 +14,12 @@ pub enum FilterError {
     #[error("Cannot provide tag filter without service filter")]
     TagWithoutService,
     /// Invalid regular expression.
-    #[error("Invalid {which} filter: error parsing regexp: {why}")]
+    #[error("Invalid {which} filter: error parsing regexp: {reason}")]
     Invalid {
         /// `node`, `service` or `tag`.
         which: &'static str,
         /// The error.
-        why: String,
+        reason: String,
     },
 }
 
@@ -37,9 +37,9 @@ fn explain(pattern: &str, error: &regex::Error) -> String {
         return format!("expression too large: `{pattern}`");
     }
     let text = error.to_string();
-    let why = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
+    let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
     let from = |wanted: &[char]| pattern.find(wanted).and_then(|at| pattern.get(at..)).unwrap_or(pattern);
-    match why {
+    match reason {
         "unclosed group" => format!("missing closing ): `{pattern}`"),
         "unopened group" => format!("unexpected ): `{pattern}`"),
         "unclosed character class" => format!("missing closing ]: `{}`", from(&['['])),
@@ -56,7 +56,7 @@ fn compile(which: &'static str, pattern: &str) -> Result<Option<Regex>, FilterEr
         return Ok(None);
     }
     let built = RegexBuilder::new(pattern).size_limit(MAX_COMPILED).dfa_size_limit(MAX_COMPILED).build();
-    built.map(Some).map_err(|error| FilterError::Invalid { which, why: explain(pattern, &error) })
+    built.map(Some).map_err(|error| FilterError::Invalid { which, reason: explain(pattern, &error) })
 }
 
 impl Filters {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::event::events_server::{Events as Service, EventsServer};
 use causeway_proto::event::{FireReply, FireRequest};
 use causeway_proto::rejection::Reason;
@@ -138,8 +138,8 @@ impl Events {
     }
 
     /// The service `Events`, for the server in this process: other datacenters fire events here.
-    pub fn door(&self) -> Door {
-        Door::new(EventsServer::new(self.clone()))
+    pub fn channel(&self) -> Channel {
+        Channel::new(EventsServer::new(self.clone()))
     }
 }
 

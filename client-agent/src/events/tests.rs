@@ -127,7 +127,7 @@ async fn only_what_is_meant_for_the_node_is_kept() {
 async fn another_site_fires_by_the_door() {
     let echo = Echo::new();
     let events = agent(&echo);
-    let mut client = EventsClient::new(events.door());
+    let mut client = EventsClient::new(events.channel());
     let message = to_message(&event(7, "far"));
     client.fire(FireRequest { event: Some(message.clone()) }).await.unwrap();
     assert_eq!(names(&events, 1).await, ["far"]);

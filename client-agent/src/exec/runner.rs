@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_api::exec_job::{Call, Job, Run};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
 use causeway_proto::meta::{Consistency, Meta};
@@ -42,8 +42,8 @@ const SIGNALLED: i32 = -1;
 /// Dependencies of jobs.
 #[derive(Clone)]
 pub struct Dependencies {
-    /// Door to this datacenter's servers, with the agent's token.
-    pub door: Door,
+    /// Channel to this datacenter's servers, with the agent's token.
+    pub channel: Channel,
     /// Name of this node.
     pub node: String,
 }
@@ -104,12 +104,12 @@ impl Dependencies {
         let key = call.job();
         for consistency in [Consistency::Stale, Consistency::Default] {
             let meta = Meta { consistency, ..Meta::default() };
-            let mut client = KvClient::new(self.door.clone());
+            let mut client = KvClient::new(self.channel.clone());
             let reply = timeout(CALL, client.get(meta.request(GetRequest { key: key.clone() }))).await;
-            let failed = |why| JobError::Store { key: key.clone(), what: "read", why };
+            let failed = |reason| JobError::Store { key: key.clone(), what: "read", reason };
             let reply = reply.map_err(|_| failed("no answer in time".to_owned()))?;
             if let Some(entry) = reply.map_err(|s| failed(s.message().to_owned()))?.into_inner().entry {
-                return Job::read(&entry.value).map_err(|why| JobError::Garbled { key, why });
+                return Job::read(&entry.value).map_err(|reason| JobError::Garbled { key, reason });
             }
         }
         Err(JobError::Missing(key))
@@ -125,8 +125,8 @@ impl Dependencies {
             session: call.session.clone(),
             ..ApplyRequest::default()
         };
-        let mut client = KvClient::new(self.door.clone());
-        let failed = |why| JobError::Store { key: key.clone(), what: "written", why };
+        let mut client = KvClient::new(self.channel.clone());
+        let failed = |reason| JobError::Store { key: key.clone(), what: "written", reason };
         match timeout(CALL, client.apply(Meta::default().request(request))).await {
             Err(_) => Err(failed("no answer in time".to_owned())),
             // The only rule that can refuse this lock is the end of the session.

@@ -35,8 +35,8 @@ pub fn entry(name: &str, dcs: &[&str], nearest: bool, hysteresis: &str) -> Entry
 pub fn stage() -> Stage {
     let fake = Fake::new();
     let stop = CancellationToken::new();
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
-    let failover = Failover::idle(fake.door(), views.clone(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
+    let failover = Failover::idle(fake.channel(), views.clone(), stop.clone());
     failover.learn_sites(vec![site("dc2", 80_000), site("dc3", 5_000)]);
     for (dc, port) in [("dc1", 81), ("dc2", 82), ("dc3", 83)] {
         fake.put(dc, instance("n1", "10.0.0.1", "w", "web", port));

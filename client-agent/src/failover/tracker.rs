@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use causeway_proto::channel::Channel;
 use causeway_proto::config::{Entry, Imports};
-use causeway_proto::door::Door;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
 use causeway_proto::meta::{AnswerMeta, Meta};
@@ -174,7 +174,7 @@ struct Sites {
 /// The fields in an [`Arc`], and `heard`, are shared with the decisions for the tokens of clients.
 struct Inner {
     views: Views,
-    door: Door,
+    channel: Channel,
     own: Arc<str>,
     definitions: Arc<ArcSwap<Definitions>>,
     /// Whether the servers have sent the definitions and imports. Until then nothing is imported.
@@ -214,9 +214,9 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Failover {
-    /// Follows the definitions of the servers behind `door` until `stop`.
-    pub fn start(door: Door, views: Views, stop: CancellationToken) -> Self {
-        let failover = Self::idle(door, views, stop);
+    /// Follows the definitions of the servers behind `channel` until `stop`.
+    pub fn start(channel: Channel, views: Views, stop: CancellationToken) -> Self {
+        let failover = Self::idle(channel, views, stop);
         let inner = &failover.0;
         inner.heard.send_replace(false);
         inner.tasks.spawn(inner.clone().follow_definitions());
@@ -228,12 +228,12 @@ impl Failover {
     }
 
     /// Without definitions or tasks.
-    pub(crate) fn idle(door: Door, views: Views, stop: CancellationToken) -> Self {
+    pub(crate) fn idle(channel: Channel, views: Views, stop: CancellationToken) -> Self {
         let started = Instant::now();
         let own = Arc::from(views.datacenter());
         Self(Arc::new(Inner {
             views,
-            door,
+            channel,
             own,
             definitions: Arc::default(),
             heard: watch::Sender::new(true),
@@ -737,7 +737,7 @@ impl Inner {
 
     /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer at once.
     async fn ask_sites(&self, index: u64) -> Option<u64> {
-        let mut client = DirectoryClient::new(self.door.clone()).max_decoding_message_size(MAX_BYTES);
+        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_BYTES);
         let meta = Meta { min_index: index, wait: Some(SITES_HELD), ..Meta::default() };
         let within = if index > 0 { meta.wait_time(1.0) + FIRST } else { CALL };
         match timeout(within, client.sites(meta.request(SitesRequest::default()))).await {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use causeway_proto::door::{MAX_MESSAGE, Request, Response};
+use causeway_proto::channel::{MAX_MESSAGE, Request, Response};
 use causeway_proto::meta::{DATACENTER, FROM};
 use causeway_proto::method::{Kind, find};
 use causeway_proto::rejection::limit_reached;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::member::Members;
 use causeway_proto::meta::{self, IdempotencyKey};
 use causeway_proto::method::{self, Kind};
@@ -47,16 +47,16 @@ struct Inner {
     rate: Mutex<Bucket>,
     /// Whether [`Inner::rate`] is finite; otherwise calls skip its lock.
     limited: AtomicBool,
-    local: Option<Door>,
+    local: Option<Channel>,
     order: Mutex<Order>,
-    dial: Box<dyn Fn(SocketAddr) -> Door + Send + Sync>,
+    dial: Box<dyn Fn(SocketAddr) -> Channel + Send + Sync>,
     /// Requests in flight from other datacenters, which a gateway in this process forwards.
     foreign: RequestBytes<String>,
     /// Responses in flight from other datacenters.
     answers: AnswerBytes,
     datacenter: String,
     /// In order of preference; replaced as a whole at each change.
-    doors: ArcSwap<Vec<(SocketAddr, Door)>>,
+    channels: ArcSwap<Vec<(SocketAddr, Channel)>>,
 }
 
 impl std::fmt::Debug for Servers {
@@ -71,18 +71,18 @@ impl Servers {
         members: watch::Receiver<Members>,
         dialer: Dialer,
         datacenter: String,
-        local: Option<Door>,
+        local: Option<Channel>,
         stop: CancellationToken,
     ) -> Self {
         // The dialer's owner closes connections to removed servers, since others may use the dialer, too.
-        Self::with_dial(members, move |addr| dialer.door(addr, Role::Server), datacenter, local, stop)
+        Self::with_dial(members, move |addr| dialer.channel(addr, Role::Server), datacenter, local, stop)
     }
 
     fn with_dial(
         mut members: watch::Receiver<Members>,
-        dial: impl Fn(SocketAddr) -> Door + Send + Sync + 'static,
+        dial: impl Fn(SocketAddr) -> Channel + Send + Sync + 'static,
         datacenter: String,
-        local: Option<Door>,
+        local: Option<Channel>,
         stop: CancellationToken,
     ) -> Self {
         let rate = Mutex::new(Bucket::new(Rate::of(-1.0, 0)));
@@ -96,7 +96,7 @@ impl Servers {
             foreign: RequestBytes::default(),
             answers: AnswerBytes::default(),
             datacenter: datacenter.clone(),
-            doors: ArcSwap::default(),
+            channels: ArcSwap::default(),
         });
         let mut rng: StdRng = rand::make_rng();
         inner.update(&members.borrow_and_update(), &datacenter, &mut rng);
@@ -119,13 +119,13 @@ impl Servers {
 
     /// The servers in order of preference, without the one in this process.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.inner.doors.load().iter().map(|(addr, _)| *addr).collect()
+        self.inner.channels.load().iter().map(|(addr, _)| *addr).collect()
     }
 
-    /// A door that sends each call to one of the servers.
-    pub fn door(&self) -> Door {
+    /// A channel that sends each call to one of the servers.
+    pub fn channel(&self) -> Channel {
         let inner = self.inner.clone();
-        Door::from_fn(move |request| {
+        Channel::from_fn(move |request| {
             let inner = inner.clone();
             async move { inner.call(request).await }
         })
@@ -154,12 +154,12 @@ impl Inner {
     }
 
     fn publish(&self, order: &Order) {
-        let before = self.doors.load();
-        let door = |addr: &SocketAddr| {
-            let known = before.iter().find(|(known, _)| known == addr).map(|(_, door)| door.clone());
+        let before = self.channels.load();
+        let channel = |addr: &SocketAddr| {
+            let known = before.iter().find(|(known, _)| known == addr).map(|(_, channel)| channel.clone());
             (*addr, known.unwrap_or_else(|| (self.dial)(*addr)))
         };
-        self.doors.store(Arc::new(order.servers().iter().map(door).collect()));
+        self.channels.store(Arc::new(order.servers().iter().map(channel).collect()));
     }
 
     /// Whether the rate limit allows another call.
@@ -180,7 +180,7 @@ impl Inner {
         {
             request.headers_mut().insert(meta::CALL, IdempotencyKey::new(rand::random()).value());
         }
-        if self.local.is_none() && self.doors.load().is_empty() {
+        if self.local.is_none() && self.channels.load().is_empty() {
             return Ok(Reason::NoLeader.status(NO_SERVERS).into_http());
         }
         let plan = choose::plan(request.uri(), request.headers());
@@ -215,10 +215,10 @@ impl Inner {
     }
 
     /// The servers to try for one call, in this order.
-    fn candidates(&self) -> Vec<(Option<SocketAddr>, Door)> {
-        let doors = self.doors.load();
-        let local = self.local.iter().map(|door| (None, door.clone()));
-        local.chain(doors.iter().map(|(addr, door)| (Some(*addr), door.clone()))).take(TRIES).collect()
+    fn candidates(&self) -> Vec<(Option<SocketAddr>, Channel)> {
+        let channels = self.channels.load();
+        let local = self.local.iter().map(|channel| (None, channel.clone()));
+        local.chain(channels.iter().map(|(addr, channel)| (Some(*addr), channel.clone()))).take(TRIES).collect()
     }
 
     /// Tries all servers, and starts over while they are silent, since the only server of a datacenter may be paused for a
@@ -233,9 +233,9 @@ impl Inner {
             let silent_for = silent_since.get_or_insert_with(Instant::now).elapsed();
             if !may_repeat || began.elapsed() < CONNECT_TIMEOUT || silent_for >= choose::DEFAULT_DEADLINE {
                 return answer.map(|response| match doubt {
-                    Some(why) if choose::leaves_doubt(template.parts.uri.path(), response.headers()) => {
+                    Some(reason) if choose::leaves_doubt(template.parts.uri.path(), response.headers()) => {
                         let text = format!(
-                            "the connection to a server failed while the write was under way ({why}); it may or may not have happened"
+                            "the connection to a server failed while the write was under way ({reason}); it may or may not have happened"
                         );
                         Reason::Doubtful.status(text).into_http()
                     }
@@ -278,7 +278,7 @@ impl Inner {
     /// `doubt`: the first failure after which the request may have been executed.
     async fn try_all(
         &self,
-        candidates: Vec<(Option<SocketAddr>, Door)>,
+        candidates: Vec<(Option<SocketAddr>, Channel)>,
         template: &Template,
         plan: Plan,
         doubt: &mut Option<String>,
@@ -288,10 +288,10 @@ impl Inner {
         let mut asked = Vec::with_capacity(TRIES);
         let mut last = Err(TransportError::unsent(NO_SERVERS));
         loop {
-            if let Some((addr, door)) = candidates.next() {
+            if let Some((addr, channel)) = candidates.next() {
                 asked.push(addr);
                 let request = template.request();
-                running.push(Box::pin(async move { (addr, door.call(request).await) }));
+                running.push(Box::pin(async move { (addr, channel.call(request).await) }));
             }
             let hedge = plan.hedge.filter(|_| candidates.len() > 0).map(|after| Instant::now() + after);
             tokio::select! {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use causeway_proto::access::{TokenKind, Tokens};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{self, Locality};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::health::{self};
 use causeway_proto::jobs::{self, Job};
@@ -144,11 +144,17 @@ impl Drop for PauseGuard {
 
 impl AntiEntropy {
     /// Starts the task, which ends with `stop`.
-    pub fn start(door: Door, registry: Registry, node: NodeInfo, settings: Settings, stop: CancellationToken) -> Self {
+    pub fn start(
+        channel: Channel,
+        registry: Registry,
+        node: NodeInfo,
+        settings: Settings,
+        stop: CancellationToken,
+    ) -> Self {
         let shared = Arc::new(Shared { node: Mutex::new(node.node()), ..Shared::default() });
         let task = Task {
-            catalog: CatalogClient::new(door.clone()).max_decoding_message_size(usize::MAX),
-            health: HealthClient::new(door).max_decoding_message_size(usize::MAX),
+            catalog: CatalogClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            health: HealthClient::new(channel).max_decoding_message_size(usize::MAX),
             token: node.token.clone(),
             node: node.node(),
             registry,
@@ -212,8 +218,8 @@ impl AntiEntropy {
 }
 
 struct Task {
-    catalog: CatalogClient<Door>,
-    health: HealthClient<Door>,
+    catalog: CatalogClient<Channel>,
+    health: HealthClient<Channel>,
     token: Secret,
     node: catalog::Node,
     registry: Registry,

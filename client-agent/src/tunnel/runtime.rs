@@ -4,7 +4,6 @@
 mod accept;
 mod admission;
 mod attach;
-mod channel;
 mod connect;
 mod datagrams;
 mod dial;
@@ -20,6 +19,7 @@ mod serve;
 #[cfg(test)]
 mod tests;
 mod tickets;
+mod tunnel_stream;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -33,7 +33,7 @@ use std::time::Duration;
 use accept::AcceptLoop;
 pub use admission::{AdmissionParts, admitting};
 use arc_swap::ArcSwap;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
@@ -67,7 +67,7 @@ pub type LocalServices = Arc<dyn Fn() -> Option<Vec<String>> + Send + Sync>;
 /// Registered ports of services on this machine, with their addresses.
 pub type LocalPorts = BTreeMap<u16, Vec<IpAddr>>;
 /// The gateways of this datacenter in other processes, by name.
-pub type GatewaysByName = Arc<dyn Fn() -> Vec<(String, Door)> + Send + Sync>;
+pub type GatewaysByName = Arc<dyn Fn() -> Vec<(String, Channel)> + Send + Sync>;
 
 /// Initial receive window, in bytes.
 const WINDOW: u64 = 2 * FIRST_WINDOW;
@@ -99,8 +99,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Parts {
     /// Views of remote services.
     pub views: Views,
-    /// Door to the servers, which forward to other datacenters.
-    pub door: Door,
+    /// Channel to the servers, which forward to other datacenters.
+    pub channel: Channel,
     /// The gateways of this datacenter.
     pub gateways: Gateways,
     /// Name of this node.
@@ -276,7 +276,7 @@ impl RemoteHost {
 
     /// Ports that accept no connections, with the reason.
     fn failures(&self) -> Vec<(u16, String)> {
-        let failed = self.failed.iter().chain(&self.udp.failed).map(|(port, why)| (*port, why.clone()));
+        let failed = self.failed.iter().chain(&self.udp.failed).map(|(port, reason)| (*port, reason.clone()));
         let text = |port, other| format!("{other} has the same address, {}:{port}; rename one of them", self.address);
         failed.chain(self.taken.iter().map(|(port, other)| (*port, text(port, other)))).collect()
     }
@@ -463,7 +463,7 @@ impl Inner {
             return;
         }
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
-        let mut client = StatusClient::new(self.parts.door.clone()).max_decoding_message_size(MAX_EXPORTS);
+        let mut client = StatusClient::new(self.parts.channel.clone()).max_decoding_message_size(MAX_EXPORTS);
         match client.exports(meta.request(ExportsRequest::default())).await {
             Ok(reply) => self.record_exports(datacenter, Some(Grants::of(reply.get_ref()))),
             Err(status) => {

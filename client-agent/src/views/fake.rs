@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use causeway_proto::catalog::catalog_server::{Catalog, CatalogServer};
 use causeway_proto::catalog::*;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{self, Reason};
 use causeway_proto::services::Services;
@@ -65,9 +65,9 @@ impl Fake {
         }
     }
 
-    pub fn door(&self) -> Door {
+    pub fn channel(&self) -> Channel {
         let services = Services::default().with(ViewsServer::new(self.clone()));
-        Door::new(services.with(CatalogServer::new(self.clone())))
+        Channel::new(services.with(CatalogServer::new(self.clone())))
     }
 
     pub fn put(&self, dc: &str, instance: ServiceHealth) {

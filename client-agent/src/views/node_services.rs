@@ -12,10 +12,10 @@ use super::{MAX_MESSAGE, ViewError, Views};
 impl Views {
     /// The services registered on a node; empty if there is no such node.
     pub async fn node_services(&self, dc: &str, node: &str, deadline: Instant) -> Result<Vec<Service>, ViewError> {
-        let (door, meta) = self.local();
+        let (channel, meta) = self.local();
         let datacenter = Some(dc.to_owned()).filter(|dc| dc != self.datacenter());
         let meta = Meta { datacenter, ..meta };
-        let mut client = CatalogClient::new(door).max_decoding_message_size(MAX_MESSAGE);
+        let mut client = CatalogClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
         let request = meta.request(NodeServicesRequest { node: node.to_owned() });
         match timeout_at(deadline.into(), client.node_services(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner().services),

@@ -22,9 +22,9 @@ impl Views {
         now: Instant,
         deadline: Instant,
     ) -> Result<Option<ExecuteReply>, ViewError> {
-        let (door, meta) = self.local();
+        let (channel, meta) = self.local();
         let meta = Meta { datacenter: dc.map(str::to_owned), ..meta };
-        let mut client = QueriesClient::new(door).max_decoding_message_size(MAX_MESSAGE);
+        let mut client = QueriesClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
         let mut request = meta.request(ExecuteRequest {
             id_or_name: name.to_owned(),
             agent: agent.to_owned(),

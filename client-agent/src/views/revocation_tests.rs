@@ -32,7 +32,7 @@ struct Agent {
 impl Agent {
     async fn start(fake: &Fake, file: &Path, token: TokenState) -> Self {
         let stop = CancellationToken::new();
-        let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+        let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
         views.set_token_state(token);
         views.save_in(file.to_owned()).await;
         Self { views, stop }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::jobs;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::trace::Trace;
@@ -69,7 +69,7 @@ pub enum Lookup<T> {
 }
 
 struct Inner {
-    door: Door,
+    channel: Channel,
     datacenter: String,
     limits: Limits,
     /// Indexes of this agent's own writes, by the key of their service.
@@ -131,18 +131,18 @@ impl std::fmt::Debug for Views {
 }
 
 impl Views {
-    /// Starts with no view. `datacenter` is the agent's own; `door` leads to its servers. All streams end with `stop`.
-    pub fn start(door: Door, datacenter: String, limits: Limits, stop: CancellationToken) -> Self {
-        let views = Self::new(door, datacenter, limits, stop, Handle::current());
+    /// Starts with no view. `datacenter` is the agent's own; `channel` leads to its servers. All streams end with `stop`.
+    pub fn start(channel: Channel, datacenter: String, limits: Limits, stop: CancellationToken) -> Self {
+        let views = Self::new(channel, datacenter, limits, stop, Handle::current());
         views.0.tasks.spawn(report_metrics(views.0.clone()));
         views
     }
 
-    fn new(door: Door, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
+    fn new(channel: Channel, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
         let most = limits.views;
         let started = Instant::now();
         let inner = Arc::new(Inner {
-            door,
+            channel,
             datacenter: datacenter.to_lowercase(),
             written: Mutex::new(ExpiringCache::new(4096)),
             token: ArcSwapOption::empty(),
@@ -421,15 +421,15 @@ impl Views {
     /// Nodes or services with this address in the agent's own datacenter. The catalog is read for it and cached for a few
     /// seconds.
     pub async fn reverse_lookup(&self, ip: IpAddr, deadline: Instant) -> Result<Owners, ViewError> {
-        let (door, meta) = self.local();
-        let catalog = Catalog { door, meta, datacenter: self.datacenter() };
+        let (channel, meta) = self.local();
+        let catalog = Catalog { channel, meta, datacenter: self.datacenter() };
         wait(deadline, self.0.reverse.reverse_lookup(ip, &catalog, self.service_names(None, deadline))).await
     }
 
-    /// Door and metadata for calls to the agent's own datacenter.
-    pub(super) fn local(&self) -> (Door, Meta) {
+    /// Channel and metadata for calls to the agent's own datacenter.
+    pub(super) fn local(&self) -> (Channel, Meta) {
         let token = self.0.token.load().as_deref().cloned();
-        (self.0.door.clone(), Meta { token, consistency: Consistency::Stale, trace: self.1, ..Meta::default() })
+        (self.0.channel.clone(), Meta { token, consistency: Consistency::Stale, trace: self.1, ..Meta::default() })
     }
 
     fn dc(&self, dc: Option<&str>) -> String {

@@ -25,7 +25,7 @@ pub(super) fn stage() -> Stage {
     let (fake, stop) = (Fake::new(), CancellationToken::new());
     fake.put("dc1", instance("n1", "10.0.0.1", "w1", "web", 80));
     fake.put("dc2", instance("n2", "10.2.0.1", "w1", "Web", 80));
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     Stage { fake, views, stop }
 }
 
@@ -187,7 +187,7 @@ async fn views_are_bounded_and_dropped_when_idle() {
         fake.put("dc1", instance("n1", "10.0.0.1", &format!("s{i}"), &format!("s{i}"), 1));
     }
     let limits = Limits { views: 16, idle: Duration::from_secs(1) };
-    let views = Views::start(fake.door(), "dc1".into(), limits, stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), limits, stop.clone());
     for i in 0..60 {
         assert_eq!(views.service(None, &format!("s{i}"), soon()).await.unwrap().value.instances.len(), 1);
         assert!(views.len() <= 17);
@@ -268,7 +268,7 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
     s.fake.refuse("dc2", Some(Reason::Unreachable));
     s.fake.refuse("dc3", Some(Reason::Unreachable));
     let stop = CancellationToken::new();
-    let views = Views::start(s.fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(s.fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     views.save_in(file.clone()).await;
     let old = views.service(Some("dc2"), "web", soon()).await.unwrap();
     assert_eq!((old.value.instances.len(), old.down), (1, Some(Reason::Unreachable)));
@@ -283,7 +283,7 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
 
     // Another token may have other rights.
     s.fake.refuse("dc2", Some(Reason::Unreachable));
-    let views = Views::start(s.fake.door(), "dc1".into(), Limits::default(), CancellationToken::new());
+    let views = Views::start(s.fake.channel(), "dc1".into(), Limits::default(), CancellationToken::new());
     views.set_token(Some("another".into()));
     views.save_in(file.clone()).await;
     assert!(views.service(Some("dc2"), "web", soon()).await.is_err());

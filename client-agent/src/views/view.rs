@@ -378,12 +378,12 @@ impl<C: Content> Machine<C> {
     }
 
     /// The stream ended, was silent for [`SILENCE`], or could not be opened.
-    pub fn broken(&mut self, why: Reason) -> Effect {
+    pub fn broken(&mut self, reason: Reason) -> Effect {
         (self.building, self.last_event) = (None, None);
         let was_up = std::mem::take(&mut self.up);
         self.behind = false;
-        let before = self.down.replace(why);
-        if was_up || (self.is_whole() && before != Some(why)) { Effect::Publish } else { Effect::Quiet }
+        let before = self.down.replace(reason);
+        if was_up || (self.is_whole() && before != Some(reason)) { Effect::Publish } else { Effect::Quiet }
     }
 
     /// Whether the last snapshot said that the subject does not exist, so that the stream can be closed.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use causeway_proto::access::DENIED;
-use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::meta::Meta;
 use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
@@ -38,7 +38,7 @@ pub struct Settings {
     /// The treatment of known tokens while that datacenter is unreachable.
     pub down: DownPolicy,
     /// The gateway, for calls to other datacenters.
-    pub gateway: Door,
+    pub gateway: Channel,
 }
 
 /// Access control in front of a Consul datacenter.
@@ -51,12 +51,12 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// Wraps the door that answers for Consul. Calls of this process pass unchanged.
-    pub fn guard(settings: Settings, exports: Exports, consul: Door) -> Door {
+    /// Wraps the channel that answers for Consul. Calls of this process pass unchanged.
+    pub fn guard(settings: Settings, exports: Exports, consul: Channel) -> Channel {
         let datacenter = settings.datacenter.clone();
         let bridge =
             Arc::new(Self { datacenter, tokens: Tokens::new(settings), exports, store: Arc::new(Store::new()) });
-        Door::from_fn(move |request: Request| {
+        Channel::from_fn(move |request: Request| {
             let (bridge, consul) = (Arc::clone(&bridge), consul.clone());
             async move {
                 let meta = Meta::read(request.headers());
@@ -68,7 +68,7 @@ impl Bridge {
 
     async fn answer(
         self: Arc<Self>,
-        consul: &Door,
+        consul: &Channel,
         request: Request,
         meta: Meta,
         from: &str,

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use causeway_proto::channel::Channel;
 use causeway_proto::command::command::Command;
 use causeway_proto::command::{self, Outcome};
-use causeway_proto::door::Door;
 use causeway_proto::kv::{ApplyRequest, Verb};
 use causeway_proto::raft as wire;
 use causeway_proto::raft::raft_server::{Raft, RaftServer};
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::log::Options;
-use super::network::{Addresses, Doors};
+use super::network::{Addresses, Channels};
 use super::node::{Consensus, Leadership, Settings};
 use super::service::RaftService;
 use super::suite::Dir;
@@ -159,7 +159,7 @@ impl Member {
 
 /// Connections between the members.
 #[derive(Clone, Default)]
-struct Lan(Arc<Mutex<HashMap<SocketAddr, Door>>>);
+struct Lan(Arc<Mutex<HashMap<SocketAddr, Channel>>>);
 
 fn address(i: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], i + 1))
@@ -178,14 +178,14 @@ impl Lan {
             log: Options { segment_bytes: 64 << 10, memory_bytes: 1 << 20 },
         };
         let lan = self.clone();
-        let others: Doors = Arc::new(move |to| {
-            let door = lan.0.lock().unwrap().get(&to).cloned();
-            door.unwrap_or_else(|| Door::closed(Status::unavailable("it is not there")))
+        let others: Channels = Arc::new(move |to| {
+            let channel = lan.0.lock().unwrap().get(&to).cloned();
+            channel.unwrap_or_else(|| Channel::closed(Status::unavailable("it is not there")))
         });
         let store = Arc::new(Store::new());
         let consensus = Consensus::open(settings, store, others, Addresses::default(), Arc::new(|_| {})).await.unwrap();
         let gate = Gate::new(consensus.service());
-        self.0.lock().unwrap().insert(address(i), Door::new(RaftServer::new(gate.clone())));
+        self.0.lock().unwrap().insert(address(i), Channel::new(RaftServer::new(gate.clone())));
         Member { consensus, gate, dir }
     }
 

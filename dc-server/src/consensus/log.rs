@@ -48,7 +48,7 @@ pub enum LogError {
     },
     /// A file does not contain what was written.
     #[error(
-        "the Raft log is damaged in {path} at byte {offset}: {why}. Nothing was changed. Restore this server's data directory from \
+        "the Raft log is damaged in {path} at byte {offset}: {reason}. Nothing was changed. Restore this server's data directory from \
          the other servers: stop it, move {dir} away, start it; it will rejoin and fetch everything. Keep the moved directory \
          until it has"
     )]
@@ -58,7 +58,7 @@ pub enum LogError {
         /// Offset of the damage.
         offset: u64,
         /// What is wrong there.
-        why: String,
+        reason: String,
         /// The directory to move away.
         dir: PathBuf,
     },

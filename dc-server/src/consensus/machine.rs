@@ -22,14 +22,14 @@ pub enum SnapshotError {
     },
     /// No sound snapshot includes the entries that the log lacks.
     #[error(
-        "no snapshot in {dir} has what the Raft log lacks ({why}). Nothing was changed. Restore this server's data directory from the other servers: \
+        "no snapshot in {dir} has what the Raft log lacks ({reason}). Nothing was changed. Restore this server's data directory from the other servers: \
          stop it, move {data} away, start it; it will rejoin and fetch everything"
     )]
     Damaged {
         /// The directory of the snapshots.
         dir: PathBuf,
         /// What is wrong with the newest one.
-        why: String,
+        reason: String,
         /// The directory to move away.
         data: PathBuf,
     },

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::raft as wire;
 use causeway_proto::raft::raft_client::RaftClient;
 use futures::{Stream, TryFutureExt as _};
@@ -41,13 +41,13 @@ const DISK: Duration = Duration::from_secs(2);
 /// Timeout for a follower to accept the next piece of a snapshot.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
 
-/// Creates the door to the server at an address.
-pub type Doors = Arc<dyn Fn(SocketAddr) -> Door + Send + Sync>;
+/// Creates the channel to the server at an address.
+pub type Channels = Arc<dyn Fn(SocketAddr) -> Channel + Send + Sync>;
 
 /// Creates a [`Link`] to each server.
 #[derive(Clone)]
 pub struct Network {
-    doors: Doors,
+    channels: Channels,
     addresses: Addresses,
     clock: Clock,
 }
@@ -56,9 +56,9 @@ pub struct Network {
 pub type Addresses = Arc<arc_swap::ArcSwap<HashMap<u64, SocketAddr>>>;
 
 impl Network {
-    /// A network that connects through these doors.
-    pub fn new(doors: Doors, addresses: Addresses, clock: Clock) -> Self {
-        Self { doors, addresses, clock }
+    /// A network that connects through these channels.
+    pub fn new(channels: Channels, addresses: Addresses, clock: Clock) -> Self {
+        Self { channels, addresses, clock }
     }
 
     /// A server's address: from gossip, else from the Raft configuration.
@@ -66,14 +66,14 @@ impl Network {
         self.addresses.load().get(&id).copied().or_else(|| peer?.address.parse().ok())
     }
 
-    /// The door to a server.
-    pub fn door(&self, id: u64, peer: Option<&Peer>) -> Option<Door> {
-        Some((self.doors)(self.address(id, peer)?))
+    /// The channel to a server.
+    pub fn channel(&self, id: u64, peer: Option<&Peer>) -> Option<Channel> {
+        Some((self.channels)(self.address(id, peer)?))
     }
 
-    /// The door to an address.
-    pub fn door_at(&self, address: SocketAddr) -> Door {
-        (self.doors)(address)
+    /// The channel to an address.
+    pub fn channel_at(&self, address: SocketAddr) -> Channel {
+        (self.channels)(address)
     }
 }
 
@@ -95,15 +95,15 @@ pub struct Link {
 }
 
 impl Link {
-    /// Looks up the door for each call: dialers share connections, and a server may have moved.
-    fn client(&self) -> Result<RaftClient<Door>, Unreachable<Types>> {
-        let door = self.network.door(self.target, Some(&self.peer)).ok_or_else(|| {
+    /// Looks up the channel for each call: dialers share connections, and a server may have moved.
+    fn client(&self) -> Result<RaftClient<Channel>, Unreachable<Types>> {
+        let channel = self.network.channel(self.target, Some(&self.peer)).ok_or_else(|| {
             Unreachable::from_string(format!(
                 "server {} has no usable address ({:?})",
                 self.peer.node, self.peer.address
             ))
         })?;
-        Ok(RaftClient::new(door).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
+        Ok(RaftClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
     }
 
     async fn call<T>(

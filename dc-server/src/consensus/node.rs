@@ -34,7 +34,7 @@ use super::log::Options;
 use super::log_time::LogTime;
 use super::machine::Machine;
 use super::machine::storage::{Applied, Hook};
-use super::network::{Addresses, Doors, Moment, Network};
+use super::network::{Addresses, Channels, Moment, Network};
 use super::read_index_batch::ReadIndexBatch;
 use super::recovery::peers_file::recover;
 use super::service::RaftService;
@@ -203,7 +203,7 @@ impl Consensus {
     pub async fn open(
         settings: Settings,
         store: Arc<Store>,
-        doors: Doors,
+        channels: Channels,
         addresses: Addresses,
         hook: Hook,
     ) -> Result<Self, OpenError> {
@@ -213,24 +213,24 @@ impl Consensus {
         let open_machine = move |dir: &Path, purged| Machine::open(dir, purged, filled, hook, interval);
         let files = tokio::task::spawn_blocking(move || open_files(&dir, &uuid, log_options, open_machine));
         let (lock, id, mut log, mut machine) =
-            files.await.map_err(|e| OpenError::Raft { dir: settings.dir.clone(), why: e.to_string() })??;
+            files.await.map_err(|e| OpenError::Raft { dir: settings.dir.clone(), reason: e.to_string() })??;
         if let Err(error) = recover(&settings.dir, &mut log, &mut machine, id, &settings.uuid).await {
             log.close().await;
             return Err(error);
         }
         let files = Some(Files { log: log.clone(), _lock: lock });
-        Self::start(settings, Parts { id, log, machine, store, files, suspended_ms }, doors, addresses).await
+        Self::start(settings, Parts { id, log, machine, store, files, suspended_ms }, channels, addresses).await
     }
 
     /// Starts Raft on an open log and state machine.
     pub(super) async fn start<L: RaftLogStorage<Types>>(
         settings: Settings,
         parts: Parts<L>,
-        doors: Doors,
+        channels: Channels,
         addresses: Addresses,
     ) -> Result<Self, OpenError> {
         let Parts { id, log, machine, store, files, suspended_ms } = parts;
-        let raft_error = |why: String| OpenError::Raft { dir: settings.dir.clone(), why };
+        let raft_error = |reason: String| OpenError::Raft { dir: settings.dir.clone(), reason };
         let applied = machine.last_applied();
         let config = config(&settings).map_err(raft_error)?;
         let lease = Duration::from_millis(config.election_timeout_max);
@@ -248,10 +248,10 @@ impl Consensus {
             let ms = now.now().saturating_sub(as_ms(silence)) + 1;
             Moment { ms, applied: acknowledged.index() }
         };
-        let network = Network::new(doors, addresses, Arc::new(sent));
+        let network = Network::new(channels, addresses, Arc::new(sent));
         let raft = Raft::new(id, Arc::new(config), network.clone(), log, machine)
             .await
-            .map_err(|e| OpenError::Raft { dir: settings.dir.clone(), why: e.to_string() })?;
+            .map_err(|e| OpenError::Raft { dir: settings.dir.clone(), reason: e.to_string() })?;
         let _ = own.set(raft.metrics());
         let (askers, asked) = mpsc::channel(ASKERS);
         let rounds = AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(raft.clone(), asked)));
@@ -352,7 +352,7 @@ impl Consensus {
         let mut changes = self.leadership_changes();
         while changes.changed().await.is_ok() {}
         match &self.metrics.borrow_watched().running_state {
-            Err(why) => why.to_string(),
+            Err(reason) => reason.to_string(),
             Ok(()) => "Raft stopped without an error; see the log".to_owned(),
         }
     }
@@ -577,8 +577,10 @@ impl Consensus {
         let servers = membership.nodes().map(|(id, peer)| (*id, peer.node.as_str()));
         let objections = feature::objections(level, self.id, servers, &self.levels.load());
         if !objections.is_empty() {
-            let why = objections.join("; ");
-            return Err(Reason::Refused.status(format!("this needs feature level {level} of all servers, and {why}")));
+            let reason = objections.join("; ");
+            return Err(
+                Reason::Refused.status(format!("this needs feature level {level} of all servers, and {reason}"))
+            );
         }
         tracing::info!(level, "raising the feature level; servers of earlier releases can no longer join");
         *proposed = (term, level);

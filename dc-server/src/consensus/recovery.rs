@@ -27,13 +27,13 @@ pub const MAX_FILE: u64 = 1 << 20;
 
 /// Why a server does not start with its `peers.json`. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-#[error("{path} is not used, and nothing was changed: {why}")]
+#[error("{path} is not used, and nothing was changed: {reason}")]
 pub struct RecoveryError {
     /// The file.
     pub path: PathBuf,
     /// What is wrong with it, and the remedy.
     #[source]
-    pub why: Refusal,
+    pub reason: Refusal,
 }
 
 /// A defect of a `peers.json`.
@@ -92,7 +92,7 @@ impl std::fmt::Display for PeerEntry {
 
 /// Parses the file in either format.
 pub fn parse(text: &str) -> Result<Vec<PeerEntry>, Refusal> {
-    let bad = |why: String| Refusal::Malformed(why);
+    let bad = |reason: String| Refusal::Malformed(reason);
     let value: Value = serde_json::from_str(text).map_err(|e| bad(format!("it is not JSON ({e})")))?;
     let entries = value.as_array().ok_or_else(|| bad("it is not a list".to_owned()))?;
     let mut all: Vec<PeerEntry> = Vec::new();
@@ -225,8 +225,8 @@ mod tests {
             ("[]", "it does not name this server"),
             (r#"["10.1.0.1:8300", "10.1.0.9:8300"]"#, "it names 10.1.0.9:8300, which is not among the servers"),
         ] {
-            let why = planned(text).unwrap_err().to_string();
-            assert!(why.contains(wanted), "{text}: {why}");
+            let reason = planned(text).unwrap_err().to_string();
+            assert!(reason.contains(wanted), "{text}: {reason}");
         }
         let nobody = format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": true}}]"#);
         assert_eq!(planned(&nobody), Err(Refusal::NoVoter));

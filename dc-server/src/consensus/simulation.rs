@@ -82,13 +82,13 @@ fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Opera
             }
         }
         clients.iter().for_each(tokio::task::JoinHandle::abort);
-        let late = last.map(|why| format!("{BOUND:?} after the last fault {why}"));
+        let late = last.map(|reason| format!("{BOUND:?} after the last fault {reason}"));
         let (shown, trace) = (history.shown(), history.trace());
         for i in 0..SLOTS {
             cluster.kill(i);
         }
         match history.violation().or(late) {
-            Some(why) => Err(format!("{why}\n{trace}")),
+            Some(reason) => Err(format!("{reason}\n{trace}")),
             None if shown.writes == 0 => Err(format!("nothing was written\n{trace}")),
             None => Ok(shown),
         }
@@ -96,17 +96,17 @@ fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Opera
 }
 
 /// Removes faults one by one while the run still fails, and returns the rest with the last error.
-fn shortest(seed: u64, mut faults: Vec<Fault>, mut why: String) -> (Vec<Fault>, String) {
+fn shortest(seed: u64, mut faults: Vec<Fault>, mut reason: String) -> (Vec<Fault>, String) {
     let mut n = faults.len();
     while n > 0 {
         n -= 1;
         let mut fewer = faults.clone();
         fewer.remove(n);
         if let Err(still) = run(seed, &fewer, None) {
-            (faults, why) = (fewer, still);
+            (faults, reason) = (fewer, still);
         }
     }
-    (faults, why)
+    (faults, reason)
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -128,10 +128,10 @@ fn no_fault_makes_a_read_stale_or_loses_a_write() {
         let faults = plan(seed, time);
         match run(seed, &faults, None) {
             Ok(shown) => (writes, reads) = (writes + shown.writes, reads + shown.reads),
-            Err(why) => {
-                let (faults, why) = shortest(seed, faults, why);
+            Err(reason) => {
+                let (faults, reason) = shortest(seed, faults, reason);
                 let faults: String = faults.iter().map(|fault| format!("{fault}\n")).collect();
-                panic!("seed {seed}, with these faults alone:\n{faults}{why}");
+                panic!("seed {seed}, with these faults alone:\n{faults}{reason}");
             }
         }
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -19,15 +19,15 @@ use super::{may_try_another, priority, rendezvous};
 pub struct Gateways {
     /// LAN members, some of which are gateways.
     pub members: watch::Receiver<Members>,
-    /// Creates the door to a gateway.
-    pub dial: Arc<dyn Fn(SocketAddr) -> Door + Send + Sync>,
+    /// Creates the channel to a gateway.
+    pub dial: Arc<dyn Fn(SocketAddr) -> Channel + Send + Sync>,
     /// The gateway in this process.
-    pub local: Option<Door>,
+    pub local: Option<Channel>,
 }
 
 impl Gateways {
-    /// Doors in the order to try: the gateway in this process, then the others, beginning at a random one.
-    pub fn doors(&self) -> Vec<Door> {
+    /// Channels in the order to try: the gateway in this process, then the others, beginning at a random one.
+    pub fn channels(&self) -> Vec<Channel> {
         let mut addresses: Vec<_> =
             self.members.borrow().iter().filter(|m| m.is_alive()).filter_map(|m| m.gateway_addr()).collect();
         if !addresses.is_empty() {
@@ -37,21 +37,21 @@ impl Gateways {
         self.local.iter().cloned().chain(addresses.into_iter().map(|a| (self.dial)(a))).collect()
     }
 
-    /// Doors for a view of another datacenter: first the gateway that follows this topic for the whole datacenter.
-    pub fn doors_for_view(&self, datacenter: &str, ask: &[u8]) -> Vec<Door> {
+    /// Channels for a view of another datacenter: first the gateway that follows this topic for the whole datacenter.
+    pub fn channels_for_view(&self, datacenter: &str, ask: &[u8]) -> Vec<Channel> {
         let mut addresses: Vec<_> =
             self.members.borrow().iter().filter(|m| m.is_alive()).filter_map(|m| m.gateway_addr()).collect();
         // The gateway in this process is the only one.
         if addresses.len() < 2 && self.local.is_some() {
-            return self.doors();
+            return self.channels();
         }
         rendezvous::order(datacenter, ask, &mut addresses);
         addresses.into_iter().map(|a| (self.dial)(a)).chain(self.local.clone()).collect()
     }
 
-    /// These gateways with each door wrapped in another.
+    /// These gateways with each channel wrapped in another.
     #[must_use]
-    pub fn with(&self, wrap: impl Fn(Door) -> Door + Clone + Send + Sync + 'static) -> Self {
+    pub fn with(&self, wrap: impl Fn(Channel) -> Channel + Clone + Send + Sync + 'static) -> Self {
         let (dial, outer) = (self.dial.clone(), wrap.clone());
         Self {
             members: self.members.clone(),
@@ -73,7 +73,7 @@ impl Gateways {
         meta: &Meta,
         within: Duration,
         request: Q,
-        call: impl Fn(Door, tonic::Request<Q>) -> F,
+        call: impl Fn(Channel, tonic::Request<Q>) -> F,
     ) -> Result<tonic::Response<T>, Status>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -81,10 +81,10 @@ impl Gateways {
         let unreachable = || Reason::Unreachable.status(UNREACHABLE);
         let tries = async {
             let mut refused: Option<Status> = None;
-            for door in self.doors() {
+            for channel in self.channels() {
                 let mut request = meta.request(request.clone());
                 request.set_timeout(within);
-                let status = match call(door, request).await {
+                let status = match call(channel, request).await {
                     Ok(reply) => return Ok(reply),
                     Err(status) => status,
                 };
@@ -107,8 +107,8 @@ impl Gateways {
 /// Creates the `call` of [`Gateways::call`] from a method of a generated client.
 macro_rules! client {
     ($client:ident::$method:ident) => {
-        |door, request| async move {
-            let mut client = $client::new(door).max_decoding_message_size(causeway_proto::door::MAX_MESSAGE);
+        |channel, request| async move {
+            let mut client = $client::new(channel).max_decoding_message_size(causeway_proto::channel::MAX_MESSAGE);
             client.$method(request).await
         }
     };

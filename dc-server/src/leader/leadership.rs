@@ -209,8 +209,8 @@ impl Leader {
     async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
         let asked =
             servers.iter().filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive).map(|s| async {
-                let door = self.consensus.network().door_at(s.peer.address.parse().ok()?);
-                let mut client = StatusClient::new(door);
+                let channel = self.consensus.network().channel_at(s.peer.address.parse().ok()?);
+                let mut client = StatusClient::new(channel);
                 let reply = timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
                     .await
                     .ok()?

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::access::{DerivedToken, NOT_FOUND};
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::meta::{IdempotencyKey, Meta, grpc_timeout, neighbour};
 use causeway_proto::method::{Kind, Method, find};
 use causeway_proto::peer::Peer;
@@ -46,7 +46,7 @@ use crate::store::{KeyedWrite, RequestDigest, Store};
 /// The layer in front of a server's services.
 pub struct Router {
     consensus: Arc<Consensus>,
-    services: Door,
+    services: Channel,
     gateways: Gateways,
     datacenter: String,
     tls: bool,
@@ -66,7 +66,7 @@ pub struct Router {
 pub(crate) enum WriteOutcome<T> {
     /// Applied, or refused for good.
     Done(Result<T, Status>),
-    /// Outcome unknown; [`Router::retry_door`] retries with this idempotency key.
+    /// Outcome unknown; [`Router::retry_channel`] retries with this idempotency key.
     Lost(IdempotencyKey, Status),
 }
 
@@ -75,7 +75,7 @@ impl Router {
     #[allow(clippy::too_many_arguments, reason = "built in one place, from parts that have nothing else in common")]
     pub fn new(
         consensus: Arc<Consensus>,
-        services: Door,
+        services: Channel,
         gateways: Gateways,
         datacenter: String,
         tls: bool,
@@ -107,15 +107,15 @@ impl Router {
         }
     }
 
-    /// The router as a door.
-    pub fn door(self: Arc<Self>) -> Door {
-        self.retry_door(None)
+    /// The router as a channel.
+    pub fn channel(self: Arc<Self>) -> Channel {
+        self.retry_channel(None)
     }
 
-    /// A door for the retry of a write whose outcome is unknown. `doubt`: the error to return if the retry does not settle it.
-    pub(crate) fn retry_door(self: Arc<Self>, doubt: Option<Status>) -> Door {
+    /// A channel for the retry of a write whose outcome is unknown. `doubt`: the error to return if the retry does not settle it.
+    pub(crate) fn retry_channel(self: Arc<Self>, doubt: Option<Status>) -> Channel {
         let router = self;
-        Door::from_fn(move |request| {
+        Channel::from_fn(move |request| {
             let (router, doubt) = (router.clone(), doubt.clone());
             async move {
                 match Box::pin(router.enter(request, doubt)).await {
@@ -136,7 +136,7 @@ impl Router {
         decide(method, meta, caller, &here)
     }
 
-    /// Whether this process may answer its own read from the local store now. Decides and proves as [`Router::door`] does. Takes
+    /// Whether this process may answer its own read from the local store now. Decides and proves as [`Router::channel`] does. Takes
     /// no slot of [`Limits::calls`], since it holds nothing.
     pub async fn admits(&self, method: &Method, meta: &Meta) -> bool {
         if is_long(method, meta) {
@@ -151,7 +151,7 @@ impl Router {
         self.consensus.make_current(proof == Proof::Quorum).await.is_ok()
     }
 
-    /// Applies a write of this process without the door, if this server leads. `None`: nothing was done; use the door. The caller
+    /// Applies a write of this process without the channel, if this server leads. `None`: nothing was done; use the channel. The caller
     /// has authorised the write.
     pub(crate) async fn write<Q: prost::Message, T, F: Future<Output = Result<T, Status>>>(
         &self,
@@ -165,7 +165,7 @@ impl Router {
         }
         let _place = self.calls.try_acquire().ok()?;
         let (start, call) = (Instant::now(), IdempotencyKey::new(rand::random()));
-        // The digest of the encoded request, since a retry with this key may come through the door.
+        // The digest of the encoded request, since a retry with this key may come through the channel.
         let digest = RequestDigest::of(method.path, &frame::body(request));
         match write(KeyedWrite::new(call, digest)).await {
             Err(status) if is_again(&status) => None,

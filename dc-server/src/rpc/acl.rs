@@ -62,12 +62,12 @@ impl<L: Log> Service<L> {
     /// Validates what depends on the environment: whether an auth method may create global tokens, and whether its keys can be fetched.
     async fn check_method(&self, method: &AuthMethod) -> Result<(), Status> {
         let acls = self.acls()?;
-        let refused = |why: &str| Reason::Refused.status(format!("Invalid Auth Method: {why}"));
+        let refused = |reason: &str| Reason::Refused.status(format!("Invalid Auth Method: {reason}"));
         if method.token_locality == "global" && acls.primary().is_some() {
             return Err(refused("TokenLocality 'global' can only be used in the primary datacenter"));
         }
         let config = Config::of(method).map_err(|e| refused(&e.to_string()))?;
-        acls.keys().check(&config).await.map_err(|why| refused(&why))
+        acls.keys().check(&config).await.map_err(|reason| refused(&reason))
     }
 
     /// Whether an item is a token that is valid only in this datacenter.

@@ -32,8 +32,8 @@ impl<L: Log> Coordinates for Service<L> {
             None => Err(CoordinateError::Dimensions),
         };
         // Consul's texts.
-        checked.map_err(|why| {
-            Reason::Refused.status(match why {
+        checked.map_err(|reason| {
+            Reason::Refused.status(match reason {
                 CoordinateError::Dimensions => "incompatible coordinate",
                 CoordinateError::Invalid | CoordinateError::TooLong => "invalid coordinate",
             })

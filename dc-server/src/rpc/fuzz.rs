@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use causeway_proto::channel::Channel;
 use causeway_proto::command::{Command, Outcome};
-use causeway_proto::door::Door;
 use causeway_proto::meta::Meta;
 use causeway_proto::method::TABLE;
 use causeway_proto::query::{ExecuteRemoteRequest, ExecuteReply};
@@ -78,7 +78,7 @@ async fn calls(mut data: &[u8]) {
     let mut handlers = Handlers::new(Arc::clone(&store), log, "dc1".to_owned(), stop.clone());
     let chance = AtomicU64::new(1);
     handlers.chance = Arc::new(move || u128::from(chance.fetch_add(1, Ordering::SeqCst)) << 64);
-    let door = Door::new(services(Arc::new(handlers)));
+    let channel = Channel::new(services(Arc::new(handlers)));
     let mut left = 16;
     while let Some(([method, a, b], rest)) = data.split_first_chunk::<3>()
         && left > 0
@@ -87,7 +87,7 @@ async fn calls(mut data: &[u8]) {
         let (message, rest) = rest.split_at(usize::from(u16::from_be_bytes([*a, *b])).min(rest.len()));
         data = rest;
         let path = TABLE[usize::from(*method) % TABLE.len()].path;
-        one(&door, path, message).await;
+        one(&channel, path, message).await;
     }
     let bytes = saved(&store);
     let copy = Store::new();
@@ -96,14 +96,14 @@ async fn calls(mut data: &[u8]) {
     stop.cancel();
 }
 
-async fn one(door: &Door, path: &str, message: &[u8]) {
+async fn one(channel: &Channel, path: &str, message: &[u8]) {
     let mut body = vec![0];
     body.extend((message.len() as u32).to_be_bytes());
     body.extend(message);
     let mut request = http::Request::post(path).body(tonic::body::Body::new(http_body_util::Full::from(body))).unwrap();
     request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/grpc"));
     let answer = async {
-        let response = door.call(request).await.expect("a door within the process answers");
+        let response = channel.call(request).await.expect("a door within the process answers");
         let status = Status::from_header_map(response.headers());
         // Streams are endless; read only one frame.
         let frame = response.into_body().frame().await;

@@ -1,6 +1,6 @@
 //! Service `Keyrings`: passes other agents' and datacenters' requests to the agent in this process, which has the gossip keys.
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::keyrings_server::Keyrings as Service;
 use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest};
@@ -8,10 +8,10 @@ use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
 /// The service; `None`: this process does not take part in gossip.
-pub(crate) struct Keyring(pub(crate) Option<Door>);
+pub(crate) struct Keyring(pub(crate) Option<Channel>);
 
 impl Keyring {
-    fn agent(&self) -> Result<KeyringsClient<Door>, Status> {
+    fn agent(&self) -> Result<KeyringsClient<Channel>, Status> {
         let alone = || Reason::Unreachable.status("this server does not take part in gossip: it has no keyring");
         self.0.clone().map(KeyringsClient::new).ok_or_else(alone)
     }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use causeway_proto::channel::MAX_MESSAGE;
 use causeway_proto::command::command::Command;
-use causeway_proto::door::MAX_MESSAGE;
 use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::kv::{
     ApplyReply, ApplyRequest, Entry, GetReply, GetRequest, KeysReply, KeysRequest, ListReply, ListRequest, Verb,

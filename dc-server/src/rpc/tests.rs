@@ -10,9 +10,9 @@ use causeway_proto::catalog::{
     Check, DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest, Node,
     NodeServicesRequest, RegisterRequest, Service as Instance, ServiceNodesRequest, SummaryRequest,
 };
+use causeway_proto::channel::Channel;
 use causeway_proto::config;
 use causeway_proto::config::config_client::ConfigClient;
-use causeway_proto::door::Door;
 use causeway_proto::health::health_client::HealthClient;
 use causeway_proto::health::{ChecksInStateRequest, NodeChecksRequest, ServiceChecksRequest, ServiceHealthRequest};
 use causeway_proto::kv::kv_client::KvClient;
@@ -107,7 +107,7 @@ impl Log for AtOnce {
 struct Bench {
     log: Arc<AtOnce>,
     publishers: Arc<ViewPublishers>,
-    door: Door,
+    channel: Channel,
 }
 
 fn bench() -> Bench {
@@ -123,7 +123,7 @@ fn bench() -> Bench {
     });
     let handlers = Handlers::new(store, Arc::clone(&log), "dc1".to_owned(), CancellationToken::new());
     let publishers = Arc::clone(&handlers.publishers);
-    Bench { log, publishers, door: Door::new(services(Arc::new(handlers))) }
+    Bench { log, publishers, channel: Channel::new(services(Arc::new(handlers))) }
 }
 
 impl Bench {
@@ -137,23 +137,23 @@ impl Bench {
                 .collect(),
             skip_node_update: false,
         };
-        CatalogClient::new(self.door.clone()).register(request).await.unwrap();
+        CatalogClient::new(self.channel.clone()).register(request).await.unwrap();
     }
 
     async fn deregister(&self, node: &str, service: &str) {
         let request = DeregisterRequest { node: node.into(), service_id: service.into(), check_id: String::new() };
-        CatalogClient::new(self.door.clone()).deregister(request).await.unwrap();
+        CatalogClient::new(self.channel.clone()).deregister(request).await.unwrap();
     }
 
     async fn set(&self, key: &str, value: &str) {
         let request =
             ApplyRequest { verb: Verb::Set.into(), key: key.into(), value: value.into(), ..ApplyRequest::default() };
-        assert!(KvClient::new(self.door.clone()).apply(request).await.unwrap().into_inner().done);
+        assert!(KvClient::new(self.channel.clone()).apply(request).await.unwrap().into_inner().done);
     }
 
     async fn view(&self, kind: TopicKind, key: &str) -> Streaming<ViewEvent> {
         let request = SubscribeRequest { kind: kind.into(), key: key.into() };
-        ViewsClient::new(self.door.clone()).subscribe(request).await.unwrap().into_inner()
+        ViewsClient::new(self.channel.clone()).subscribe(request).await.unwrap().into_inner()
     }
 }
 
@@ -196,8 +196,8 @@ fn refusal(status: &Status) -> (Reason, &str) {
 async fn catalog_and_health() {
     let bench = bench();
     bench.register("a", "web", &[("n", "passing")]).await;
-    let mut catalog = CatalogClient::new(bench.door.clone());
-    let mut health = HealthClient::new(bench.door.clone());
+    let mut catalog = CatalogClient::new(bench.channel.clone());
+    let mut health = HealthClient::new(bench.channel.clone());
     let nodes = catalog.list_nodes(ListNodesRequest::default()).await.unwrap();
     assert_eq!(
         AnswerMeta::of(&nodes),
@@ -236,7 +236,7 @@ async fn catalog_and_health() {
 #[tokio::test]
 async fn registrations_are_checked_before_they_are_written() {
     let bench = bench();
-    let mut catalog = CatalogClient::new(bench.door.clone());
+    let mut catalog = CatalogClient::new(bench.channel.clone());
     let node = |name: &str, address: &str, id: &str| {
         Some(Node { name: name.into(), address: address.into(), id: id.into(), ..Node::default() })
     };
@@ -264,7 +264,7 @@ async fn registrations_are_checked_before_they_are_written() {
 #[tokio::test]
 async fn keys_and_values() {
     let bench = bench();
-    let mut kv = KvClient::new(bench.door.clone());
+    let mut kv = KvClient::new(bench.channel.clone());
     bench.set("a/b", "1").await;
     bench.set("a/c", "2").await;
     let got = kv.get(GetRequest { key: "a/b".into() }).await.unwrap();
@@ -300,7 +300,7 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
     let bench = bench();
     bench.set("k", "1").await;
     let get = |index, wait| {
-        let mut kv = KvClient::new(bench.door.clone());
+        let mut kv = KvClient::new(bench.channel.clone());
         let meta = Meta { min_index: index, wait: Some(Duration::from_millis(wait)), ..Meta::default() };
         let request = meta.request(GetRequest { key: "k".into() });
         async move { AnswerMeta::of(&kv.get(request).await.unwrap()).index }
@@ -353,7 +353,7 @@ fn the_deadline_of_a_call_leaves_time_for_the_way_back() {
 async fn sessions() {
     let bench = bench();
     bench.register("a", "", &[("serfHealth", "passing")]).await;
-    let mut sessions = SessionsClient::new(bench.door.clone());
+    let mut sessions = SessionsClient::new(bench.channel.clone());
     let create = |session| CreateRequest { session: Some(session) };
     let on_a =
         || Session { node: "a".into(), node_checks: vec!["serfHealth".into()], ttl_ms: 10_000, ..Session::default() };
@@ -396,7 +396,7 @@ async fn sessions() {
 #[tokio::test]
 async fn transactions() {
     let bench = bench();
-    let mut client = TxnClient::new(bench.door.clone());
+    let mut client = TxnClient::new(bench.channel.clone());
     let op = |verb: &str, key: &str, value: usize| {
         let entry = Entry { key: key.into(), value: vec![0; value], ..Entry::default() };
         txn::Op { op: Some(op::Op::Kv(KvOp { verb: verb.into(), entry: Some(entry) })) }
@@ -578,7 +578,7 @@ async fn a_stopping_server_sends_its_views_elsewhere() {
     let status = next(&mut stream).await.unwrap_err();
     assert_eq!(Reason::of(&status), Reason::Draining);
     let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let status = ViewsClient::new(bench.door.clone()).subscribe(request).await.unwrap_err();
+    let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
     assert_eq!(Reason::of(&status), Reason::Draining);
 }
 
@@ -595,7 +595,7 @@ async fn topics_are_bounded_and_kinds_checked() {
     publishers.follow(subject("b"), 1).unwrap();
     let bench = bench();
     for request in [SubscribeRequest { kind: 99, key: "x".into() }, SubscribeRequest { kind: 1, key: String::new() }] {
-        let status = ViewsClient::new(bench.door.clone()).subscribe(request).await.unwrap_err();
+        let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
         assert_eq!(Reason::of(&status), Reason::Invalid);
     }
 }
@@ -634,7 +634,7 @@ async fn a_write_with_a_name_is_done_once() {
     let bench = bench();
     bench.register("a", "", &[]).await;
     let meta = Meta { call: Some(IdempotencyKey::new(0x1234)), ..Meta::default() };
-    let mut sessions = SessionsClient::new(bench.door.clone());
+    let mut sessions = SessionsClient::new(bench.channel.clone());
     let create = CreateRequest { session: Some(Session { node: "a".into(), ..Session::default() }) };
     let first = sessions.create(meta.request(create.clone())).await.unwrap().into_inner();
     let again = sessions.create(meta.request(create)).await.unwrap().into_inner();
@@ -644,7 +644,7 @@ async fn a_write_with_a_name_is_done_once() {
     // A retry reports success, though the lock was lost since.
     let meta = Meta { call: Some(IdempotencyKey::new(0x1235)), ..Meta::default() };
     let lock = ApplyRequest { verb: Verb::Lock.into(), key: "k".into(), session: first.id, ..ApplyRequest::default() };
-    let mut kv = KvClient::new(bench.door.clone());
+    let mut kv = KvClient::new(bench.channel.clone());
     assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
     bench.log.delayed.lock().unwrap().insert("k".into());
     assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
@@ -654,7 +654,7 @@ async fn a_write_with_a_name_is_done_once() {
 /// Imports are not part of the log, so their changes have no index.
 #[tokio::test]
 async fn who_was_told_other_imports_does_not_wait_for_a_change() {
-    let mut configs = ConfigClient::new(bench().door);
+    let mut configs = ConfigClient::new(bench().channel);
     let first = configs.list(config::ListRequest::default()).await.unwrap();
     let index = AnswerMeta::of(&first).index;
     let meta = Meta { min_index: index, wait: Some(Duration::from_secs(600)), ..Meta::default() };
@@ -667,7 +667,7 @@ async fn who_was_told_other_imports_does_not_wait_for_a_change() {
 #[tokio::test]
 async fn a_config_entry_is_deleted_by_its_index_alone() {
     use causeway_proto::config::Verb;
-    let mut configs = ConfigClient::new(bench().door);
+    let mut configs = ConfigClient::new(bench().channel);
     let entry = |name: &str| causeway_proto::config::Entry {
         kind: "service-defaults".into(),
         name: name.into(),
@@ -691,7 +691,7 @@ async fn a_config_entry_is_deleted_by_its_index_alone() {
 async fn a_summary_changes_with_what_it_counts() {
     let bench = bench();
     let ask = |index| {
-        let mut client = CatalogClient::new(bench.door.clone());
+        let mut client = CatalogClient::new(bench.channel.clone());
         let meta = Meta { min_index: index, wait: Some(Duration::from_secs(5)), ..Meta::default() };
         async move {
             let reply = client.summary(meta.request(SummaryRequest {})).await.unwrap();

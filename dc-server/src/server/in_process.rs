@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::health::{ServiceHealthReply, ServiceHealthRequest};
 use causeway_proto::in_process::{Attempt, InProcess};
 use causeway_proto::kv::kv_client::KvClient;
@@ -40,14 +40,14 @@ impl InProcessCalls {
         Self { node, handlers, router, kv_get, service_health, kv_apply, register }
     }
 
-    /// Writes for an authorised caller. If the outcome is unknown, `again` retries through a door with the same idempotency key.
+    /// Writes for an authorised caller. If the outcome is unknown, `again` retries through a channel with the same idempotency key.
     async fn write<Q, T, W, A>(
         &self,
         method: Option<&'static Method>,
         meta: &Meta,
         request: &Q,
         write: impl FnOnce(KeyedWrite) -> W,
-        again: impl FnOnce(Door, tonic::Request<Q>) -> A,
+        again: impl FnOnce(Channel, tonic::Request<Q>) -> A,
     ) -> Option<Result<T, Status>>
     where
         Q: prost::Message + Clone,
@@ -61,8 +61,8 @@ impl InProcessCalls {
             WriteOutcome::Done(written) => written,
             WriteOutcome::Lost(call, doubt) => {
                 let meta = Meta { call: Some(call), ..meta.clone() };
-                let door = self.router.clone().retry_door(Some(doubt));
-                again(door, meta.request(request.clone())).await.map(tonic::Response::into_inner)
+                let channel = self.router.clone().retry_channel(Some(doubt));
+                again(channel, meta.request(request.clone())).await.map(tonic::Response::into_inner)
             }
         })
     }
@@ -71,7 +71,7 @@ impl InProcessCalls {
 impl InProcess for InProcessCalls {
     fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<kv::Entry>>, AnswerMeta)> {
         Box::pin(async move {
-            // Refusals are left to the door.
+            // Refusals are left to the channel.
             if !self.router.may_read_key(meta, key) || !self.router.admits(self.kv_get?, meta).await {
                 return None;
             }
@@ -90,7 +90,7 @@ impl InProcess for InProcessCalls {
     ) -> Attempt<'a, (ServiceHealthReply, AnswerMeta)> {
         Box::pin(async move {
             let name = &request.service;
-            // Refusals are left to the door, and large responses to the threads for large reads.
+            // Refusals are left to the channel, and large responses to the threads for large reads.
             if name.is_empty()
                 || !self.router.may_see_service(meta, name)
                 || has_many_instances(&self.node.store.state(), name)
@@ -117,7 +117,7 @@ impl InProcess for InProcessCalls {
                 return None;
             }
             let write = |name| self.handlers.kv_apply(Some(name), request.clone());
-            let again = |door, request| async move { KvClient::new(door).apply(request).await };
+            let again = |channel, request| async move { KvClient::new(channel).apply(request).await };
             self.write(self.kv_apply, meta, request, write, again).await
         })
     }
@@ -132,7 +132,7 @@ impl InProcess for InProcessCalls {
                 return None;
             }
             let write = |name| self.handlers.register(Some(name), request.clone());
-            let again = |door, request| async move { CatalogClient::new(door).register(request).await };
+            let again = |channel, request| async move { CatalogClient::new(channel).register(request).await };
             self.write(self.register, meta, request, write, again).await
         })
     }

@@ -46,8 +46,8 @@ pub(super) struct Node {
 impl Node {
     /// The datacenters known to a gateway; `None`: there are gateways, but none responds.
     async fn sites(&self) -> Option<Vec<SiteStatus>> {
-        for door in self.gateways.doors() {
-            let mut client = DirectoryClient::new(door);
+        for channel in self.gateways.channels() {
+            let mut client = DirectoryClient::new(channel);
             let asked = tokio::time::timeout(Duration::from_secs(2), client.sites(SitesRequest::default())).await;
             let Ok(Ok(reply)) = asked else { continue };
             return Some(reply.into_inner().sites);

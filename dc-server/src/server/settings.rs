@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use causeway_proto::channel::Channel;
 use causeway_proto::config::{Entry, Imports};
-use causeway_proto::door::Door;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
 use causeway_rpc::dial::Dialer;
@@ -121,11 +121,11 @@ pub struct Dependencies {
     /// Connects to the other servers and gateways.
     pub dialer: Dialer,
     /// The gateway in this process.
-    pub local_gateway: Option<Door>,
+    pub local_gateway: Option<Channel>,
     /// Service `Events` of the agent in this process; `None`: other datacenters cannot fire events here.
-    pub events: Option<Door>,
+    pub events: Option<Channel>,
     /// Service `Keyrings` of that agent.
-    pub keyring: Option<Door>,
+    pub keyring: Option<Channel>,
     /// Runtime for large reads; `None`: the runtime of everything else.
     pub large_reads: Option<Handle>,
 }
@@ -133,7 +133,7 @@ pub struct Dependencies {
 /// Parts of [`Dependencies`] from the agent in this process.
 #[derive(Default)]
 pub(crate) struct Agent {
-    pub(crate) events: Option<Door>,
-    pub(crate) keyring: Option<Door>,
+    pub(crate) events: Option<Channel>,
+    pub(crate) keyring: Option<Channel>,
     pub(crate) large_reads: Option<Handle>,
 }

@@ -49,12 +49,13 @@ impl StatusService {
     async fn readers(&self, service: &str, by: &Meta) -> Vec<Reader> {
         let membership = self.consensus.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.consensus.id());
-        let asked =
-            others.filter_map(|(id, peer)| self.consensus.network().door(*id, Some(peer))).map(|door| async move {
+        let asked = others.filter_map(|(id, peer)| self.consensus.network().channel(*id, Some(peer))).map(
+            |channel| async move {
                 let request = ExportsRequest { readers_of: service.to_owned(), alone: true };
-                let reply = tokio::time::timeout(ASK, StatusClient::new(door).exports(by.request(request))).await;
+                let reply = tokio::time::timeout(ASK, StatusClient::new(channel).exports(by.request(request))).await;
                 reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().readers).unwrap_or_default()
-            });
+            },
+        );
         let theirs = futures::future::join_all(asked).await;
         merged(self.exports.readers(service).into_iter().chain(theirs.into_iter().flatten()))
     }

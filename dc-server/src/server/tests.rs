@@ -12,7 +12,7 @@ use causeway_proto::access::{DefaultPolicy, Secret, Tokens};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{ListNodesRequest, Locality, Node, RegisterRequest, Service, ServicePort};
-use causeway_proto::door::{Door, Request, TransportError};
+use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
@@ -103,8 +103,8 @@ impl Site {
         self.wait_unlocked(i).await;
         let server = Server::start(config, world).await.unwrap();
         let (stop, stopped) = oneshot::channel();
-        let (door, raft_id) = (server.door(), server.raft_id());
-        let listener = tokio::spawn(serve(listener, None, door, serve::Limits::default(), async {
+        let (channel, raft_id) = (server.channel(), server.raft_id());
+        let listener = tokio::spawn(serve(listener, None, channel, serve::Limits::default(), async {
             let _ = stopped.await;
         }));
         self.running.insert(i, Running { server, addr, stop, listener });
@@ -163,8 +163,8 @@ impl Site {
     }
 
     /// A client of server `i` over a socket.
-    fn client(&self, i: usize) -> KvClient<causeway_proto::door::Door> {
-        KvClient::new(client().door(self.running[&i].addr, Role::Server))
+    fn client(&self, i: usize) -> KvClient<causeway_proto::channel::Channel> {
+        KvClient::new(client().channel(self.running[&i].addr, Role::Server))
     }
 
     async fn put(&self, i: usize, key: &str, value: &str) -> Result<(), tonic::Status> {
@@ -245,7 +245,7 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
     // An operator removes two servers at once, though Raft makes one change at a time.
     let leader = site.wait_leader().await;
     let remove = |i: &usize| {
-        let mut operator = OperatorClient::new(client().door(site.running[&leader].addr, Role::Server));
+        let mut operator = OperatorClient::new(client().channel(site.running[&leader].addr, Role::Server));
         let request = RemovePeerRequest { id: uuid(*i), ..RemovePeerRequest::default() };
         async move { operator.remove_peer(request).await }
     };
@@ -358,9 +358,9 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
         known.values().any(|level| *level == feature::FIRST).then_some(())
     })
     .await;
-    let door = |site: &Site| client().door(site.running[&0].addr, Role::Server);
+    let channel = |site: &Site| client().channel(site.running[&0].addr, Role::Server);
     let raise = |site: &Site| {
-        let mut client = OperatorClient::new(door(site));
+        let mut client = OperatorClient::new(channel(site));
         async move { client.raise_feature_level(RaiseFeatureLevelRequest::default()).await }
     };
     let refused = raise(&site).await.unwrap_err();
@@ -379,7 +379,7 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
             service: Some(service),
             ..RegisterRequest::default()
         };
-        let (mut client, store) = (CatalogClient::new(door(site)), Arc::clone(site.running[&0].server.store()));
+        let (mut client, store) = (CatalogClient::new(channel(site)), Arc::clone(site.running[&0].server.store()));
         async move {
             client.register(request).await?;
             let kept = store.state().node("ext").cloned().unwrap();
@@ -494,8 +494,8 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
     site.put(leader, "a", "1").await.unwrap();
     let node = format!("s{leader}");
     until("the leader in the catalog", || site.running[&leader].server.store().state().node(&node).map(|_| ())).await;
-    let door = client().door(site.running[&leader].addr, Role::Server);
-    let mut sessions = SessionsClient::new(door);
+    let channel = client().channel(site.running[&leader].addr, Role::Server);
+    let mut sessions = SessionsClient::new(channel);
     let session = Session { node, ttl_ms: 600_000, behavior: "release".into(), ..Session::default() };
     let id = sessions.create(CreateRequest { session: Some(session) }).await.unwrap().into_inner().id;
     sessions.renew(RenewRequest { id: id.clone() }).await.unwrap();
@@ -554,7 +554,7 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     assert!(age >= Duration::from_secs(1), "2 s after the quorum was gone it says {age:?}");
 }
 
-/// In-process calls respond like the door, or not at all.
+/// In-process calls respond like the channel, or not at all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_vouches_only_for_what_is_proven() {
     let mut site = Site::new(3, |_| {});
@@ -658,7 +658,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     let config = ServerConfig::new("s0", &uuid(0), "dc1", dir.0.clone(), "127.0.0.1:1".parse().unwrap());
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
-    let gateway = Door::from_fn(move |_| {
+    let gateway = Channel::from_fn(move |_| {
         let turn = count.fetch_add(1, Ordering::SeqCst);
         async move {
             if turn == 0 {
@@ -685,7 +685,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     // The second call finds that it is gone.
     for (reason, calls) in [(Reason::NotFound, 2), (Reason::Unreachable, 3)] {
         let request = meta.request(ApplyRequest { verb: Verb::Set.into(), key: "a".into(), ..ApplyRequest::default() });
-        let refused = KvClient::new(server.door()).apply(request).await.unwrap_err();
+        let refused = KvClient::new(server.channel()).apply(request).await.unwrap_err();
         assert_eq!((Reason::of(&refused), asked.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
     }
     server.kill().await;
@@ -740,8 +740,8 @@ async fn a_server_that_lost_its_log_has_another_name() {
     site.start(lost, 3).await;
     let after = site.running[&lost].server.raft_id();
     assert_ne!(after, before);
-    let door = client().door(site.running[&lost].addr, Role::Server);
-    let mut raft = causeway_proto::raft::raft_client::RaftClient::new(door);
+    let channel = client().channel(site.running[&lost].addr, Role::Server);
+    let mut raft = causeway_proto::raft::raft_client::RaftClient::new(channel);
     let leader_id = Some(causeway_proto::raft::LeaderId { term: 1000, node: 1 });
     let vote = Some(causeway_proto::raft::Vote { leader: leader_id, committed: false });
     let request = causeway_proto::raft::VoteRequest { vote, to: before, ..Default::default() };
@@ -772,7 +772,7 @@ async fn a_leader_that_offered_its_place_has_no_lease() {
     let term = consensus.term();
     let handed = consensus.transfer_leadership(Some(heir_id), Duration::from_millis(20)).await;
     // Once the leader knows that it does not respond, no transfer is attempted.
-    let offered = !handed.is_err_and(|why| why.contains("does not answer"));
+    let offered = !handed.is_err_and(|reason| reason.contains("does not answer"));
     let leased = consensus.is_current() && consensus.term() == term;
     assert!(!offered || !leased, "a read by the lease, while another may lead");
 }
@@ -786,7 +786,7 @@ async fn whoever_waits_does_not_wake_for_what_others_write() {
     site.put(0, "mine", "1").await.unwrap();
     let index = site.running[&0].server.store().state().kv_get("mine").1;
     let meta = Meta { min_index: index, wait: Some(Duration::from_secs(60)), ..Meta::default() };
-    let mut client = KvClient::new(site.running[&0].server.door());
+    let mut client = KvClient::new(site.running[&0].server.channel());
     let woken = Arc::new(AtomicUsize::new(0));
     let count = woken.clone();
     // A separate task, which nothing else wakes.
@@ -823,11 +823,11 @@ fn call(path: &str, body: Body) -> Request {
 }
 
 /// Makes these calls until `wanted` of them are refused by the limits. The others stay open, and their responses are not read.
-async fn refused(what: &str, door: &Door, calls: Vec<Request>, wanted: usize) -> impl Sized {
+async fn refused(what: &str, channel: &Channel, calls: Vec<Request>, wanted: usize) -> impl Sized {
     let (mut all, mut refused, mut kept) = (tokio::task::JoinSet::new(), 0, Vec::new());
     for request in calls {
-        let door = door.clone();
-        all.spawn(async move { door.call(request).await });
+        let channel = channel.clone();
+        all.spawn(async move { channel.call(request).await });
     }
     let end = tokio::time::Instant::now() + PATIENCE;
     while refused < wanted {
@@ -847,9 +847,9 @@ async fn calls_that_never_end_leave_room_for_others() {
     let mut site = Site::new(1, |config| config.limits.calls = 400);
     site.start(0, 1).await;
     site.wait_leader().await;
-    let greedy = client().door(site.running[&0].addr, Role::Server);
+    let greedy = client().channel(site.running[&0].addr, Role::Server);
     // In-process calls do not count towards that address.
-    let mut other = KvClient::new(site.running[&0].server.door());
+    let mut other = KvClient::new(site.running[&0].server.channel());
     let set = |key: String, bytes: usize| ApplyRequest {
         verb: Verb::Set.into(),
         key,
@@ -889,7 +889,7 @@ async fn a_server_without_a_certificate_is_no_greedy_client() {
     }
     site.wait_leader().await;
     site.put(0, "a", "1").await.unwrap();
-    let follower = client().door(site.running[&0].addr, Role::Server);
+    let follower = client().channel(site.running[&0].addr, Role::Server);
     let mut handed_on = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let follower = follower.clone();
@@ -916,7 +916,7 @@ fn access_control(default: DefaultPolicy) -> acl::Settings {
     }
 }
 
-/// Filtered in process, so that the door need not compute the response again.
+/// Filtered in process, so that the channel need not compute the response again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_answers_tokens_that_see_some_nodes() {
     const READER: &str = "9f2b7c1e-0000-4000-8000-000000000002";
@@ -949,7 +949,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         let node = Node { name: name.into(), address: "192.0.2.1".into(), ..Node::default() };
         let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
         let request = RegisterRequest { node: Some(node), service: Some(service), ..RegisterRequest::default() };
-        CatalogClient::new(server.door()).register(of(ROOT).request(request)).await.unwrap();
+        CatalogClient::new(server.channel()).register(of(ROOT).request(request)).await.unwrap();
     }
     let web = ServiceHealthRequest { service: "web".into(), ..ServiceHealthRequest::default() };
     let memory = server.in_process();
@@ -964,7 +964,7 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         let wait = Some(Duration::from_millis(1));
         let asked = causeway_proto::acl::ListRequest { copies: true, unless_same, ..Default::default() };
         let reply =
-            AclClient::new(server.door()).list(Meta { min_index, wait, ..of(ROOT) }.request(asked)).await.unwrap();
+            AclClient::new(server.channel()).list(Meta { min_index, wait, ..of(ROOT) }.request(asked)).await.unwrap();
         let index = AnswerMeta::of(&reply).index;
         let reply = reply.into_inner();
         (index, reply.same, reply.items.is_empty())
@@ -986,7 +986,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
     config.acl = Some(access_control(DefaultPolicy::Allow));
     let questions = Arc::new(AtomicUsize::new(0));
     let count = questions.clone();
-    let silent = Door::from_fn(move |request: Request| {
+    let silent = Channel::from_fn(move |request: Request| {
         count.fetch_add(usize::from(request.uri().path().ends_with("/Resolve")), Ordering::SeqCst);
         std::future::pending()
     });
@@ -1005,7 +1005,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
     until("a leader", || server.status().is_leader.then_some(())).await;
     let list = |token: Option<&str>| {
         let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
-        let mut client = CatalogClient::new(server.door());
+        let mut client = CatalogClient::new(server.channel());
         async move { client.list_nodes(meta.request(ListNodesRequest::default())).await }
     };
     let mut unknown = tokio::spawn(list(Some("of the primary datacenter")));

@@ -63,9 +63,9 @@ pub(super) fn add_piece(state: &mut State, index: u64, piece: &RestoreRequest) -
         }
     };
     if staged.bytes != piece.offset {
-        let why =
+        let reason =
             format!("a chunk is missing: {} bytes arrived, the next one starts at {}", staged.bytes, piece.offset);
-        return Err(Refusal::Restore(why));
+        return Err(Refusal::Restore(reason));
     }
     staged.bytes += piece.bytes.len() as u64;
     if piece.bytes.len() > MAX_PIECE || staged.bytes > MAX_STATE {

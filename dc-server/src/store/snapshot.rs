@@ -45,12 +45,12 @@ pub enum RestoreError {
     #[error("the snapshot was altered or damaged (checksum); take another copy, or another snapshot")]
     Checksum,
     /// A record is invalid.
-    #[error("record {record} of the snapshot is damaged: {why}; take another copy, or another snapshot")]
+    #[error("record {record} of the snapshot is damaged: {reason}; take another copy, or another snapshot")]
     Record {
         /// Number of the record, from 1.
         record: u64,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// It has a newer format.
     #[error("the snapshot has format {found}; this version reads formats up to {KNOWN}: upgrade this server")]
@@ -205,8 +205,8 @@ impl<R: Read> RecordReader<R> {
         RestoreError::Io(error)
     }
 
-    fn damaged(&self, why: impl Into<String>) -> RestoreError {
-        RestoreError::Record { record: self.records, why: why.into() }
+    fn damaged(&self, reason: impl Into<String>) -> RestoreError {
+        RestoreError::Record { record: self.records, reason: reason.into() }
     }
 
     fn record(&mut self) -> Result<Record, RestoreError> {
@@ -331,13 +331,13 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
         return Err(RestoreError::Checksum);
     }
     if input.input.read(&mut [0])? != 0 {
-        return Err(RestoreError::Record { record: records, why: "there is more behind the end".to_owned() });
+        return Err(RestoreError::Record { record: records, reason: "there is more behind the end".to_owned() });
     }
     join_all(&mut state);
     for record in &indexes {
         if !set_index(&mut state, record) {
-            let why = format!("index {:?} belongs to nothing in it", record.name);
-            return Err(RestoreError::Record { record: records, why });
+            let reason = format!("index {:?} belongs to nothing in it", record.name);
+            return Err(RestoreError::Record { record: records, reason });
         }
     }
     Ok(state)

@@ -108,8 +108,8 @@ impl Writer<'_> {
             }
             "unlock" => {
                 if !self.kv_unlock(entry)? {
-                    let why = "lock isn't held, or is held by another session";
-                    return Err(Refusal::Op(format!("failed to unlock key {key:?}, {why}")));
+                    let reason = "lock isn't held, or is held by another session";
+                    return Err(Refusal::Op(format!("failed to unlock key {key:?}, {reason}")));
                 }
             }
             "get" => {

@@ -14,8 +14,8 @@ use crate::kv::{ApplyReply, ApplyRequest, Entry};
 /// A call in progress; `None`: not possible in this process, and nothing was done.
 pub type Attempt<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 
-/// Fast path for calls within this process. It returns exactly what the server's [`super::door::Door`] would, or `None` for calls that
-/// must go through the door: those that block, are for another datacenter, need another server, or are not permitted.
+/// Fast path for calls within this process. It returns exactly what the server's [`super::channel::Channel`] would, or `None` for calls that
+/// must go through the channel: those that block, are for another datacenter, need another server, or are not permitted.
 pub trait InProcess: Send + Sync + 'static {
     /// Reads a key; without an entry if it does not exist.
     fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<Entry>>, AnswerMeta)>;

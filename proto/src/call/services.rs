@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::door::{Request, Response};
+use super::channel::{Request, Response};
 
 /// Response of a generated service.
 type Answer = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;

@@ -145,7 +145,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::door::Door;
+    use crate::channel::Channel;
     use crate::event::events_client::EventsClient;
     use crate::event::events_server::{Events, EventsServer};
     use crate::event::{Event, FireReply, FireRequest};
@@ -185,7 +185,7 @@ mod tests {
         let event = Event { name: name.to_owned(), ..Event::default() };
         let mut request = Request::new(FireRequest { event: Some(event) });
         request.metadata_mut().insert("asked", "once".parse().unwrap());
-        now(EventsClient::new(Door::new(services())).fire(request))
+        now(EventsClient::new(Channel::new(services())).fire(request))
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         let request = http::Request::post("/causeway.event.v1.Events/Fire").header("content-type", "application/grpc");
         // A byte that is no valid field tag.
         let request = request.body(Body::new("\0\0\0\0\u{1}\u{7}".to_owned())).unwrap();
-        let answer = now(Door::new(services()).call(request)).unwrap();
+        let answer = now(Channel::new(services()).call(request)).unwrap();
         assert_eq!(Status::from_header_map(answer.headers()).map(|status| status.code()), Some(Code::Internal));
     }
 }

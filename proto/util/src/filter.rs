@@ -42,8 +42,8 @@ pub enum FilterError {
     Selector(String),
     #[error("Invalid match operator {operator:?} for selector {selector:?}")]
     Operator { operator: &'static str, selector: String },
-    #[error("Failed to compile regular expression {text:?}: {why}")]
-    Regex { text: String, why: String },
+    #[error("Failed to compile regular expression {text:?}: {reason}")]
+    Regex { text: String, reason: String },
     #[error("{text:?} is no {wanted} for selector {selector:?}")]
     Coerce { text: String, wanted: &'static str, selector: String },
     #[error("the expression is longer than {MAX_LENGTH} bytes")]
@@ -476,9 +476,12 @@ impl<'a> Parser<'a> {
 fn build(path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError> {
     let regex = match op {
         // At most a megabyte of memory for each expression.
-        Op::Matches | Op::NotMatches => Some(RegexBuilder::new(&value).size_limit(1 << 20).build().map_err(|e| {
-            FilterError::Regex { text: value.clone(), why: e.to_string().lines().last().unwrap_or_default().to_owned() }
-        })?),
+        Op::Matches | Op::NotMatches => {
+            Some(RegexBuilder::new(&value).size_limit(1 << 20).build().map_err(|e| FilterError::Regex {
+                text: value.clone(),
+                reason: e.to_string().lines().last().unwrap_or_default().to_owned(),
+            })?)
+        }
         _ => None,
     };
     Ok(Match { path, op, value, regex })

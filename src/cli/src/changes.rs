@@ -181,9 +181,11 @@ fn row(change: &Value) -> Vec<String> {
             };
             let was = Some(way("Was", "WasPath")).filter(|was| !was.is_empty());
             let was = was.map(|was| format!(", was {was}")).unwrap_or_default();
-            let why =
-                Some(of("Reason")).filter(|why| !why.is_empty()).map(|why| format!("; {why}")).unwrap_or_default();
-            (way("State", "Path"), format!("link of {} to {}{was}{why}", of("Gateway"), of("Datacenter")))
+            let reason = Some(of("Reason"))
+                .filter(|reason| !reason.is_empty())
+                .map(|reason| format!("; {reason}"))
+                .unwrap_or_default();
+            (way("State", "Path"), format!("link of {} to {}{was}{reason}", of("Gateway"), of("Datacenter")))
         }
         later => (later.to_owned(), String::new()),
     };

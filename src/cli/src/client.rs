@@ -27,13 +27,13 @@ pub enum ApiError {
     Settings(String),
     /// No response.
     #[error(
-        "cannot reach the agent at {addr}: {why}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
+        "cannot reach the agent at {addr}: {reason}; is it running? set -http-addr or CONSUL_HTTP_ADDR to use another"
     )]
     Unreachable {
         /// Address of the agent.
         addr: String,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// An error response. Worded like Consul's client, since scripts match on it.
     #[error("Unexpected response code: {code} ({body})")]
@@ -357,8 +357,8 @@ impl Api {
         }
     }
 
-    fn unreachable(&self, why: impl std::fmt::Display) -> ApiError {
-        ApiError::Unreachable { addr: self.shown.clone(), why: why.to_string() }
+    fn unreachable(&self, reason: impl std::fmt::Display) -> ApiError {
+        ApiError::Unreachable { addr: self.shown.clone(), reason: reason.to_string() }
     }
 
     async fn exchange(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {

@@ -149,9 +149,9 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         DebugError::Invalid(format!("error querying target agent: {e}. verify connectivity and agent address"))
     })?;
     let profiles = given.takes("pprof").then(|| profiled(api, &own));
-    if let Some(Err(why)) = profiles {
+    if let Some(Err(reason)) = profiles {
         given.capture.retain(|c| c != "pprof");
-        eprintln!("[WARN] Unable to capture pprof. {why}");
+        eprintln!("[WARN] Unable to capture pprof. {reason}");
     }
     // The directory must be new, so that no other files are overwritten or archived.
     if given.output.exists() {

@@ -115,8 +115,8 @@ fn filters(input: &Input) -> Result<String, String> {
         Err(FilterError::TagWithoutService) => {
             return Err("Cannot provide tag filter without service filter.".to_owned());
         }
-        Err(FilterError::Invalid { which, why }) => {
-            return Err(format!("Failed to compile {which} filter regexp: error parsing regexp: {why}"));
+        Err(FilterError::Invalid { which, reason }) => {
+            return Err(format!("Failed to compile {which} filter regexp: error parsing regexp: {reason}"));
         }
     }
     let named = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
@@ -291,8 +291,8 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
 }
 
 /// Error for a key of the job, which has the name that a node gave itself.
-fn unread(key: &str, why: &dyn std::fmt::Display) -> String {
-    format!("Failed to read key '{}': {why}", cell(key))
+fn unread(key: &str, reason: &dyn std::fmt::Display) -> String {
+    format!("Failed to read key '{}': {reason}", cell(key))
 }
 
 /// Prints the contents of a key; `false`: it is no result of a node.

@@ -238,7 +238,7 @@ fn or_dash(text: String) -> String {
 fn last_error(site: &Value) -> String {
     match client::text(site, "LastError") {
         none if none.is_empty() => "no reason is known yet".to_owned(),
-        why => why,
+        reason => reason,
     }
 }
 
@@ -590,8 +590,8 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_is_not_reached_has_a_reason_or_none_yet() {
-        let why = |text: &str| last_error(&json!({ "LastError": text }));
-        assert_eq!([why("timed out"), why("")], ["timed out", "no reason is known yet"]);
+        let reason = |text: &str| last_error(&json!({ "LastError": text }));
+        assert_eq!([reason("timed out"), reason("")], ["timed out", "no reason is known yet"]);
     }
 
     /// One remedy for three gateways of a datacenter that refuse us.

@@ -57,8 +57,8 @@ fn shown(pools: &Value, key: &str) -> (String, String) {
         let error = text(pool, "Error");
         if !error.is_empty() {
             missing.push_str(&format!("{name} error: {error}\n"));
-            for (node, why) in pool["Messages"].as_object().into_iter().flatten() {
-                missing.push_str(&format!("  {node}: {}\n", why.as_str().unwrap_or_default()));
+            for (node, reason) in pool["Messages"].as_object().into_iter().flatten() {
+                missing.push_str(&format!("  {node}: {}\n", reason.as_str().unwrap_or_default()));
             }
         }
         let keys: Vec<_> = pool[key].as_object().into_iter().flatten().collect();

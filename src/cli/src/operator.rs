@@ -283,7 +283,7 @@ fn get_config(input: &Input) -> ExitCode {
 
 /// Converts a flag to a field of the API.
 fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
-    let bad = |why: &str| format!("Failed to parse args: invalid value {value:?} for flag -{flag}: {why}");
+    let bad = |reason: &str| format!("Failed to parse args: invalid value {value:?} for flag -{flag}: {reason}");
     let yes_no = || {
         let wrong = || bad(&format!("strconv.ParseBool: parsing {value:?}: invalid syntax"));
         boolean::parse(value).map(Value::Bool).ok_or_else(wrong)
@@ -306,7 +306,7 @@ fn set_config(input: &Input) -> ExitCode {
     let wanted = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
     let wanted: Vec<_> = match wanted.collect() {
         Ok(wanted) => wanted,
-        Err(why) => return misuse(&why),
+        Err(reason) => return misuse(&reason),
     };
     client::run(input, "Error setting Autopilot configuration", |api| {
         let mut config = api.get(CONFIG)?;

@@ -69,8 +69,8 @@ fn disable(_input: &Input) -> ExitCode {
 
 /// Applies rules atomically with nft.
 fn apply(rules: &str) -> ExitCode {
-    let fail = |why: String| {
-        eprintln!("Error setting the rule: {why}");
+    let fail = |reason: String| {
+        eprintln!("Error setting the rule: {reason}");
         ExitCode::FAILURE
     };
     let child =
@@ -123,9 +123,9 @@ fn table(services: &[Value]) -> String {
         row.extend(["Sent", "Received"].map(|key| links::bytes(&service[key])));
         rows.push(row);
         let failed = service["Failed"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let last = service["LastError"].as_str().filter(|why| !why.is_empty());
-        for why in failed.chain(last) {
-            reasons.extend([&*cell(&format!("{name}: {why}")), "\n"]);
+        let last = service["LastError"].as_str().filter(|reason| !reason.is_empty());
+        for reason in failed.chain(last) {
+            reasons.extend([&*cell(&format!("{name}: {reason}")), "\n"]);
         }
     }
     let table = columns(&rows);

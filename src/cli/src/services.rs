@@ -222,7 +222,7 @@ fn from_flags(input: &Input, name: &str) -> Result<Value, String> {
     service.insert("Meta".into(), Value::Object(meta));
     let mut tagged = Map::new();
     for (name, text) in pairs(input, "tagged-address")? {
-        let wrong = |why: &str| format!("Invalid Tagged Address: address {text}: {why}");
+        let wrong = |reason: &str| format!("Invalid Tagged Address: address {text}: {reason}");
         let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("missing port in address"))?;
         let port: u16 = port.parse().map_err(|_| wrong("its port is no number from 0 to 65535"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -217,11 +217,11 @@ fn table(found: &BTreeMap<String, (u64, u64)>) -> String {
 /// Error for a file, worded like Go's.
 fn unopened(path: &std::path::Path, error: &std::io::Error) -> String {
     let text = error.to_string();
-    let why = text.split(" (os error").next().unwrap_or_default();
-    let mut letters = why.chars();
+    let reason = text.split(" (os error").next().unwrap_or_default();
+    let mut letters = reason.chars();
     let first = letters.next().map(|c| c.to_ascii_lowercase());
-    let why: String = first.into_iter().chain(letters).collect();
-    format!("Error opening snapshot file: open {}: {why}", path.display())
+    let reason: String = first.into_iter().chain(letters).collect();
+    format!("Error opening snapshot file: open {}: {reason}", path.display())
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use super::args::{Command, Input};
 
 macro_rules! refused {
-    ($($name:ident = $command:literal, $about:literal, $why:expr;)*) => {$(
+    ($($name:ident = $command:literal, $about:literal, $reason:expr;)*) => {$(
         /// See the row.
         pub static $name: Command = Command {
-            name: $command, operands: "[ARGS...]", about: $about, more: "", flags: &[], http: true, run: $why,
+            name: $command, operands: "[ARGS...]", about: $about, more: "", flags: &[], http: true, run: $reason,
         };
     )*};
 }

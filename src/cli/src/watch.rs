@@ -83,8 +83,8 @@ fn watch(input: &Input) -> Result<Watch, PlanError> {
     }
     if let Some(text) = input.value("passingonly").filter(|text| !text.is_empty()) {
         let only = boolean::parse(text).ok_or_else(|| {
-            let why = format!("strconv.ParseBool: parsing {text:?}: invalid syntax");
-            PlanError::Invalid(format!("Failed to parse -passingonly: {why}"))
+            let reason = format!("strconv.ParseBool: parsing {text:?}: invalid syntax");
+            PlanError::Invalid(format!("Failed to parse -passingonly: {reason}"))
         })?;
         object.insert("passingonly".to_owned(), only.into());
     }

@@ -169,8 +169,8 @@ impl Consul {
             request = request.header(TOKEN, token);
         }
         let request = request.body(Full::new(body)).map_err(|e| Reason::Invalid.status(e.to_string()))?;
-        let lost = |why: String| {
-            Reason::Unreachable.status(format!("the Consul agent of {} at {}: {why}", self.datacenter, self.base))
+        let lost = |reason: String| {
+            Reason::Unreachable.status(format!("the Consul agent of {} at {}: {reason}", self.datacenter, self.base))
         };
         let from = from.to_owned();
         let exchange = async {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::catalog::catalog_server::CatalogServer;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::health::health_server::HealthServer;
 use causeway_proto::kv::kv_server::KvServer;
 use causeway_proto::meta::{Meta, neighbour};
@@ -65,9 +65,9 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
     limit_reached(datacenter, limit, "gateway")
 }
 
-/// A door that replaces the servers of a datacenter. `guard` adds access control; it runs inside the limits, which so cover the responses
+/// A channel that replaces the servers of a datacenter. `guard` adds access control; it runs inside the limits, which so cover the responses
 /// that it filters.
-pub fn door(consul: Consul, guard: impl FnOnce(Door) -> Door) -> Door {
+pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channel {
     let consul = Arc::new(consul);
     let service = service::Service(Arc::clone(&consul));
     macro_rules! limited {
@@ -82,10 +82,10 @@ pub fn door(consul: Consul, guard: impl FnOnce(Door) -> Door) -> Door {
         .with(limited!(QueriesServer))
         .with(limited!(StatusServer))
         .with(limited!(ViewsServer));
-    let answered = guard(Door::new(services));
+    let answered = guard(Channel::new(services));
     let calls: Arc<Quotas<String>> = Arc::default();
     let requests: Arc<RequestBytes<String>> = Arc::default();
-    Door::from_fn(move |request: Request| {
+    Channel::from_fn(move |request: Request| {
         let is_answered = ANSWERED.iter().any(|family| request.uri().path().starts_with(family));
         let requests = Arc::clone(&requests);
         let (answered, consul) = (answered.clone(), Arc::clone(&consul));
@@ -142,23 +142,23 @@ mod tests {
 
     use super::*;
 
-    /// The door without access control.
-    fn door(consul: Consul) -> Door {
-        super::door(consul, std::convert::identity)
+    /// The channel without access control.
+    fn channel(consul: Consul) -> Channel {
+        super::channel(consul, std::convert::identity)
     }
 
     /// Requests that never end, of 20 MiB each.
     #[tokio::test]
     async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
         let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let door = door(Consul::new("dc9", &format!("http://{}", agent.local_addr().unwrap()), None).unwrap());
+        let channel = channel(Consul::new("dc9", &format!("http://{}", agent.local_addr().unwrap()), None).unwrap());
         let begin = |from: &'static str| {
             let pieces = futures::stream::iter(vec![Bytes::from(vec![0; 1 << 20]); 20]);
             let frames = pieces.map(|piece| Ok::<_, Status>(Frame::data(piece))).chain(futures::stream::pending());
             let mut request = Request::new(Body::new(StreamBody::new(frames)));
             *request.uri_mut() = http::Uri::from_static("/causeway.kv.v1.Kv/Apply");
             request.headers_mut().insert(FROM, http::HeaderValue::from_static(from));
-            door.call(request)
+            channel.call(request)
         };
         let mut first = pin!(begin("dc2"));
         assert!(futures::poll!(first.as_mut()).is_pending());
@@ -205,12 +205,12 @@ mod tests {
         let (address, _agent) = agent(format!("{{{}}}", names.join(","))).await;
         let mut consul = Consul::new("dc9", &address, None).unwrap();
         consul.answers = RequestBytes::new(1 << 20, 8 << 20);
-        let door = door(consul);
+        let channel = channel(consul);
         let list = async |from: &'static str| {
             let mut request = Request::new(Body::new(Full::new(Bytes::from_static(&[0; 5]))));
             *request.uri_mut() = http::Uri::from_static("/causeway.catalog.v1.Catalog/ListServices");
             request.headers_mut().insert(FROM, http::HeaderValue::from_static(from));
-            let response = door.call(request).await.unwrap();
+            let response = channel.call(request).await.unwrap();
             match Status::from_header_map(response.headers()) {
                 Some(refused) => Err(refused.message().to_owned()),
                 None => Ok(response),
@@ -219,7 +219,7 @@ mod tests {
         let follow = async || {
             let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
             let meta = Meta { from: Some("dc2".to_owned()), ..Meta::default() };
-            ViewsClient::new(door.clone()).subscribe(meta.request(request)).await.unwrap().into_inner()
+            ViewsClient::new(channel.clone()).subscribe(meta.request(request)).await.unwrap().into_inner()
         };
         let limit = "dc2 has reached the limit \"answer_bytes\"";
         let unread = list("dc2").await.unwrap();
@@ -245,11 +245,11 @@ mod tests {
         // A fake Consul agent that never responds.
         let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", agent.local_addr().unwrap());
-        let door = door(Consul::new("dc9", &address, None).unwrap());
+        let channel = channel(Consul::new("dc9", &address, None).unwrap());
         let follow = async |from: &str| {
             let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
             let meta = Meta { from: Some(from.to_owned()), ..Meta::default() };
-            ViewsClient::new(door.clone()).subscribe(meta.request(request)).await
+            ViewsClient::new(channel.clone()).subscribe(meta.request(request)).await
         };
         let mut held = Vec::new();
         for _ in 0..MAX_CALLS_EACH {

@@ -12,7 +12,7 @@ use causeway_config::options::{ConfigError, Settings, table as t};
 use causeway_config::plan::Plan;
 use causeway_http::call::backend::{Action, TokenBackend};
 use causeway_proto::access::{DefaultPolicy, TokenKind, Tokens};
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::TOKEN;
 use causeway_server::access::acl as server;
 use causeway_util::files;
@@ -176,8 +176,8 @@ impl Acl {
         })
     }
 
-    /// Token resolution of the agent; `door` leads to the servers.
-    pub(super) fn agent(&self, plan: &Plan, door: Door) -> Option<agent::Acls> {
+    /// Token resolution of the agent; `channel` leads to the servers.
+    pub(super) fn agent(&self, plan: &Plan, channel: Channel) -> Option<agent::Acls> {
         self.enabled.then(|| {
             let settings = agent::Settings {
                 datacenter: plan.datacenter.clone(),
@@ -187,14 +187,14 @@ impl Acl {
                 ttl: if plan.server { Duration::ZERO } else { plan.settings.duration(&t::ACL_TOKEN_TTL) },
                 tokens: self.tokens.clone(),
             };
-            agent::Acls::new(door, settings)
+            agent::Acls::new(channel, settings)
         })
     }
 
     /// Adds one of the agent's tokens to calls without one. The token is read at each call, since a reload may change it.
-    pub(super) fn bearing(&self, door: Door, which: fn(&Tokens) -> Option<Arc<str>>) -> Door {
+    pub(super) fn bearing(&self, channel: Channel, which: fn(&Tokens) -> Option<Arc<str>>) -> Channel {
         let tokens = self.tokens.clone();
-        Door::from_fn(move |mut request: Request| {
+        Channel::from_fn(move |mut request: Request| {
             let secret = which(&tokens);
             if !request.headers().contains_key(TOKEN)
                 && let Some(mut value) = secret.and_then(|secret| http::HeaderValue::from_str(&secret).ok())
@@ -202,8 +202,8 @@ impl Acl {
                 value.set_sensitive(true);
                 request.headers_mut().insert(TOKEN, value);
             }
-            let door = door.clone();
-            async move { door.call(request).await }
+            let channel = channel.clone();
+            async move { channel.call(request).await }
         })
     }
 

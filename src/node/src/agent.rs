@@ -21,7 +21,7 @@ use causeway_dns::Dns;
 use causeway_gateway::Gateway;
 use causeway_gossip::{Event, Gossip};
 use causeway_proto::access::{TokenKind, Tokens};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use tokio::sync::broadcast;
 
 use super::error::StartError;
@@ -42,7 +42,7 @@ pub(super) struct Agent {
     pub(super) sync: Arc<AntiEntropy>,
     pub(super) checks_tls: TlsInUse,
     /// Calls to servers of any datacenter.
-    pub(super) door: Door,
+    pub(super) channel: Channel,
     /// `None`: access control is off.
     pub(super) acls: Option<Acls>,
     pub(super) views: Views,
@@ -52,7 +52,7 @@ pub(super) struct Agent {
     /// Connections from other datacenters to services of this one.
     pub(super) services: Services,
     /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
-    pub(super) flows: Option<Door>,
+    pub(super) flows: Option<Channel>,
     /// `None`: DNS is off.
     pub(super) dns: Option<Dns>,
     /// Pauses anti-entropy where the catalog is Consul's, which is only read.
@@ -107,7 +107,7 @@ pub(super) async fn start(
     let paused = sync.pause();
     define(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
     let checks_settings = checks::Settings {
-        door: Some(acl.bearing(home.clone(), |tokens| tokens.of(TokenKind::Default))),
+        channel: Some(acl.bearing(home.clone(), |tokens| tokens.of(TokenKind::Default))),
         ca_files: plan.authorities.clone(),
         agent_tls: super::checks::agent_tls(plan, shared.materials.rpc.as_ref().map(|m| m.files())),
         output_max_size: policy.output_max_size,
@@ -119,17 +119,19 @@ pub(super) async fn start(
 
     let acls = acl.agent(plan, home.clone());
     // A server in this process calls the gateway itself, and checks permissions better.
-    let door = match gateway {
+    let channel = match gateway {
         Some(gateway) if !plan.server => {
-            let door = calls::by_way_of(gateway.door(), home.clone(), &plan.datacenter);
+            let channel = calls::by_way_of(gateway.channel(), home.clone(), &plan.datacenter);
             match &acls {
-                Some(acls) => calls::leaving(door, acls.clone(), &plan.datacenter, plan.primary_datacenter.as_deref()),
-                None => door,
+                Some(acls) => {
+                    calls::leaving(channel, acls.clone(), &plan.datacenter, plan.primary_datacenter.as_deref())
+                }
+                None => channel,
             }
         }
         _ => home.clone(),
     };
-    let views = Views::start(door.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
+    let views = Views::start(channel.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
     views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
     views.set_token(acl.tokens.dns().map(|token| token.to_string()));
     if let Some(acls) = &acls {
@@ -139,7 +141,7 @@ pub(super) async fn start(
         views.save_in(dir.join("remote-views")).await;
     }
     sync.set_views(views.clone());
-    let failover = Failover::start(acl.bearing(door.clone(), Tokens::dns), views.clone(), stop.clone());
+    let failover = Failover::start(acl.bearing(channel.clone(), Tokens::dns), views.clone(), stop.clone());
     let parts = ServicesParts {
         node: plan.node_name.clone(),
         views: views.clone(),
@@ -154,8 +156,8 @@ pub(super) async fn start(
     );
     let flows = gateway.zip(plan.gateway.as_ref()).map(|(gateway, wanted)| {
         let parts = AdmissionParts {
-            gateway: gateway.door(),
-            tokens_checked_by: acls.is_some().then(|| door.clone()),
+            gateway: gateway.channel(),
+            tokens_checked_by: acls.is_some().then(|| channel.clone()),
             rules: CallerRules {
                 networks: wanted.connect_from.clone(),
                 allows_old_agents: wanted.connect_without_token,
@@ -169,7 +171,7 @@ pub(super) async fn start(
     let gateways = tunnel::gateways(gossip.members(), shared.dialer.clone(), flows.clone(), &plan.datacenter);
     let parts = ReachParts {
         views: views.clone(),
-        door: door.clone(),
+        channel: channel.clone(),
         gateways: tunnel::with_token(gateways, acl.clone()),
         node: plan.node_name.clone(),
         routed: plan.settings.list(&t::FEDERATION_ROUTED).iter().map(|name| name.to_lowercase()).collect(),
@@ -196,7 +198,7 @@ pub(super) async fn start(
         events,
         sync,
         checks_tls,
-        door,
+        channel,
         acls,
         views,
         failover,

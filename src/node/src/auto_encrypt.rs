@@ -106,11 +106,11 @@ impl CertificateKeeper {
             }
             match self.ask().await {
                 Ok(()) => (failures, refused, told) = (0, false, String::new()),
-                Err(why) => {
+                Err(reason) => {
                     // Logs each error once, and not the first failure.
-                    if why != told && failures > 0 {
-                        tracing::warn!(error = %why, "cannot get a certificate from the servers (auto_encrypt.tls); retrying");
-                        told = why;
+                    if reason != told && failures > 0 {
+                        tracing::warn!(error = %reason, "cannot get a certificate from the servers (auto_encrypt.tls); retrying");
+                        told = reason;
                     }
                     failures = failures.saturating_add(1);
                     tokio::time::sleep(backoff::pause(RETRY.0, RETRY.1, failures, rand::random())).await;
@@ -127,7 +127,7 @@ impl CertificateKeeper {
 
     /// Whether all servers refuse the certificate: their authority may have been replaced after a loss of all data.
     async fn is_refused(&self) -> bool {
-        let mut status = StatusClient::new(self.servers.door());
+        let mut status = StatusClient::new(self.servers.channel());
         let asked = timeout(TIME, status.leader(LeaderRequest {})).await;
         matches!(asked, Ok(Err(status)) if Reason::of(&status) == Reason::Unreachable)
     }
@@ -169,18 +169,18 @@ impl CertificateKeeper {
 
 /// Requests a certificate from the servers, one after the other.
 async fn sign(servers: &Servers, dialer: &Dialer, token: Option<&str>, ask: &SignRequest) -> Result<SignReply, String> {
-    let mut why = "no server is known".to_owned();
+    let mut reason = "no server is known".to_owned();
     for addr in servers.addresses() {
-        let Some(door) = dialer.signing_door(addr) else { continue };
-        let mut client = SigningClient::new(door);
+        let Some(channel) = dialer.signing_channel(addr) else { continue };
+        let mut client = SigningClient::new(channel);
         let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
         match timeout(TIME, client.sign(meta.request(ask.clone()))).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
-            Ok(Err(status)) => why = status.message().to_owned(),
-            Err(_) => why = format!("{addr}: no answer within {} s", TIME.as_secs()),
+            Ok(Err(status)) => reason = status.message().to_owned(),
+            Err(_) => reason = format!("{addr}: no answer within {} s", TIME.as_secs()),
         }
     }
-    Err(why)
+    Err(reason)
 }
 
 /// Lets agents with certificates of the servers connect to a gateway that runs no server. Only servers have the authority of these certificates, and
@@ -209,11 +209,11 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
                     // Any caller with an unknown certificate causes a request.
                     tokio::time::sleep(jittered(RETRY.1)).await;
                 }
-                Err(why) => {
+                Err(reason) => {
                     // Logged once for each reason.
-                    if why != told && failures > 0 {
-                        tracing::warn!(error = %why, "cannot verify certificates of agents (auto_encrypt.tls); retrying");
-                        told = why;
+                    if reason != told && failures > 0 {
+                        tracing::warn!(error = %reason, "cannot verify certificates of agents (auto_encrypt.tls); retrying");
+                        told = reason;
                     }
                     failures = failures.saturating_add(1);
                     tokio::time::sleep(backoff::pause(RETRY.0, RETRY.1, failures, rand::random())).await;

@@ -1,11 +1,11 @@
-//! Doors between the components of a node, and routing of an agent's calls to other datacenters.
+//! Channels between the components of a node, and routing of an agent's calls to other datacenters.
 
 use std::sync::{Arc, OnceLock};
 
 use causeway_agent::acl as agent;
 use causeway_proto::access::NOT_FOUND;
 use causeway_proto::body_token::BodyToken;
-use causeway_proto::door::{Door, Request, TransportError};
+use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::meta::{Meta, TOKEN};
 use causeway_proto::method::SITES;
 use causeway_proto::rejection::Reason;
@@ -13,51 +13,51 @@ use http_body_util::{BodyExt as _, Full};
 use tonic::Status;
 use tonic::body::Body;
 
-/// A door to a component that is built later.
+/// A channel to a component that is built later.
 #[derive(Clone, Default)]
-pub(super) struct DeferredDoor(Arc<OnceLock<Door>>);
+pub(super) struct DeferredChannel(Arc<OnceLock<Channel>>);
 
-impl DeferredDoor {
-    pub(super) fn door(&self) -> Door {
+impl DeferredChannel {
+    pub(super) fn channel(&self) -> Channel {
         let inner = self.0.clone();
-        Door::from_fn(move |request| {
-            let door = inner.get().cloned();
+        Channel::from_fn(move |request| {
+            let channel = inner.get().cloned();
             async move {
-                match door {
-                    Some(door) => door.call(request).await,
+                match channel {
+                    Some(channel) => channel.call(request).await,
                     None => Err(TransportError::unsent("this process is still starting")),
                 }
             }
         })
     }
 
-    pub(super) fn set(&self, door: Door) {
-        let _ = self.0.set(door);
+    pub(super) fn set(&self, channel: Channel) {
+        let _ = self.0.set(channel);
     }
 }
 
 /// Routes calls of a gateway's own agent: those for other datacenters go directly to the gateway. Through a server they would return to
 /// this gateway as calls that another datacenter forwarded. For the same reason the gateway itself answers what it knows of the
 /// datacenters.
-pub(super) fn by_way_of(gateway: Door, servers: Door, own: &str) -> Door {
+pub(super) fn by_way_of(gateway: Channel, servers: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
-    Door::from_fn(move |request: Request| {
+    Channel::from_fn(move |request: Request| {
         let away = Meta::read(request.headers()).datacenter.is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
-        let door = if away || request.uri().path() == SITES { gateway.clone() } else { servers.clone() };
-        async move { door.call(request).await }
+        let channel = if away || request.uri().path() == SITES { gateway.clone() } else { servers.clone() };
+        async move { channel.call(request).await }
     })
 }
 
 /// Filters calls that leave for other datacenters without passing a server: removes tokens that are valid only in this datacenter, and
 /// refuses in bodies all that are valid here, except to the primary datacenter: the configured one, or the one that the servers know.
-pub(super) fn leaving(door: Door, acls: agent::Acls, own: &str, configured: Option<&str>) -> Door {
+pub(super) fn leaving(channel: Channel, acls: agent::Acls, own: &str, configured: Option<&str>) -> Channel {
     let (own, configured): (Arc<str>, Option<Arc<str>>) = (own.into(), configured.map(Into::into));
-    Door::from_fn(move |mut request: Request| {
-        let (door, acls, own, configured) = (door.clone(), acls.clone(), own.clone(), configured.clone());
+    Channel::from_fn(move |mut request: Request| {
+        let (channel, acls, own, configured) = (channel.clone(), acls.clone(), own.clone(), configured.clone());
         async move {
             let meta = Meta::read(request.headers());
             let Some(to) = meta.datacenter.filter(|dc| !dc.eq_ignore_ascii_case(&own)) else {
-                return door.call(request).await;
+                return channel.call(request).await;
             };
             if let Some(secret) = meta.token {
                 // A token that is unknown here may be valid there.
@@ -71,7 +71,7 @@ pub(super) fn leaving(door: Door, acls: agent::Acls, own: &str, configured: Opti
                 }
             }
             match check_body(request, &acls, &to, configured.as_deref()).await {
-                Ok(request) => door.call(request).await,
+                Ok(request) => channel.call(request).await,
                 Err(refused) => Ok(refused.into_http()),
             }
         }
@@ -113,7 +113,7 @@ mod tests {
 
     use causeway_proto::access::Tokens;
     use causeway_proto::acl::{ReplicationReply, ResolveReply};
-    use causeway_proto::door::Response;
+    use causeway_proto::channel::Response;
     use causeway_proto::query::queries_client::QueriesClient;
     use causeway_proto::query::{ApplyRequest, PreparedQuery};
     use prost::Message;
@@ -130,23 +130,23 @@ mod tests {
         }
     }
 
-    /// A door to other datacenters that counts calls.
-    fn out() -> (Door, Arc<AtomicUsize>) {
+    /// A channel to other datacenters that counts calls.
+    fn out() -> (Channel, Arc<AtomicUsize>) {
         let left = Arc::new(AtomicUsize::new(0));
         let count = left.clone();
-        let door = Door::from_fn(move |_: Request| {
+        let channel = Channel::from_fn(move |_: Request| {
             count.fetch_add(1, Ordering::SeqCst);
             async { Ok(Reason::Internal.status("").into_http()) }
         });
-        (door, left)
+        (channel, left)
     }
 
     /// Writes a prepared query with a token to a datacenter.
-    async fn write_query(door: Door, to: &str) {
+    async fn write_query(channel: Channel, to: &str) {
         let query = PreparedQuery { token: "local to dc1".into(), ..PreparedQuery::default() };
         let request = ApplyRequest { query: Some(query), ..ApplyRequest::default() };
         let request = Meta { datacenter: Some(to.into()), ..Meta::default() }.request(request);
-        QueriesClient::new(door).apply(request).await.unwrap_err();
+        QueriesClient::new(channel).apply(request).await.unwrap_err();
     }
 
     fn answer(message: &impl Message) -> Response {
@@ -163,16 +163,16 @@ mod tests {
     /// The role of the primary was moved from dc3 to dc2.
     #[tokio::test]
     async fn tokens_in_bodies_go_to_the_primary_that_the_servers_know() {
-        let servers = Door::from_fn(|request: Request| async move {
+        let servers = Channel::from_fn(|request: Request| async move {
             Ok(match request.uri().path() {
                 "/causeway.acl.v1.Acl/Resolve" => answer(&ResolveReply { enabled: true, ..ResolveReply::default() }),
                 _ => answer(&ReplicationReply { primary: "dc2".into(), ..ReplicationReply::default() }),
             })
         });
-        let (door, left) = out();
-        let door = leaving(door, agent::Acls::new(servers, settings()), "dc1", Some("dc3"));
+        let (channel, left) = out();
+        let channel = leaving(channel, agent::Acls::new(servers, settings()), "dc1", Some("dc3"));
         for (to, sent) in [("dc4", 0), ("dc2", 1), ("dc3", 2)] {
-            write_query(door.clone(), to).await;
+            write_query(channel.clone(), to).await;
             assert_eq!(left.load(Ordering::SeqCst), sent, "{to}");
         }
     }
@@ -181,16 +181,16 @@ mod tests {
     #[tokio::test]
     async fn no_token_leaves_the_site_that_nobody_can_say_anything_of() {
         let servers =
-            |reason: Reason| Door::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
+            |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
         for (reason, leaves) in [(Reason::Unreachable, 0), (Reason::NoLeader, 0), (Reason::Denied, 1)] {
-            let (door, left) = out();
-            let door = leaving(door, agent::Acls::new(servers(reason), settings()), "dc1", None);
+            let (channel, left) = out();
+            let channel = leaving(channel, agent::Acls::new(servers(reason), settings()), "dc1", None);
             let meta = Meta { datacenter: Some("dc2".into()), token: Some("local to dc1".into()), ..Meta::default() };
             let mut request = Request::new(tonic::body::Body::empty());
             meta.write(request.headers_mut());
-            door.call(request).await.unwrap();
+            channel.call(request).await.unwrap();
             assert_eq!(left.load(Ordering::SeqCst), leaves, "{reason:?}");
-            write_query(door, "dc2").await;
+            write_query(channel, "dc2").await;
             assert_eq!(left.load(Ordering::SeqCst), 2 * leaves, "in the body, {reason:?}");
         }
     }

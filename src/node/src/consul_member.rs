@@ -1,24 +1,24 @@
-//! Wires the gateway of a datacenter that runs Consul: the door that replaces the servers, and the access control in front of it.
+//! Wires the gateway of a datacenter that runs Consul: the channel that replaces the servers, and the access control in front of it.
 
 use causeway_agent::views::Views;
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_consul::{Consul, external};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_server::access::acl::DownPolicy;
 use causeway_server::access::bridge::{Bridge, Settings};
 use causeway_server::access::exports::enforcer::Exports;
 
-use super::calls::DeferredDoor;
+use super::calls::DeferredChannel;
 use super::shared::Shared;
 
 /// The parts of such a gateway that the rest of the node uses.
 pub(super) struct ConsulMember {
     /// Answers in place of the servers.
-    pub(super) door: Door,
+    pub(super) channel: Channel,
     pub(super) exports: Exports,
     /// Leads to the gateway once it runs, for lookups of tokens.
-    pub(super) gateway: DeferredDoor,
+    pub(super) gateway: DeferredChannel,
 }
 
 impl ConsulMember {
@@ -33,16 +33,16 @@ impl ConsulMember {
             );
         }
         let denies = plan.settings.text_or_default(&t::ACL_DOWN_POLICY) == "deny";
-        let (exports, gateway) = (Exports::new(plan.exports.clone()), DeferredDoor::default());
+        let (exports, gateway) = (Exports::new(plan.exports.clone()), DeferredChannel::default());
         let settings = Settings {
             datacenter: plan.datacenter.clone(),
             primary,
             down: if denies { DownPolicy::Deny } else { DownPolicy::Extend },
-            gateway: gateway.door(),
+            gateway: gateway.channel(),
         };
 
-        let door = causeway_consul::door(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
-        Ok(Some(Self { door, exports, gateway }))
+        let channel = causeway_consul::channel(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
+        Ok(Some(Self { channel, exports, gateway }))
     }
 }
 

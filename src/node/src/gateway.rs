@@ -19,7 +19,7 @@ use causeway_http::call::backend::{
     BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose, TokenRequest,
 };
 use causeway_proto::access::Tokens;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::federation::SitesReply;
 use causeway_proto::member::tag;
 use causeway_proto::meta::Meta;
@@ -53,7 +53,7 @@ pub(super) async fn start(
     authority: Option<Arc<Authority>>,
     servers: &Servers,
     gossip: &Gossip,
-    (services, flows): (Door, Door),
+    (services, flows): (Channel, Channel),
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
     let (Some(wanted), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
@@ -66,9 +66,9 @@ pub(super) async fn start(
     let extras = Extras { authority, shared_state, services: Some(services) };
     let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
     let listen = (wanted.lan_port, "the servers of this datacenter (gateway.lan_port)");
-    let door = settled_by_servers(gateway.door(), gossip.keyring_door(), &plan.datacenter);
-    let door = lan_port::guarded(door, flows, &plan.datacenter);
-    shared.serve(listen, Some(material), door, None).await?;
+    let channel = settled_by_servers(gateway.channel(), gossip.keyring_channel(), &plan.datacenter);
+    let channel = lan_port::guarded(channel, flows, &plan.datacenter);
+    shared.serve(listen, Some(material), channel, None).await?;
 
     let gateway = Arc::new(gateway);
     gateway.use_siblings(gossip.members());
@@ -131,15 +131,15 @@ fn finding(found: doctor::Finding) -> Finding {
 /// RPC that replaces secrets in the configuration of a node.
 const REPLACE: &str = "/causeway.keyring.v1.Keyrings/Replace";
 
-/// Adds [`REPLACE`] to the gateway's door, for servers of its own datacenter only. Such calls to other datacenters are forwarded.
-fn settled_by_servers(gateway: Door, keyring: Door, own: &str) -> Door {
+/// Adds [`REPLACE`] to the gateway's channel, for servers of its own datacenter only. Such calls to other datacenters are forwarded.
+fn settled_by_servers(gateway: Channel, keyring: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
-    Door::from_fn(move |request: Request| {
+    Channel::from_fn(move |request: Request| {
         let by_server = || request.extensions().get::<Peer>().is_some_and(|peer| peer.is(Role::Server, &own));
         let is_ours = || Meta::read(request.headers()).datacenter.is_none_or(|to| *to == *own);
-        let door =
+        let channel =
             if request.uri().path() == REPLACE && by_server() && is_ours() { keyring.clone() } else { gateway.clone() };
-        async move { door.call(request).await }
+        async move { channel.call(request).await }
     })
 }
 
@@ -171,15 +171,15 @@ pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigErr
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(fail(format!("names {}, which cannot be read: {e}", path.display()))),
     };
-    let mut why = "needs \"ca_file\" too".to_owned();
+    let mut reason = "needs \"ca_file\" too".to_owned();
     for file in plan.tls.ca.iter().filter(|f| f.is_file()) {
         let made = std::fs::read(file).map_err(|e| e.to_string());
         match made.and_then(|cert| Authority::from_pem(&cert, &key).map_err(|e| e.to_string())) {
             Ok(authority) => return Ok(Some(Arc::new(authority))),
-            Err(e) => why = format!("names {}, which does not go with {}: {e}", path.display(), file.display()),
+            Err(e) => reason = format!("names {}, which does not go with {}: {e}", path.display(), file.display()),
         }
     }
-    Err(fail(why))
+    Err(fail(reason))
 }
 
 /// Adapter from the gateway to the HTTP API.
@@ -210,8 +210,8 @@ impl FederationBackend for GatewayPort {
         SitesReply { sites, gateway: self.0.node_name().to_owned(), ..SitesReply::default() }
     }
 
-    fn directory(&self) -> Door {
-        self.0.door()
+    fn directory(&self) -> Channel {
+        self.0.channel()
     }
 
     fn create_token(&self, request: TokenRequest) -> BoxFuture<'_, Result<CreatedToken, BackendError>> {
@@ -294,8 +294,8 @@ mod tests {
     #[tokio::test]
     async fn what_servers_send_to_another_datacenter_is_not_done_here() {
         let answers =
-            |reason: Reason| Door::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
-        let door = settled_by_servers(answers(Reason::Unreachable), answers(Reason::Invalid), "dc1");
+            |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
+        let channel = settled_by_servers(answers(Reason::Unreachable), answers(Reason::Invalid), "dc1");
         let server = Identity { role: Role::Server, datacenter: "dc1".into(), domain: "consul".into() };
         let passed_on = answers(Reason::Unreachable).call(Request::default()).await.unwrap();
         for (to, is_done_here) in [(None, true), (Some("dc1"), true), (Some("dc2"), false)] {
@@ -303,7 +303,7 @@ mod tests {
             *request.uri_mut() = REPLACE.parse().unwrap();
             Meta { datacenter: to.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
             request.extensions_mut().insert(Peer { identities: vec![server.clone()], ..Peer::in_process() });
-            let answer = door.call(request).await.unwrap();
+            let answer = channel.call(request).await.unwrap();
             assert_eq!(answer.headers() != passed_on.headers(), is_done_here, "{to:?}");
         }
     }

@@ -114,10 +114,10 @@ pub(super) struct Parts {
 pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartError> {
     let (plan, agent) = (&shared.plan, &parts.agent);
     let context = Context {
-        door: agent.door.clone(),
+        channel: agent.channel.clone(),
         acls: agent.acls.clone(),
         tokens: Some(shared.acl.port(&agent.views, &agent.sync)),
-        // In-process calls bypass the rate limits of the door.
+        // In-process calls bypass the rate limits of the channel.
         memory: parts.server.filter(|_| !shared.limits.counts_calls()),
         registry: Arc::new(adapters::RegistryPort { registry: agent.registry.clone(), sync: agent.sync.clone() }),
         members: Arc::new(adapters::MembersPort(parts.gossip)),

@@ -179,9 +179,9 @@ impl Node {
                 () = next(term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
                 Some(end) = self.ends.recv() => return end,
                 () = &mut orphaned => return ShutdownReason::Stop,
-                why = &mut broken => {
+                reason = &mut broken => {
                     tracing::error!(
-                        error = %why,
+                        error = %reason,
                         "this server cannot go on and ends; nothing that it acknowledged is lost: see that there is room in data_dir and that it \
                          can be written, then start it again"
                     );

@@ -7,7 +7,7 @@ use std::time::Duration;
 use causeway_agent::servers::Servers;
 use causeway_config::options::{ConfigError, Def, table as t};
 use causeway_config::plan::Plan;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
 use causeway_util::bound::Bound;
@@ -134,21 +134,21 @@ impl RateLimits {
         }
     }
 
-    /// Whether calls to the server in this process are limited, so that in-process calls must not bypass its door.
+    /// Whether calls to the server in this process are limited, so that in-process calls must not bypass its channel.
     pub fn counts_calls(&self) -> bool {
         self.requests.mode.load(Ordering::Acquire) != Mode::Disabled as u8
     }
 
-    /// Wraps the server's door with the limits.
-    pub fn before(&self, door: Door) -> Door {
+    /// Wraps the server's channel with the limits.
+    pub fn before(&self, channel: Channel) -> Channel {
         let requests = self.requests.clone();
-        Door::from_fn(move |request: Request| {
+        Channel::from_fn(move |request: Request| {
             let refused = requests.refuses(&request);
-            let door = door.clone();
+            let channel = channel.clone();
             async move {
                 match refused {
                     true => Ok(Reason::Overloaded.status(ELSEWHERE).into_http()),
-                    false => door.call(request).await,
+                    false => channel.call(request).await,
                 }
             }
         })
@@ -198,7 +198,7 @@ impl Requests {
 mod tests {
     use causeway_config::options::Settings;
     use causeway_config::plan;
-    use causeway_proto::door::TransportError;
+    use causeway_proto::channel::TransportError;
     use tonic::body::Body;
 
     use super::*;
@@ -241,14 +241,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_does_no_more_than_it_should() {
-        let served = Door::from_fn(|_| async { Err(TransportError::in_flight("served")) });
+        let served = Channel::from_fn(|_| async { Err(TransportError::in_flight("served")) });
         let limits = |mode: &str| format!(r#"{{"request_limits":{{"mode":"{mode}","read_rate":2}}}}"#);
         let force = RateLimits::new(&wanted(&limits("enforcing")).unwrap());
-        let door = force.before(served);
+        let channel = force.before(served);
         let ask = async |path: &str| {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = path.parse().unwrap();
-            door.call(request).await.is_err()
+            channel.call(request).await.is_err()
         };
         let read = method::TABLE.iter().find(|m| m.kind == Kind::Read).unwrap().path;
         let write = method::TABLE.iter().find(|m| m.kind == Kind::Write).unwrap().path;

@@ -13,7 +13,7 @@ use causeway_certs::material::{Files, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
 use causeway_http::call::backend::Notice;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{RenewRequest, SitesRequest};
 use causeway_proto::meta::Meta;
@@ -34,9 +34,9 @@ const ANNOUNCE: Duration = Duration::from_secs(60);
 /// Backoff between attempts: first and longest pause.
 const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3600));
 
-/// Keeps the certificates of this node valid until it stops, except those issued by its servers (`auto_encrypt`). `door`: to the servers,
+/// Keeps the certificates of this node valid until it stops, except those issued by its servers (`auto_encrypt`). `channel`: to the servers,
 /// and to other datacenters.
-pub(super) fn start(shared: &Shared, door: &Door) -> Notice {
+pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
     let (materials, plan) = (&shared.materials, &shared.plan);
     let made = plan.asks.as_ref().map(|asks| &asks.file);
     // Several purposes may share a file.
@@ -45,11 +45,11 @@ pub(super) fn start(shared: &Shared, door: &Door) -> Notice {
         let Some(file) = material.files().cert.filter(|file| Some(file) != made) else { continue };
         // Certificates without a role in the federation are managed by other tools.
         if !material.identities().is_empty() && known.insert(file) {
-            shared.spawn(keep(Certificate::InUse(Arc::clone(material)), door.clone()));
+            shared.spawn(keep(Certificate::InUse(Arc::clone(material)), channel.clone()));
         }
     }
     if let Some(command_line) = CommandLine::of(shared) {
-        shared.spawn(keep(Certificate::CommandLine(command_line), door.clone()));
+        shared.spawn(keep(Certificate::CommandLine(command_line), channel.clone()));
     }
     let notice = Notice::default();
     let all = [&materials.rpc, &materials.gateway, &materials.https, &materials.dns].into_iter().flatten().cloned();
@@ -124,7 +124,7 @@ async fn announce(
     }
 }
 
-async fn keep(certificate: Certificate, door: Door) {
+async fn keep(certificate: Certificate, channel: Channel) {
     let (mut failures, mut told) = (0, String::new());
     loop {
         let material = match &certificate {
@@ -146,14 +146,14 @@ async fn keep(certificate: Certificate, door: Door) {
             tokio::time::sleep(left.min(LOOK)).await;
             continue;
         }
-        match renew(&material, &door, None).await {
+        match renew(&material, &channel, None).await {
             Ok(()) => tracing::info!(%material, "renewed a certificate"),
-            Err(why) => {
-                let why = why.to_string();
-                if why != told {
-                    tracing::info!(%material, why, "cannot renew a certificate that is due; retrying");
+            Err(reason) => {
+                let reason = reason.to_string();
+                if reason != told {
+                    tracing::info!(%material, why = reason, "cannot renew a certificate that is due; retrying");
                 }
-                told = why;
+                told = reason;
             }
         }
         failures = u32::saturating_add(failures, 1);
@@ -173,13 +173,17 @@ pub(super) enum RenewError {
 }
 
 impl From<String> for RenewError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
     }
 }
 
 /// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see [`succession`].
-pub(super) async fn renew(material: &Arc<Material>, door: &Door, voucher: Option<&[u8]>) -> Result<(), RenewError> {
+pub(super) async fn renew(
+    material: &Arc<Material>,
+    channel: &Channel,
+    voucher: Option<&[u8]>,
+) -> Result<(), RenewError> {
     let files = material.files();
     let (Some(cert), Some(key)) = (files.cert.clone(), files.key.clone()) else {
         return Err("no certificate is configured".to_owned().into());
@@ -188,7 +192,7 @@ pub(super) async fn renew(material: &Arc<Material>, door: &Door, voucher: Option
     let pem = tokio::fs::read_to_string(&key).await.map_err(|e| format!("{}: {e}", key.display()))?;
     let request = KeyRequest::new(Some(&pem)).map_err(|e| format!("{}: {e}", key.display()))?;
     let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
-    let mut renewed = ask(door, &RenewRequest { certificate, csr: request.csr, proof }).await?;
+    let mut renewed = ask(channel, &RenewRequest { certificate, csr: request.csr, proof }).await?;
     if cert == key {
         renewed.push_str(&request.key_pem);
     }
@@ -199,8 +203,8 @@ pub(super) async fn renew(material: &Arc<Material>, door: &Door, voucher: Option
 }
 
 /// Sends the request to one datacenter after the other, starting with the own one.
-async fn ask(door: &Door, request: &RenewRequest) -> Result<String, RenewError> {
-    let mut directory = DirectoryClient::new(door.clone());
+async fn ask(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
+    let mut directory = DirectoryClient::new(channel.clone());
     let sites = timeout(TIME, directory.sites(Meta::default().request(SitesRequest::default()))).await;
     // Without a list of datacenters, an unknown one may have the key.
     let mut nobody = match &sites {
@@ -255,7 +259,7 @@ fn take(material: &Material, of: &Files, cert: &Path, renewed: &str) -> Result<(
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
-    use causeway_proto::door::Request;
+    use causeway_proto::channel::Request;
     use causeway_proto::method::SITES;
 
     use super::*;
@@ -263,11 +267,11 @@ mod tests {
     #[tokio::test]
     async fn nobody_has_the_key_only_where_all_that_there_are_said_so() {
         for (sites, is_known) in [(Reason::NoPath, true), (Reason::Unreachable, false)] {
-            let door = Door::from_fn(move |request: Request| async move {
+            let channel = Channel::from_fn(move |request: Request| async move {
                 let reason = if request.uri().path() == SITES { sites } else { Reason::NoPath };
                 Ok(reason.status("").into_http())
             });
-            let error = ask(&door, &RenewRequest::default()).await.unwrap_err();
+            let error = ask(&channel, &RenewRequest::default()).await.unwrap_err();
             assert_eq!(matches!(error, RenewError::NoKey(_)), is_known, "{sites:?}");
         }
     }

@@ -17,7 +17,7 @@ use causeway_gossip::keyring::KeyringError;
 use causeway_gossip::settings::SettingsBackend;
 use causeway_gossip::successor;
 use causeway_proto::access::{Secret, TokenKind};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::{AuthorityChange, Step};
 use causeway_proto::member::{Member, Members};
 use causeway_proto::peer::Role;
@@ -40,8 +40,8 @@ const MAX_FILE: u64 = 1 << 20;
 pub(super) struct Rotation {
     reloader: Arc<Reloader>,
     members: watch::Receiver<Members>,
-    /// Door to the servers, and to other datacenters.
-    door: Door,
+    /// Channel to the servers, and to other datacenters.
+    channel: Channel,
     /// Whether a renewal is in progress.
     renewing: Arc<AtomicBool>,
     /// Whether the last renewal found no gateway with the authority's key.
@@ -49,8 +49,8 @@ pub(super) struct Rotation {
 }
 
 impl Rotation {
-    pub(super) fn new(reloader: Arc<Reloader>, members: watch::Receiver<Members>, door: Door) -> Self {
-        Self { reloader, members, door, renewing: Arc::default(), without_key: Arc::default() }
+    pub(super) fn new(reloader: Arc<Reloader>, members: watch::Receiver<Members>, channel: Channel) -> Self {
+        Self { reloader, members, channel, renewing: Arc::default(), without_key: Arc::default() }
     }
 
     /// Edits the configuration files, on a blocking thread.
@@ -67,12 +67,12 @@ impl Rotation {
         done.map_err(|e| e.to_string())?
     }
 
-    /// Names and doors of the other live members that have such an address.
-    fn others(&self, role: Role, address: impl Fn(&Member) -> Option<SocketAddr>) -> Vec<(String, Door)> {
+    /// Names and channels of the other live members that have such an address.
+    fn others(&self, role: Role, address: impl Fn(&Member) -> Option<SocketAddr>) -> Vec<(String, Channel)> {
         let shared = &self.reloader.shared;
         let members = self.members.borrow().clone();
         let others = members.iter().filter(|m| m.is_alive() && m.name != shared.plan.node_name);
-        others.filter_map(|m| Some((m.name.clone(), shared.dialer.door(address(m)?, role)))).collect()
+        others.filter_map(|m| Some((m.name.clone(), shared.dialer.channel(address(m)?, role)))).collect()
     }
 
     fn materials(&self) -> Vec<Arc<Material>> {
@@ -142,16 +142,16 @@ impl Rotation {
         if self.renewing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (door, renewing, all) = (self.door.clone(), self.renewing.clone(), self.materials());
+        let (channel, renewing, all) = (self.channel.clone(), self.renewing.clone(), self.materials());
         let without_key = self.without_key.clone();
         self.reloader.shared.spawn(async move {
             let (mut known, mut nobody) = (BTreeSet::new(), false);
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
-                match renewal::renew(&material, &door, Some(&voucher)).await {
+                match renewal::renew(&material, &channel, Some(&voucher)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
-                    Err(why) => {
-                        nobody |= matches!(why, RenewError::NoKey(_));
-                        tracing::warn!(%material, %why, "cannot renew a certificate for the new authority");
+                    Err(reason) => {
+                        nobody |= matches!(reason, RenewError::NoKey(_));
+                        tracing::warn!(%material, why = %reason, "cannot renew a certificate for the new authority");
                     }
                 }
             }
@@ -294,11 +294,11 @@ impl SettingsBackend for Rotation {
         })
     }
 
-    fn servers(&self) -> Vec<(String, Door)> {
+    fn servers(&self) -> Vec<(String, Channel)> {
         self.others(Role::Server, Member::rpc_addr)
     }
 
-    fn gateways(&self) -> Vec<(String, Door)> {
+    fn gateways(&self) -> Vec<(String, Channel)> {
         self.others(Role::Gateway, |member| member.gateway_addr().filter(|_| !member.is_server()))
     }
 }

@@ -8,7 +8,7 @@ use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_config::version;
 use causeway_gossip::Gossip;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
 use causeway_server::access::acl::Settings;
@@ -19,7 +19,7 @@ use futures::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::calls::DeferredDoor;
+use super::calls::DeferredChannel;
 use super::error::StartError;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
@@ -27,20 +27,20 @@ use super::shared::Shared;
 /// Components that the server calls. They need the server themselves, so they are connected after all are built.
 #[derive(Clone, Default)]
 pub(super) struct Neighbors {
-    gateway: DeferredDoor,
-    events: DeferredDoor,
-    keyring: DeferredDoor,
+    gateway: DeferredChannel,
+    events: DeferredChannel,
+    keyring: DeferredChannel,
     gossip: Arc<OnceLock<Gossip>>,
 }
 
 impl Neighbors {
     /// Connects the server to the other components.
-    pub(super) fn connect(&self, gateway: Option<Door>, events: Door, gossip: Gossip) {
+    pub(super) fn connect(&self, gateway: Option<Channel>, events: Channel, gossip: Gossip) {
         if let Some(gateway) = gateway {
             self.gateway.set(gateway);
         }
         self.events.set(events);
-        self.keyring.set(gossip.keyring_door());
+        self.keyring.set(gossip.keyring_channel());
         let _ = self.gossip.set(gossip);
     }
 }
@@ -63,9 +63,9 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
     let world = Dependencies {
         members: members.subscribe(),
         dialer: shared.dialer.clone(),
-        local_gateway: plan.gateway.is_some().then(|| neighbors.gateway.door()),
-        events: Some(neighbors.events.door()),
-        keyring: Some(neighbors.keyring.door()),
+        local_gateway: plan.gateway.is_some().then(|| neighbors.gateway.channel()),
+        events: Some(neighbors.events.channel()),
+        keyring: Some(neighbors.keyring.channel()),
         large_reads: Some(large_reads.clone()),
     };
     let acl = shared.acl.server(plan).map(|acl| Settings { proxy: proxy(|name| std::env::var(name).ok()), ..acl });
@@ -76,9 +76,9 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
     }
     let gossip = neighbors.gossip.clone();
     let proven: ProofCheck = Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
-    let door = shared.limits.before(server.door());
+    let channel = shared.limits.before(server.channel());
     let listen = (plan.rpc_port, "RPC (ports.server)");
-    shared.serve(listen, shared.materials.rpc.as_ref(), door, server.signing(proven)).await?;
+    shared.serve(listen, shared.materials.rpc.as_ref(), channel, server.signing(proven)).await?;
     Ok(Some(RunningServer { server, members, neighbors }))
 }
 

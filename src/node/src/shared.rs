@@ -8,7 +8,7 @@ use causeway_agent::servers::Servers;
 use causeway_certs::material::Material;
 use causeway_config::options::table as t;
 use causeway_config::plan::Plan;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_rpc::dial::Dialer;
 use causeway_rpc::serve;
 use causeway_util::tasks::Tasks;
@@ -31,7 +31,7 @@ pub(super) struct Shared {
     pub(super) limits: RateLimits,
     pub(super) dialer: Dialer,
     /// Replaces the servers if the datacenter runs Consul.
-    pub(super) consul: Option<Door>,
+    pub(super) consul: Option<Channel>,
     /// Pending manual step for operators; `None`: nothing.
     pub(super) to_do: watch::Sender<Option<String>>,
     /// Cancelled when the node stops.
@@ -41,9 +41,9 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Door for calls to this datacenter.
-    pub(super) fn home(&self, servers: &Servers) -> Door {
-        self.consul.clone().unwrap_or_else(|| servers.door())
+    /// Channel for calls to this datacenter.
+    pub(super) fn home(&self, servers: &Servers) -> Channel {
+        self.consul.clone().unwrap_or_else(|| servers.channel())
     }
 
     /// Runs a task until the node stops.
@@ -59,8 +59,8 @@ impl Shared {
         &self,
         (port, what): (u16, &str),
         material: Option<&Arc<Material>>,
-        door: Door,
-        signing: Option<Door>,
+        channel: Channel,
+        signing: Option<Channel>,
     ) -> Result<(), StartError> {
         let listener = bind(SocketAddr::new(self.plan.bind, port), what).await?;
         let tls = material
@@ -73,7 +73,7 @@ impl Shared {
             ..defaults
         };
         let stop = self.stop.clone();
-        self.tasks.spawn(async move { serve::serve(listener, tls, door, limits, stop.cancelled_owned()).await });
+        self.tasks.spawn(async move { serve::serve(listener, tls, channel, limits, stop.cancelled_owned()).await });
         Ok(())
     }
 }

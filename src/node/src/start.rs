@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acl::Acl;
-use super::calls::{DeferredDoor, by_way_of};
+use super::calls::{DeferredChannel, by_way_of};
 use super::certificates::{self, Materials, TlsRules};
 use super::consul_member::{self, ConsulMember};
 use super::error::StartError;
@@ -71,7 +71,7 @@ pub(super) async fn start(
         node_id: data_dir.node_id.clone(),
         dialer: Dialer::new(materials.rpc.clone(), &plan.datacenter, &plan.domain),
         limits: RateLimits::new(&wanted),
-        consul: member.as_ref().map(|member| member.door.clone()),
+        consul: member.as_ref().map(|member| member.channel.clone()),
         to_do: watch::Sender::new(None),
         stop: CancellationToken::new(),
         tasks: Tasks::new(),
@@ -101,35 +101,35 @@ pub(super) async fn start(
             std::future::ready(())
         }));
     }
-    let own = server.as_ref().map(|server| shared.limits.before(server.door()));
+    let own = server.as_ref().map(|server| shared.limits.before(server.channel()));
     let servers = Servers::new(gossip.members(), shared.dialer.clone(), plan.datacenter.clone(), own, stop.clone());
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&wanted, calls.as_ref());
-    let (services, flows) = (DeferredDoor::default(), DeferredDoor::default());
+    let (services, flows) = (DeferredChannel::default(), DeferredChannel::default());
     let asked = gateway::servers(&shared, &servers, &gossip, server.is_some());
-    let gateway = gateway::start(&shared, authority, &asked, &gossip, (services.door(), flows.door())).await?;
+    let gateway = gateway::start(&shared, authority, &asked, &gossip, (services.channel(), flows.channel())).await?;
     if let (Some(member), Some(gateway)) = (&member, &gateway) {
-        member.gateway.set(gateway.door());
+        member.gateway.set(gateway.channel());
     }
     let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
     let agent = Arc::new(agent);
-    services.set(agent.services.door());
-    if let Some(door) = &agent.flows {
-        flows.set(door.clone());
+    services.set(agent.services.channel());
+    if let Some(channel) = &agent.flows {
+        flows.set(channel.clone());
     }
     if let Some(neighbors) = neighbors {
-        neighbors.connect(gateway.as_ref().map(|gateway| gateway.door()), agent.events.door(), gossip.clone());
+        neighbors.connect(gateway.as_ref().map(|gateway| gateway.channel()), agent.events.channel(), gossip.clone());
     }
 
     consul_member::keep_external(&shared, &agent.views)?;
     shared.materials.watch(&shared.tasks, stop);
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
-    let door = match &gateway {
-        Some(gateway) if !plan.server => by_way_of(gateway.door(), servers.door(), &plan.datacenter),
-        _ => servers.door(),
+    let channel = match &gateway {
+        Some(gateway) if !plan.server => by_way_of(gateway.channel(), servers.channel(), &plan.datacenter),
+        _ => servers.channel(),
     };
-    let notice = renewal::start(&shared, &door);
+    let notice = renewal::start(&shared, &channel);
     if plan.finds_address {
         let follow = address::follow(
             plan.clone(),
@@ -143,7 +143,7 @@ pub(super) async fn start(
     }
     let tap = level.tap();
     let metrics = metrics.map(|handle| {
-        let measured = (server.as_ref().map(Server::door), gossip.members());
+        let measured = (server.as_ref().map(Server::channel), gossip.members());
         telemetry::start(&shared, handle, naming.clone(), measured, tap.clone(), sinks)
     });
     let info = Arc::new(http::info::info(plan, &shared.node_id));
@@ -183,7 +183,7 @@ pub(super) async fn start(
     if plan.settings.on(&t::AUTO_RELOAD_CONFIG) {
         shared.spawn(reload::follow_files(reloader.clone()));
     }
-    gossip.set_settings(Arc::new(Rotation::new(reloader.clone(), gossip.members(), door)));
+    gossip.set_settings(Arc::new(Rotation::new(reloader.clone(), gossip.members(), channel)));
     if let Some(path) = plan.settings.some_text(&t::PID_FILE) {
         std::fs::write(&path, format!("{}\n", std::process::id()))
             .map_err(|source| StartError::Io { what: format!("pid_file {path:?} cannot be written"), source })?;

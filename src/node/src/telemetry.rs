@@ -10,7 +10,7 @@ use causeway_agent::metrics::names::MetricNames;
 use causeway_agent::metrics::{INTERVAL, Metrics};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::{Plan, host_name};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::{MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::status::StatsRequest;
@@ -43,7 +43,7 @@ pub(super) fn start(
     shared: &Shared,
     handle: PrometheusHandle,
     naming: MetricNames,
-    (server, members): (Option<Door>, watch::Receiver<Members>),
+    (server, members): (Option<Channel>, watch::Receiver<Members>),
     tap: crate::log::Tap,
     sinks: Sinks,
 ) -> Arc<Metrics> {
@@ -80,7 +80,7 @@ pub fn naming(plan: &Plan) -> Result<MetricNames, ConfigError> {
 /// Measures until `stop`. `server`: the server of this process; `sinks`: collectors.
 async fn run(
     metrics: Arc<Metrics>,
-    server: Option<Door>,
+    server: Option<Channel>,
     members: watch::Receiver<Members>,
     tap: crate::log::Tap,
     sinks: Sinks,
@@ -142,7 +142,7 @@ fn memory(statm: &str) -> Option<(f64, f64)> {
     Some((f64::from(resident) * 4096.0, f64::from(all) * 4096.0))
 }
 
-async fn measure(server: Option<&Door>) {
+async fn measure(server: Option<&Channel>) {
     if let Some((resident, all)) = tokio::fs::read_to_string("/proc/self/statm").await.ok().as_deref().and_then(memory)
     {
         metrics::gauge!("consul_runtime_alloc_bytes").set(resident);
@@ -150,8 +150,8 @@ async fn measure(server: Option<&Door>) {
     }
     let tasks = u32::try_from(tokio::runtime::Handle::current().metrics().num_alive_tasks()).unwrap_or(u32::MAX);
     metrics::gauge!("consul_runtime_num_goroutines").set(f64::from(tasks));
-    let Some(door) = server else { return };
-    let mut client = StatusClient::new(door.clone());
+    let Some(channel) = server else { return };
+    let mut client = StatusClient::new(channel.clone());
     let asked = client.stats(Meta::default().request(StatsRequest {}));
     let Ok(Ok(reply)) = tokio::time::timeout(STATS, asked).await else { return };
     let raft = reply.into_inner().raft;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use causeway_agent::registry::Registry;
 use causeway_agent::tunnel::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
 use causeway_proto::access::Tokens;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::peer::Role;
 use causeway_rpc::dial::Dialer;
@@ -23,11 +23,11 @@ const LANES: usize = 8;
 pub(super) fn gateways(
     members: watch::Receiver<Members>,
     dialer: Dialer,
-    own: Option<Door>,
+    own: Option<Channel>,
     datacenter: &str,
 ) -> Gateways {
     let (datacenter, turn) = (datacenter.to_owned(), AtomicUsize::new(0));
-    let lanes: Mutex<HashMap<(SocketAddr, usize), Door>> = Mutex::default();
+    let lanes: Mutex<HashMap<(SocketAddr, usize), Channel>> = Mutex::default();
     Arc::new(move || {
         if let Some(own) = &own {
             return vec![own.clone()];
@@ -41,21 +41,21 @@ pub(super) fn gateways(
         let mut lanes = lanes.lock().unwrap_or_else(PoisonError::into_inner);
         lanes.retain(|(addr, _), _| addrs.contains(addr));
         let lane = turn / addrs.len().max(1) % LANES;
-        let door = |addr| lanes.entry((addr, lane)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone();
-        addrs.into_iter().map(door).collect()
+        let channel = |addr| lanes.entry((addr, lane)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone();
+        addrs.into_iter().map(channel).collect()
     })
 }
 
 /// Adds the token with which the agent resolves names to its flows: whoever may look a service up may connect to it.
 pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
-    Arc::new(move || gateways().into_iter().map(|door| acl.bearing(door, Tokens::dns)).collect())
+    Arc::new(move || gateways().into_iter().map(|channel| acl.bearing(channel, Tokens::dns)).collect())
 }
 
 /// Distributes calls to a gateway over several connections, round-robin.
-fn spread(dialer: &Dialer, addr: SocketAddr) -> Door {
-    let lanes: Arc<[Door]> = (0..LANES).map(|_| dialer.separate(addr, Role::Gateway)).collect();
+fn spread(dialer: &Dialer, addr: SocketAddr) -> Channel {
+    let lanes: Arc<[Channel]> = (0..LANES).map(|_| dialer.separate(addr, Role::Gateway)).collect();
     let turn = Arc::new(AtomicUsize::new(0));
-    Door::from_fn(move |request| {
+    Channel::from_fn(move |request| {
         let lane = lanes[turn.fetch_add(1, Ordering::Relaxed) % LANES].clone();
         async move { lane.call(request).await }
     })
@@ -64,13 +64,13 @@ fn spread(dialer: &Dialer, addr: SocketAddr) -> Door {
 /// Returns the other gateways of this datacenter.
 pub(super) fn others(members: watch::Receiver<Members>, dialer: Dialer, own: &str, datacenter: &str) -> GatewaysByName {
     let (own, datacenter) = (own.to_owned(), datacenter.to_owned());
-    let doors: Mutex<HashMap<SocketAddr, Door>> = Mutex::default();
+    let channels: Mutex<HashMap<SocketAddr, Channel>> = Mutex::default();
     Arc::new(move || {
         let members = members.borrow().clone();
         let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
-        let mut doors = doors.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut door = |addr| doors.entry(addr).or_insert_with(|| spread(&dialer, addr)).clone();
-        alive.filter_map(|m| Some((m.name.clone(), door(m.gateway_addr()?)))).collect()
+        let mut channels = channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channel = |addr| channels.entry(addr).or_insert_with(|| spread(&dialer, addr)).clone();
+        alive.filter_map(|m| Some((m.name.clone(), channel(m.gateway_addr()?)))).collect()
     })
 }
 

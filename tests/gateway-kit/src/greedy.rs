@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_agent::servers::Servers;
 use causeway_gateway::calls::frame;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice};
 use causeway_proto::member::Members;
 use causeway_proto::view::view_event::Change;
@@ -78,10 +78,10 @@ pub fn metrics() -> &'static PrometheusHandle {
     METRICS.get_or_init(|| PrometheusBuilder::new().install_recorder().unwrap())
 }
 
-/// Door to servers as agents and gateways have it, with its limits for requests and answers of other datacenters.
-pub fn limited(servers: Door, datacenter: &str) -> Door {
+/// Channel to servers as agents and gateways have it, with its limits for requests and answers of other datacenters.
+pub fn limited(servers: Channel, datacenter: &str) -> Channel {
     let (dialer, members) = (Dialer::new(None, datacenter, "consul"), watch::channel(Members::default()).1);
-    Servers::new(members, dialer, datacenter.to_owned(), Some(servers), CancellationToken::new()).door()
+    Servers::new(members, dialer, datacenter.to_owned(), Some(servers), CancellationToken::new()).channel()
 }
 
 /// Whether a gateway or agent of this process counted a refusal of this datacenter at this limit.
@@ -111,8 +111,8 @@ pub struct LimitTarget {
     pub federation: Arc<Federation>,
     pub datacenter: &'static str,
     pub gateway: std::net::SocketAddr,
-    /// Door of an agent beside the gateway.
-    pub agent: Door,
+    /// Channel of an agent beside the gateway.
+    pub agent: Channel,
     /// Datacenter that is linked with the gateway, as target of relayed links.
     pub beyond: &'static str,
     /// Link of the greedy datacenter. The gateway closes it when a busy machine keeps it silent for too long.
@@ -131,7 +131,7 @@ impl LimitTarget {
             federation: Arc::clone(federation),
             datacenter: "dc2",
             gateway: two.addr(),
-            agent: limited(two.door(), "dc2"),
+            agent: limited(two.channel(), "dc2"),
             beyond: "dc1",
             rogue: Arc::new(rogue),
             silent: silent.port,
@@ -195,14 +195,14 @@ fn prepare(peer: &Peer, limit: &str) {
 }
 
 /// Calls the greedy datacenter, and records a refusal.
-async fn call(agent: Door, path: &'static str, to: String, refusals: Arc<Mutex<Vec<String>>>) {
-    if let Err((_, why)) = ask(&agent, path, &to, &[0; 5][..]).await {
-        refusals.lock().unwrap().push(why);
+async fn call(agent: Channel, path: &'static str, to: String, refusals: Arc<Mutex<Vec<String>>>) {
+    if let Err((_, reason)) = ask(&agent, path, &to, &[0; 5][..]).await {
+        refusals.lock().unwrap().push(reason);
     }
 }
 
 /// Reads most of a long answer of the greedy datacenter and leaves the rest, or records a refusal.
-async fn read_most(agent: Door, to: String, refusals: Arc<Mutex<Vec<String>>>) {
+async fn read_most(agent: Channel, to: String, refusals: Arc<Mutex<Vec<String>>>) {
     let mut body = agent.call(request(GET, &to, "x")).await.unwrap().into_body();
     let mut size = 0;
     while size < LONG_ANSWER - (1 << 20) {

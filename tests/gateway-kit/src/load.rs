@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::GRPC_TIMEOUT;
 use http::HeaderValue;
 use tokio::task::{JoinHandle, JoinSet};
@@ -43,7 +43,7 @@ pub struct Figures {
 pub const STILL: Duration = Duration::from_millis(500);
 
 impl Load {
-    pub fn start(doors: Vec<(Door, &'static str)>, every: Duration) -> Self {
+    pub fn start(channels: Vec<(Channel, &'static str)>, every: Duration) -> Self {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         // Watches the runtime of the emulated network.
@@ -52,17 +52,17 @@ impl Load {
             let begun = Instant::now();
             let (mut calls, mut ticks) = (JoinSet::new(), tokio::time::interval(every));
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let mut next = doors.iter().cycle();
+            let mut next = channels.iter().cycle();
             while !stopped.is_cancelled() {
                 ticks.tick().await;
-                let (door, to) = next.next().unwrap().clone();
+                let (channel, to) = next.next().unwrap().clone();
                 calls.spawn(async move {
                     let start = Instant::now();
                     let mut request = request(GET, to, "x");
                     request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
-                    let answer = read(door.call(request).await.unwrap()).await;
+                    let answer = read(channel.call(request).await.unwrap()).await;
                     let at = start.duration_since(begun);
-                    (start.elapsed(), answer.err().map(|why| format!("to {to} at {at:?}: {why:?}")))
+                    (start.elapsed(), answer.err().map(|reason| format!("to {to} at {at:?}: {reason:?}")))
                 });
             }
             let mut figures = Figures::default();
@@ -148,6 +148,6 @@ pub async fn standby(one: &Site, two: &Site) {
     until("a TCP link that stands by", || up(one, two) && up(two, one)).await;
 }
 
-pub fn both(one: &Site, two: &Site) -> Vec<(Door, &'static str)> {
-    vec![(one.door(), "dc2"), (two.door(), "dc1")]
+pub fn both(one: &Site, two: &Site) -> Vec<(Channel, &'static str)> {
+    vec![(one.channel(), "dc2"), (two.channel(), "dc1")]
 }

@@ -52,7 +52,7 @@ pub async fn addresses_change(times: u8) -> Figures {
 /// The network drops everything for three seconds. Gateways notice it, and a view continues over the same connection.
 pub async fn blackout() -> Figures {
     let (_federation, wan, one, two) = pair().await;
-    let mut view = two.door().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
+    let mut view = two.channel().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
     assert!(view.frame().await.unwrap().unwrap().is_data());
     let load = Load::start(both(&one, &two), ms(20));
     pass(ms(500)).await;
@@ -117,10 +117,10 @@ pub async fn beside_transfers(time: Duration) -> Figures {
     wan.loss(10);
     wan.rate(Some(50_000_000 / 8));
     let stop = CancellationToken::new();
-    let (door, stopped) = (one.door(), stop.clone());
+    let (channel, stopped) = (one.channel(), stop.clone());
     let bulk = tokio::spawn(async move {
         while !stopped.is_cancelled() {
-            ask(&door, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
+            ask(&channel, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
         }
     });
     let load = Load::start(both(&one, &two), ms(20));
@@ -150,7 +150,7 @@ pub async fn gateway_killed() -> Figures {
     for (site, _) in &far {
         standby(&one, site).await;
     }
-    let load = Load::start(vec![(one.door(), "dc2")], ms(10));
+    let load = Load::start(vec![(one.channel(), "dc2")], ms(10));
     until("calls at both", || far.iter().all(|(site, _)| site.toy.begun.load(Ordering::SeqCst) > 20)).await;
     let (dies, _wan) = far.pop().unwrap();
     dies.kill().await;
@@ -171,7 +171,7 @@ pub async fn flapping(count: usize, times: usize) -> [Figures; 2] {
         sites.push(site);
     }
     let mut flaps = sites.pop().unwrap();
-    let load = || Load::start(vec![(hub.door(), "dc1"), (sites[0].door(), "dc0")], ms(10));
+    let load = || Load::start(vec![(hub.channel(), "dc1"), (sites[0].channel(), "dc0")], ms(10));
     let quiet = load();
     pass(ms(2000) * u32::try_from(times).unwrap()).await;
     let quiet = quiet.end().await;

@@ -169,7 +169,7 @@ impl SimGateway {
         let shut = self.held.iter().filter(|(_, held)| removed.contains(&held.datacenter)).map(|(id, _)| *id);
         for conn in shut.collect::<Vec<_>>() {
             self.effects.push(Effect::Close(conn, CloseCode::Removed));
-            self.links.handle(now, Event::Closed { conn, end: End::Gone, why: "its datacenter was removed".into() });
+            self.links.handle(now, Event::Closed { conn, end: End::Gone, reason: "its datacenter was removed".into() });
         }
         let versions = |directory: &Directory| -> BTreeSet<_> {
             directory.sites().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()

@@ -15,7 +15,7 @@ use causeway_certs::material::{Files, Material};
 use causeway_certs::tls_command::issue_for_dev;
 use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
 use causeway_proto::catalog::SummaryReply;
-use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::federation::v1::{SiteState, SiteStatus};
 use causeway_proto::member::Members;
 use causeway_proto::meta;
@@ -158,8 +158,8 @@ pub struct Plan {
     pub material: Arc<Material>,
     /// Servers of the datacenter, for several gateways in front of the same ones.
     pub toy: Option<Arc<Toy>>,
-    /// Wraps the door to these servers, for the given datacenter.
-    pub wrap: Option<fn(Door, &str) -> Door>,
+    /// Wraps the channel to these servers, for the given datacenter.
+    pub wrap: Option<fn(Channel, &str) -> Channel>,
     /// State that the gateways of the datacenter share, its identity included; `None`: no shared state.
     pub shared_state: Option<SharedState>,
 }
@@ -207,8 +207,8 @@ impl Plan {
         let toy = self.toy.clone().unwrap_or_else(own);
         let (members, watch) = watch::channel(Members::default());
         let servers = match self.wrap {
-            Some(wrap) => wrap(door(&toy), &self.config.datacenter),
-            None => door(&toy),
+            Some(wrap) => wrap(channel(&toy), &self.config.datacenter),
+            None => channel(&toy),
         };
         let world = Dependencies { material: Arc::clone(&self.material), servers, members: watch };
         let mut config = self.config.clone();
@@ -216,7 +216,7 @@ impl Plan {
             any.set_port(free_port(any.ip()));
         }
         // Its own server, as tests count the calls that the datacenter's servers get.
-        let services = Some(door(&own()));
+        let services = Some(channel(&own()));
         let extras = Extras { shared_state: self.shared_state.clone(), services, ..Extras::default() };
         let gateway = runtime
             .spawn(async move {
@@ -253,8 +253,8 @@ impl Site {
         self.gateway().local_addr()
     }
 
-    pub fn door(&self) -> Door {
-        self.gateway().door()
+    pub fn channel(&self) -> Channel {
+        self.gateway().channel()
     }
 
     /// Ends the gateway as `kill -9` does: it sends nothing more.
@@ -367,9 +367,9 @@ impl Drop for Guard {
     }
 }
 
-pub fn door(toy: &Arc<Toy>) -> Door {
+pub fn channel(toy: &Arc<Toy>) -> Channel {
     let toy = Arc::clone(toy);
-    Door::from_fn(move |request: Request| {
+    Channel::from_fn(move |request: Request| {
         let toy = Arc::clone(&toy);
         async move { Ok(toy_answer(toy, request).await) }
     })
@@ -441,8 +441,8 @@ pub fn request(path: &str, datacenter: &str, body: impl Into<Bytes>) -> Request 
 /// Answering datacenter and body, or reason and text of the refusal.
 pub type Answer = Result<(String, Bytes), (Reason, String)>;
 
-pub async fn ask(door: &Door, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
-    read(door.call(request(path, datacenter, body)).await.unwrap()).await
+pub async fn ask(channel: &Channel, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
+    read(channel.call(request(path, datacenter, body)).await.unwrap()).await
 }
 
 pub async fn read(response: Response) -> Answer {
@@ -467,13 +467,13 @@ pub async fn read(response: Response) -> Answer {
 pub async fn answered(site: &Site, datacenter: &str) -> Duration {
     let begun = Instant::now();
     loop {
-        match ask(&site.door(), GET, datacenter, "x").await {
+        match ask(&site.channel(), GET, datacenter, "x").await {
             Ok((by, _)) => {
                 assert_eq!(by, datacenter, "who answered");
                 return begun.elapsed();
             }
-            Err(why) => {
-                assert!(begun.elapsed() < SOON, "{datacenter} from {}: {why:?}", site.plan.config.datacenter)
+            Err(reason) => {
+                assert!(begun.elapsed() < SOON, "{datacenter} from {}: {reason:?}", site.plan.config.datacenter)
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -468,8 +468,8 @@ impl World {
         let rtt = self.delays[other][at] * 2;
         if self.gateways[at].membership.removed().contains(&datacenter) {
             if let Some((key, attempt)) = dialled {
-                let why = "its datacenter was removed".to_owned();
-                self.gateways[at].links.handle(now, Event::DialFailed { key, attempt, why });
+                let reason = "its datacenter was removed".to_owned();
+                self.gateways[at].links.handle(now, Event::DialFailed { key, attempt, reason });
             }
             return self.send(wire, 1 - end, Payload::Gone(Some(CloseCode::Removed)), 0);
         }
@@ -579,7 +579,7 @@ impl World {
                     Some(CloseCode::Removed) => End::Refused,
                     _ => End::Gone,
                 };
-                self.gateways[i].links.handle(now, Event::Closed { conn, end, why: "gone".into() });
+                self.gateways[i].links.handle(now, Event::Closed { conn, end, reason: "gone".into() });
             }
         }
         self.settle(i);
@@ -689,8 +689,8 @@ impl World {
                 match wire {
                     Some(wire) => self.connected(wire, 0, Some((key, attempt))),
                     None => {
-                        let why = "no answer".to_owned();
-                        self.gateways[at].links.handle(self.now, Event::DialFailed { key, attempt, why });
+                        let reason = "no answer".to_owned();
+                        self.gateways[at].links.handle(self.now, Event::DialFailed { key, attempt, reason });
                     }
                 }
                 self.settle(at);
@@ -759,7 +759,7 @@ impl World {
                 .collect();
             for conn in &silent {
                 self.gateways[i].held.remove(conn);
-                let event = Event::Closed { conn: *conn, end: End::Gone, why: "timed out".into() };
+                let event = Event::Closed { conn: *conn, end: End::Gone, reason: "timed out".into() };
                 self.gateways[i].links.handle(self.now, event);
             }
             if !silent.is_empty() {

@@ -82,8 +82,8 @@ fn output(program: &str, args: &[&str], input: &str) -> Result<String, String> {
 
 /// Moves the calling thread into a namespace.
 pub fn enter(space: &str) {
-    let door = File::open(Path::new("/run/netns").join(space)).unwrap();
-    move_into_link_name_space(door.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+    let channel = File::open(Path::new("/run/netns").join(space)).unwrap();
+    move_into_link_name_space(channel.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
 }
 
 /// A network namespace, deleted on drop.
@@ -342,7 +342,7 @@ impl Lab {
 }
 
 /// Port forwarding for a datacenter that accepts connections: 443 to the next firewall, or to the datacenter.
-const DOOR: &str = r#"
+const CHANNEL: &str = r#"
 add chain ip nat pre { type nat hook prerouting priority -100; }
 add rule ip nat pre iifname "wan" udp dport 443 dnat to INNER
 add rule ip nat pre iifname "wan" tcp dport 443 dnat to INNER
@@ -383,7 +383,7 @@ impl Walled {
         for (firewall, next) in firewalls.iter().zip([Self::INSIDE, "10.2.0.2", "100.64.1.2"]) {
             firewall.nft(NAT);
             if open {
-                firewall.nft(&DOOR.replace("INNER", next));
+                firewall.nft(&CHANNEL.replace("INNER", next));
             }
         }
         Self { site, firewalls }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::{CALL, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{self, Reason};
@@ -123,7 +123,7 @@ async fn attempt_all(
             NameStatus::Yes => {}
         }
         table.permit(target).ok_or_else(|| {
-            // The label `why` has been in use since the first release.
+            // The label `reason` has been in use since the first release.
             let labels = [
                 ("datacenter", target.to_owned()),
                 ("limit", "calls_out".to_owned()),
@@ -221,8 +221,8 @@ impl OutboundCall<'_> {
 }
 
 /// Error for a write that may have been executed.
-fn uncertain_outcome(why: &Status) -> Status {
-    Reason::Doubtful.status(format!("{}; the write may or may not have happened", why.message()))
+fn uncertain_outcome(reason: &Status) -> Status {
+    Reason::Doubtful.status(format!("{}; the write may or may not have happened", reason.message()))
 }
 
 /// Returns the first response from any link. An idempotent call is hedged over another link as soon as its link falls silent. While all
@@ -308,15 +308,15 @@ async fn first_response(
                 continue;
             }
         };
-        let (link, why, again) = match failure {
-            Failure::Unsent(link, why, body) => {
+        let (link, reason, again) = match failure {
+            Failure::Unsent(link, reason, body) => {
                 rest = body;
-                (link, why, true)
+                (link, reason, true)
             }
-            Failure::Broken(link, why) => (link, why, repeatable),
+            Failure::Broken(link, reason) => (link, reason, repeatable),
             Failure::Status(status) => return Err(status),
         };
-        tracing::debug!(datacenter = target, link, again, why, "a link gave no answer to a call");
+        tracing::debug!(datacenter = target, link, again, why = reason, "a link gave no answer to a call");
         metrics::counter!("causeway_gateway_call_failures_total", "datacenter" => target.to_owned()).increment(1);
         if !again {
             return Err(unreachable());
@@ -418,7 +418,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
     };
     let (out, incoming) = match opened {
         Err(_) => return Err(Failure::Unsent(link.id, "cannot open a stream".to_owned(), rest)),
-        Ok(Err(why)) => return Err(Failure::Unsent(link.id, why, rest)),
+        Ok(Err(reason)) => return Err(Failure::Unsent(link.id, reason, rest)),
         Ok(Ok((out, incoming))) => {
             let traffic = &link.traffic;
             (Outgoing::new(out, call.class.priority, Arc::clone(traffic)), Incoming::new(incoming, Arc::clone(traffic)))
@@ -442,9 +442,9 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
         ready: VecDeque::new(),
         _busy: InFlightCall::new(link),
     };
-    let broken = |why| match why {
-        ResponseError::Link(why) => Failure::Broken(id, why),
-        ResponseError::Frame(why) => Failure::Status(Reason::Internal.status(why)),
+    let broken = |reason| match reason {
+        ResponseError::Link(reason) => Failure::Broken(id, reason),
+        ResponseError::Frame(reason) => Failure::Status(Reason::Internal.status(reason)),
     };
     let head = answer.next_item().await.map_err(broken)?;
     call.begun.store(true, Ordering::Relaxed);
@@ -564,8 +564,8 @@ impl ForwardedResponse {
             Some(Ok(None)) if self.stage == Stage::Over => return None,
             Some(Ok(None)) => error_trailers(&Reason::Unreachable.status("the response is incomplete")),
             Some(Ok(Some(Item::Head { .. }))) => error_trailers(&Reason::Internal.status("the response has two heads")),
-            Some(Err(ResponseError::Link(why))) => error_trailers(&Reason::Unreachable.status(why)),
-            Some(Err(ResponseError::Frame(why))) => error_trailers(&Reason::Internal.status(why)),
+            Some(Err(ResponseError::Link(reason))) => error_trailers(&Reason::Unreachable.status(reason)),
+            Some(Err(ResponseError::Frame(reason))) => error_trailers(&Reason::Internal.status(reason)),
         };
         self.stage = Stage::Over;
         Some((Ok(frame), self))

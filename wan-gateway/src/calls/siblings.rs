@@ -9,7 +9,7 @@ pub(crate) mod client;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use tonic::body::Body;
 
@@ -30,14 +30,14 @@ pub(crate) struct Sibling {
     /// Its node name.
     pub(crate) name: String,
     mark: HeaderValue,
-    calls: Door,
-    lanes: [Door; LANES],
+    calls: Channel,
+    lanes: [Channel; LANES],
     next_lane: AtomicUsize,
 }
 
 impl Sibling {
-    /// `connect` returns a door with a connection of its own.
-    pub(crate) fn new(name: &str, datacenter: &str, connect: impl Fn() -> Door) -> Arc<Self> {
+    /// `connect` returns a channel with a connection of its own.
+    pub(crate) fn new(name: &str, datacenter: &str, connect: impl Fn() -> Channel) -> Arc<Self> {
         Arc::new(Self {
             name: name.to_owned(),
             // A gateway does not start with a datacenter name that is not valid in a header.

@@ -27,7 +27,7 @@ impl From<ReadError> for StreamError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Reset => Self::Reset,
-            ReadError::Lost(why) => Self::Link(why),
+            ReadError::Lost(reason) => Self::Link(reason),
         }
     }
 }

@@ -366,10 +366,10 @@ fn removed(datacenter: &str, wanted: bool) -> Finding {
 }
 
 /// Reports a datacenter that dials us with a certificate that we reject.
-fn refused_caller(datacenter: &str, why: &DialError) -> Finding {
+fn refused_caller(datacenter: &str, reason: &DialError) -> Finding {
     let address = Address { datacenter: Some(datacenter.to_owned()), ..Address::default() };
-    let found = format!("its gateway dials this one, and {}", why.text);
-    Finding::new(CheckResult::Fail, "certificate", datacenter, found, &address.advice("TCP", why.fault))
+    let found = format!("its gateway dials this one, and {}", reason.text);
+    Finding::new(CheckResult::Fail, "certificate", datacenter, found, &address.advice("TCP", reason.fault))
 }
 
 /// Reports a datacenter whose gateways have different servers: two clusters use its name.

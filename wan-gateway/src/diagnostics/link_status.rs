@@ -124,7 +124,7 @@ pub struct Fallback {
     /// Current transport.
     pub to: TransportKind,
     /// Cause.
-    pub why: String,
+    pub reason: String,
     /// Time of the change.
     pub at: Instant,
 }
@@ -168,8 +168,8 @@ impl TransportHistory {
     }
 
     /// Notes that a link ended.
-    pub fn ended(&mut self, datacenter: &str, gateway: &str, kind: TransportKind, why: String) {
-        self.of(datacenter, gateway).left.entry(kind).or_insert(why);
+    pub fn ended(&mut self, datacenter: &str, gateway: &str, kind: TransportKind, reason: String) {
+        self.of(datacenter, gateway).left.entry(kind).or_insert(reason);
     }
 
     /// Records the established links of a gateway, each with its origin; returns a change of transport.
@@ -199,10 +199,10 @@ impl TransportHistory {
             history.kind = Some(*best);
             return (best.class() < before.class()).then_some(Change::Return { from: before, to: *best });
         }
-        let why = history.left.get(&before).map_or(*origin, String::as_str);
+        let reason = history.left.get(&before).map_or(*origin, String::as_str);
         let worse = match history.worse.take() {
             Some(worse) if worse.to == *best => worse,
-            _ => Fallback { from: before, to: *best, why: why.to_owned(), at: now },
+            _ => Fallback { from: before, to: *best, reason: reason.to_owned(), at: now },
         };
         if now.saturating_duration_since(worse.at) < MIN_FALLBACK {
             history.worse = Some(worse);
@@ -237,7 +237,7 @@ impl TransportHistory {
             Some(worse) => Some(worse),
             None => history.last.as_ref().filter(|_| history.kind == Some(kind)),
         };
-        fallen.filter(|f| f.to == kind).map_or(origin, |f| f.why.as_str())
+        fallen.filter(|f| f.to == kind).map_or(origin, |f| f.reason.as_str())
     }
 
     /// Status of a link.
@@ -276,7 +276,7 @@ impl TransportHistory {
             clock_skew_ms: metrics.skew_ms,
             calls: metrics.calls,
             fallbacks: history.map_or(0, |t| t.fallbacks),
-            fallback_reason: last.map(|f| f.why.clone()).unwrap_or_default(),
+            fallback_reason: last.map(|f| f.reason.clone()).unwrap_or_default(),
             fallback_ms: last.map(|f| ms(now.saturating_duration_since(f.at))),
             last_error: link.last_error.to_owned(),
         }
@@ -331,7 +331,7 @@ mod tests {
         let wanted = Fallback {
             from: TransportKind::Quic,
             to: TransportKind::Tcp,
-            why: reason(&t, TCP).to_owned(),
+            reason: reason(&t, TCP).to_owned(),
             at: at(2.0),
         };
         assert_eq!(told, Some(Change::Fallback(wanted)));
@@ -358,7 +358,7 @@ mod tests {
         t.record(at(10_000), "b", "g", &[]);
         t.record(at(20_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
         let told = t.record(at(21_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
-        assert!(matches!(told, Some(Change::Fallback(f)) if f.why == "quic: no answer within 0.3 s"));
+        assert!(matches!(told, Some(Change::Fallback(f)) if f.reason == "quic: no answer within 0.3 s"));
         // Then a relayed link.
         t.record(at(30_000), "b", "g", &[RELAY]);
         assert!(matches!(t.record(at(31_000), "b", "g", &[RELAY]), Some(Change::Fallback(_))));

@@ -52,7 +52,7 @@ impl Entry<'_> {
     /// Why the datacenter cannot be reached through this sibling.
     fn error(&self) -> String {
         match self.failure {
-            Some(why) => format!("the gateway {} of this datacenter does not answer: {why}", self.gateway),
+            Some(reason) => format!("the gateway {} of this datacenter does not answer: {reason}", self.gateway),
             None => self.status.last_error.clone(),
         }
     }
@@ -100,9 +100,9 @@ impl SiblingReports {
     }
 
     /// Notes that a sibling does not answer. The first reason is kept.
-    pub fn failed(&mut self, gateway: &str, why: &str) {
+    pub fn failed(&mut self, gateway: &str, reason: &str) {
         if let Some(report) = self.0.get_mut(gateway) {
-            report.failure.get_or_insert_with(|| why.to_owned());
+            report.failure.get_or_insert_with(|| reason.to_owned());
         }
     }
 

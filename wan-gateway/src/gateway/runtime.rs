@@ -17,7 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use causeway_certs::authority::{Authority, CurrentAuthority};
 use causeway_certs::material::Material;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::federation::v1::directory_server::DirectoryServer;
 use causeway_proto::federation::v1::{GatewayRecord, SiteState, SiteStatus};
 use causeway_proto::member::Members;
@@ -134,7 +134,7 @@ impl Gateway {
         })
     }
 
-    /// Starts to use the links and the records of the other gateways among these members, each of which serves [`Gateway::door`] at its
+    /// Starts to use the links and the records of the other gateways among these members, each of which serves [`Gateway::channel`] at its
     /// `gateway.lan_port`.
     pub fn use_siblings(&self, members: watch::Receiver<Members>) {
         let watcher = SiblingWatcher {
@@ -146,12 +146,12 @@ impl Gateway {
         self.tasks.spawn(watcher.run(members));
     }
 
-    /// The door for this datacenter's servers and other gateways: takes calls with the header `causeway-dc` for other datacenters, and those
+    /// The channel for this datacenter's servers and other gateways: takes calls with the header `causeway-dc` for other datacenters, and those
     /// of `Directory`.
-    pub fn door(&self) -> Door {
+    pub fn channel(&self) -> Channel {
         let removed = self.removals.removed();
         let remote =
-            remote_door(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
+            remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
         let (views, flows) = (self.views.clone(), self.flows.clone());
         let config = Arc::clone(&self.config);
         let directory = DirectoryServer::new(DirectoryService {
@@ -169,7 +169,7 @@ impl Gateway {
             commands: self.commands.clone(),
             context: self.dialler.context.clone(),
         });
-        Door::from_fn(move |request: Request| {
+        Channel::from_fn(move |request: Request| {
             let sibling_service = Arc::clone(&sibling_service);
             let (remote, views, flows, config) = (remote.clone(), views.clone(), flows.clone(), Arc::clone(&config));
             let mut directory = directory.clone();
@@ -392,15 +392,15 @@ fn is_for_directory(request: &Request, own: &str) -> bool {
     }
 }
 
-/// The door for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived, unless a
+/// The channel for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived, unless a
 /// sibling takes the call and derives its token.
-fn remote_door(
+fn remote_channel(
     routes: Arc<ArcSwap<Routes>>,
     config: Arc<Config>,
     secrets: Arc<ArcSwap<BTreeSet<String>>>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
-) -> Door {
-    Door::from_fn(move |request: Request| {
+) -> Channel {
+    Channel::from_fn(move |request: Request| {
         let removed = removed.load();
         let is_removed = !removed.is_empty()
             && Meta::read(request.headers()).datacenter.is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));

@@ -309,7 +309,7 @@ impl Dialing {
         self.state = DialState::Pause(now + jitter(rng, pause));
     }
 
-    pub(super) fn failed(&mut self, now: Instant, attempt: u64, why: String, rng: &mut StdRng) {
+    pub(super) fn failed(&mut self, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
         let DialState::Attempt { number, .. } = self.state else { return };
         if number != attempt {
             return;
@@ -321,12 +321,12 @@ impl Dialing {
             _ if silent < OLD => PAUSE_MAX,
             _ => PAUSE_OLD,
         };
-        self.set_error(why);
+        self.set_error(reason);
         self.retry_later(now, max, rng);
     }
 
-    fn set_error(&mut self, why: String) {
-        (self.error, self.explained) = (why, false);
+    fn set_error(&mut self, reason: String) {
+        (self.error, self.explained) = (reason, false);
     }
 
     /// Retries after a growing pause.
@@ -361,7 +361,7 @@ impl Dialing {
         self.pause(now, PAUSE_OWN_SITE, rng);
     }
 
-    pub(super) fn ended(&mut self, now: Instant, end: End, why: String, rng: &mut StdRng) {
+    pub(super) fn ended(&mut self, now: Instant, end: End, reason: String, rng: &mut StdRng) {
         if matches!(self.state, DialState::Attempt { .. }) {
             return;
         }
@@ -370,7 +370,7 @@ impl Dialing {
         let is_refused = matches!(end, End::Gone | End::Distrusted | End::Untimely) && self.greeting;
         let explains = is_refused && self.won.is_some_and(TransportKind::is_quic);
         if explains || !(is_refused && self.explained) {
-            (self.error, self.explained) = (why, explains);
+            (self.error, self.explained) = (reason, explains);
         }
         match end {
             // The peer refused us after the handshake: in TLS 1.3 the client finishes before the server has checked its certificate. Over

@@ -165,7 +165,7 @@ impl World {
             }
             Packet::Refused { key, attempt, life } => {
                 if self.sites[at].life == life {
-                    self.sites[at].tell(now, Event::DialFailed { key, attempt, why: "no answer".into() });
+                    self.sites[at].tell(now, Event::DialFailed { key, attempt, reason: "no answer".into() });
                 }
             }
             Packet::Frame { wire, to_end } => {
@@ -197,7 +197,7 @@ impl World {
                 if let Some((site, conn)) = self.end(wire, to_end) {
                     self.sites[site].wires.remove(&conn);
                     let end = if code == super::CloseCode::Superseded as u32 { End::Superseded } else { End::Gone };
-                    self.sites[site].tell(now, Event::Closed { conn, end, why: "gone".into() });
+                    self.sites[site].tell(now, Event::Closed { conn, end, reason: "gone".into() });
                 }
             }
         }

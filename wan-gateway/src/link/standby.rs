@@ -96,12 +96,12 @@ impl Standby {
     }
 
     /// Handles the failure of a dial, if it was this one's.
-    pub(super) fn ended(&mut self, now: Instant, attempt: u64, why: &str, rng: &mut StdRng) {
+    pub(super) fn ended(&mut self, now: Instant, attempt: u64, reason: &str, rng: &mut StdRng) {
         if self.attempt != Some(attempt) {
             return;
         }
         self.attempt = None;
-        why.clone_into(&mut self.error);
+        reason.clone_into(&mut self.error);
         self.failures = self.failures.saturating_add(1);
         let longest = if now.saturating_duration_since(self.since) < OLD { PAUSE_MAX } else { PAUSE_OLD };
         self.next = now + backoff::doubled(PAUSE_MIN, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));

@@ -240,7 +240,7 @@ fn a_connection_that_is_given_up_is_used_until_its_successor_is_known() {
             links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 7 });
             assert_eq!(links.state(2), State::Up);
         } else {
-            links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: "lost".into() });
+            links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "lost".into() });
         }
         assert_eq!(links.state(1), State::Draining);
     }
@@ -304,7 +304,7 @@ fn a_gateway_whose_tcp_connection_broke_is_known_dead_soon() {
     up(&mut links, t0, 1, "g", None);
     links.handle(t0, Event::Connected { conn: 2, dialled: None, datacenter: "b".into(), kind: TransportKind::Tcp });
     links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
-    let gone = |conn| Event::Closed { conn, end: End::Gone, why: String::new() };
+    let gone = |conn| Event::Closed { conn, end: End::Gone, reason: String::new() };
     links.handle(t0 + ms(10), gone(2));
     // An answer sent before the break proves nothing, a later one does.
     links.handle(t0 + ms(50), Event::Heard { conn: 1, rtt: ms(10) });
@@ -338,14 +338,14 @@ fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
     links.handle(t0, Event::Targets(vec![learnt("b", "g")]));
     up(&mut links, t0, 1, "g", Some((key.clone(), 0)));
     tcp_up(&mut links, t0, 2, "g");
-    links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: "reset".into() });
+    links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
     let mut dial = None;
     run(&mut links, t0, t0 + ms(1800), |_, _, effect| match effect {
         Effect::Dial { key: dialled, attempt, .. } if dialled == key => dial = Some(attempt),
         _ => {}
     });
     assert_eq!(links.state(1), State::Suspected, "calls wait");
-    links.handle(t0 + ms(1800), Event::DialFailed { key, attempt: dial.unwrap(), why: "refused".into() });
+    links.handle(t0 + ms(1800), Event::DialFailed { key, attempt: dial.unwrap(), reason: "refused".into() });
     run(&mut links, t0 + ms(1800), t0 + ms(1800) + SUSPECT_EVERY, |_, _, _| {});
     assert_eq!(links.state(1), State::Lost);
 }
@@ -367,11 +367,11 @@ fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
         links.handle(t0, Event::Connected { conn: 2, dialled: dialled(), datacenter, kind });
         links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
         links.handle(t0, Event::Heard { conn: 1, rtt: ms(1) });
-        links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: "reset".into() });
+        links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
         assert_eq!(links.redialled(t0).get("b"), keeps_patience.then_some(&(t0 + REDIAL)));
         run(&mut links, t0, t0 + ms(3000), |links, now, effect| {
             if let Effect::Dial { key, attempt, .. } = effect {
-                links.handle(now, Event::DialFailed { key, attempt, why: "refused".into() });
+                links.handle(now, Event::DialFailed { key, attempt, reason: "refused".into() });
             }
         });
         assert!(links.redialled(t0 + REDIAL).is_empty());
@@ -386,7 +386,7 @@ fn an_acknowledgement_that_is_noticed_late_is_no_proof_of_life() {
         let (mut links, t0) = start();
         up(&mut links, t0, 1, "g", None);
         tcp_up(&mut links, t0, 2, "g");
-        links.handle(t0, Event::Closed { conn: 2, end: End::Gone, why: String::new() });
+        links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: String::new() });
         run(&mut links, t0, t0 + ms(290), |_, _, _| {});
         links.handle(t0 + ms(290), Event::Acknowledged { conn: 1, rtt: ms(80), since: t0 + came });
         run(&mut links, t0 + ms(290), t0 + ms(1400), |_, _, _| {});
@@ -472,7 +472,7 @@ fn in_an_outage_no_second_of_an_attempt_passes_without_a_first_packet() {
             let sent =
                 quic.flat_map(|w| [0, 300, 900, 2100].map(|later| w.after + ms(later))).filter(|at| *at < deadline);
             seen.extend(sent.map(|at| now + at).filter(|_| attempts > 1));
-            links.handle(now + deadline, Event::DialFailed { key, attempt, why: "no answer".into() });
+            links.handle(now + deadline, Event::DialFailed { key, attempt, reason: "no answer".into() });
         }
     });
     seen.sort();
@@ -555,7 +555,7 @@ fn a_link_that_the_kernel_gives_up_says_nothing_of_the_gateway() {
         links.handle(t0, Event::Heard { conn: 1, rtt: ms(10) });
         run(&mut links, t0, t0 + ms(1500), |_, _, _| {});
         assert_eq!(links.state(1), State::Suspected);
-        links.handle(t0 + ms(1500), Event::Closed { conn: 2, end, why: "Connection timed out".into() });
+        links.handle(t0 + ms(1500), Event::Closed { conn: 2, end, reason: "Connection timed out".into() });
         run(&mut links, t0 + ms(1500), t0 + ms(3400), |_, _, _| {});
         assert_eq!(links.state(1) == State::Lost, lost, "{end:?}");
     }
@@ -575,7 +575,7 @@ fn a_silent_link_is_asked_once_more_when_tcp_breaks() {
             }
         });
         assert_eq!(links.state(1), State::Suspected);
-        links.handle(t0 + ms(2000), Event::Closed { conn: 2, end: End::Gone, why: "reset".into() });
+        links.handle(t0 + ms(2000), Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
         // QUIC's next retransmission may come only after as long as the silence lasted.
         run(&mut links, t0 + ms(2000), t0 + ms(2900), |_, _, _| {});
         assert_eq!(links.state(1), State::Suspected, "no time to answer");
@@ -635,7 +635,7 @@ fn dials(targets: Vec<Target>, time: Duration) -> (usize, usize, Vec<Duration>) 
         now = next.expect("it is dialled again and again").max(now);
         while let Some(end) = ends.first_entry().filter(|end| *end.key() <= now) {
             for (key, attempt) in end.remove() {
-                links.handle(now, Event::DialFailed { key, attempt, why: "no answer".into() });
+                links.handle(now, Event::DialFailed { key, attempt, reason: "no answer".into() });
             }
         }
         links.handle(now, Event::Tick);
@@ -689,7 +689,7 @@ fn addresses_of_gateways_that_never_answered_are_dialled_in_turns() {
         if let Effect::Dial { key, attempt, addresses, .. } = effect {
             assert_eq!(addresses.len(), dial::NEW_ADDRESSES);
             dialled.extend(addresses);
-            links.handle(now, Event::DialFailed { key, attempt, why: "no answer".into() });
+            links.handle(now, Event::DialFailed { key, attempt, reason: "no answer".into() });
         }
     });
     assert_eq!(dialled.len(), 15);
@@ -706,7 +706,7 @@ fn made_up_gateways_keep_no_known_one_waiting() {
     let made_up = (0..300).map(|n| learnt(&format!("a{n}"), "g"));
     links.handle(t0 + ms(10), Event::Targets(made_up.chain([known]).collect()));
     links.handle(t0 + ms(200), Event::Tick);
-    links.handle(t0 + ms(200), Event::Closed { conn: 1, end: End::Gone, why: "reset".into() });
+    links.handle(t0 + ms(200), Event::Closed { conn: 1, end: End::Gone, reason: "reset".into() });
     let mut dialled = None;
     run(&mut links, t0 + ms(200), t0 + ms(1000), |_, now, effect| {
         if matches!(&effect, Effect::Dial { key, .. } if key == "b/g") {
@@ -729,7 +729,7 @@ fn who_refuses_us_after_the_handshake_is_dialled_ever_less_often() {
             let dialled = Some((key, attempt));
             links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end: End::Gone, why: "certificate expired".into() });
+            links.handle(now, Event::Closed { conn, end: End::Gone, reason: "certificate expired".into() });
         }
     });
     let late = dials.iter().filter(|at| **at > ms(120_000)).count();
@@ -754,7 +754,7 @@ fn who_rejects_our_certificate_is_dialled_once_a_minute_and_soon_when_it_is_rene
             };
             links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind });
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end, why: "it is too old".into() });
+            links.handle(now, Event::Closed { conn, end, reason: "it is too old".into() });
         }
     };
     run(&mut links, t0, t0 + ms(1_200_000), &mut reject);
@@ -777,7 +777,7 @@ fn the_reason_of_a_refusal_outlives_refusals_without_one() {
     run(&mut links, t0, t0 + ms(60_000), |links, now, e| {
         if let Effect::Dial { key, attempt, .. } = e {
             dials += 1;
-            let (kind, why) = if dials == 2 {
+            let (kind, reason) = if dials == 2 {
                 (TransportKind::Quic, "the certificate is too old")
             } else {
                 (TransportKind::Tcp, "alert: certificate unknown")
@@ -785,8 +785,8 @@ fn the_reason_of_a_refusal_outlives_refusals_without_one() {
             let (conn, dialled) = (dials, Some((key, attempt)));
             links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind });
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end: End::Gone, why: why.into() });
-            assert_eq!(links.last_error("b"), if dials < 2 { why } else { "the certificate is too old" });
+            links.handle(now, Event::Closed { conn, end: End::Gone, reason: reason.into() });
+            assert_eq!(links.last_error("b"), if dials < 2 { reason } else { "the certificate is too old" });
         }
     });
     assert!(dials > 3, "{dials} dials");
@@ -867,7 +867,7 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
             if let Effect::Dial { key, attempt, .. } = effect {
                 longest = longest.max(now - before);
                 before = now;
-                links.handle(now, Event::DialFailed { key, attempt, why: "silent".into() });
+                links.handle(now, Event::DialFailed { key, attempt, reason: "silent".into() });
             }
         });
         longest

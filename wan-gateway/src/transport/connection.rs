@@ -57,7 +57,7 @@ impl From<ConnectionError> for DisconnectReason {
             Fault::Untimely => End::Untimely,
             _ => End::Gone,
         };
-        Self { end, why: text }
+        Self { end, reason: text }
     }
 }
 

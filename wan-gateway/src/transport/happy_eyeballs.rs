@@ -111,13 +111,13 @@ pub(crate) fn origin(
             let first =
                 |(i, way): &(usize, &DelayedTransport)| ways.iter().position(|w| w.kind == way.kind) == Some(*i);
             let better = ways.iter().enumerate().filter(first).map(|(_, way)| way).filter(|w| w.kind < won);
-            let why = better.map(|way| match errors.get(&way.kind) {
+            let reason = better.map(|way| match errors.get(&way.kind) {
                 Some(error) => format!("{}: {error}", way.kind.as_str()),
                 None => {
                     format!("{}: no answer within {}", way.kind.as_str(), format_time(took.saturating_sub(way.after)))
                 }
             });
-            format!("{}; {name} answered", why.collect::<Vec<_>>().join("; "))
+            format!("{}; {name} answered", reason.collect::<Vec<_>>().join("; "))
         }
     };
     if before.is_empty() { text } else { format!("{text}; the dial before: {before}") }

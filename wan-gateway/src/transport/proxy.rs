@@ -204,8 +204,8 @@ mod tests {
             (&open, "SSH-2.0-x\r\n\r\n", "no HTTP proxy"),
             (&open, "", "no HTTP proxy"),
         ] {
-            let why = proxy.judge(answer).unwrap_err().text;
-            assert!(why.contains(says) && !why.contains("secret"), "{why}");
+            let reason = proxy.judge(answer).unwrap_err().text;
+            assert!(reason.contains(says) && !reason.contains("secret"), "{reason}");
         }
         let ntlm = "HTTP/1.1 407 No\r\nProxy-Authenticate: NTLM\r\nProxy-Authenticate: Negotiate\r\n\r\n";
         let error = with.judge(ntlm).unwrap_err();

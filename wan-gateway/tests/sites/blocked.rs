@@ -15,14 +15,14 @@ async fn on(site: &Site, datacenter: &str, wanted: &str) {
 
 async fn both_ways(one: &Site, two: &Site) {
     for (from, to) in [(one, "dc2"), (two, "dc1")] {
-        let answer = ask(&from.door(), GET, to, "x").await;
+        let answer = ask(&from.channel(), GET, to, "x").await;
         assert!(matches!(&answer, Ok((by, _)) if by == to), "{answer:?}");
     }
 }
 
 /// Opens a flow to a datacenter, whose service sends back what it gets.
 async fn flow(from: &Site, to: &str) -> Result<(), String> {
-    let flow = from.door().call(request(causeway_proto::tunnel::OPEN, to, "select 1")).await.unwrap();
+    let flow = from.channel().call(request(causeway_proto::tunnel::OPEN, to, "select 1")).await.unwrap();
     let refusal = format!("{:?}", flow.headers().get("grpc-message"));
     let answer = flow.into_body().collect().await.map_err(|broken| broken.to_string())?;
     if answer.to_bytes() == "select 1" { Ok(()) } else { Err(refusal) }
@@ -43,23 +43,23 @@ async fn where_udp_is_blocked_from_the_start_tcp_carries_all() {
     both_ways(&one, &two).await;
     // Six megabytes each way, more than the pipes and windows hold at once.
     let big = vec![7_u8; 6 << 20];
-    let (_, answer) = ask(&one.door(), GET, "dc2", big.clone()).await.unwrap();
+    let (_, answer) = ask(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
-    let (_, answer) = ask(&two.door(), GET, "dc1", big.clone()).await.unwrap();
+    let (_, answer) = ask(&two.channel(), GET, "dc1", big.clone()).await.unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_given_up_over_tcp_is_given_up_at_the_far_end_too() {
     let (_federation, _wan, one, two) = through(|wan| wan.block_udp(true)).await;
-    let mut view = one.door().call(request(SUBSCRIBE, "dc2", "")).await.unwrap().into_body();
+    let mut view = one.channel().call(request(SUBSCRIBE, "dc2", "")).await.unwrap().into_body();
     for _ in 0..5 {
         assert!(view.frame().await.unwrap().unwrap().is_data());
     }
     drop(view);
     until("the view's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
-    let door = one.door();
-    let never = tokio::spawn(async move { ask(&door, NEVER, "dc2", "").await.is_ok() });
+    let channel = one.channel();
+    let never = tokio::spawn(async move { ask(&channel, NEVER, "dc2", "").await.is_ok() });
     until("the call at the server", || two.toy.begun.load(Ordering::SeqCst) == 2).await;
     never.abort();
     until("the call's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 2).await;
@@ -76,8 +76,8 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
         if n == 50 {
             wan.block_udp(true);
         }
-        let (door, back) = if n % 2 == 0 { (one.door(), "dc2") } else { (two.door(), "dc1") };
-        match tokio::time::timeout(SOON, ask(&door, GET, back, "x")).await {
+        let (channel, back) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
+        match tokio::time::timeout(SOON, ask(&channel, GET, back, "x")).await {
             Ok(Ok(_)) => {}
             other => failed.push((n, format!("{other:?}"))),
         }

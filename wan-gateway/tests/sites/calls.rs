@@ -9,7 +9,7 @@ use causeway_gateway_testkit::load::{one_link, standby};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::access::DerivedToken;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::rejection::Reason;
 use futures::StreamExt;
 use http::HeaderValue;
@@ -20,7 +20,7 @@ use tonic::body::Body;
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_both_ways_over_one_connection() {
     let (_federation, one, two) = linked_pair().await;
-    let (from_one, from_two) = (one.door(), two.door());
+    let (from_one, from_two) = (one.channel(), two.channel());
     assert_eq!(ask(&from_one, GET, "dc2", "hello").await.unwrap(), ("dc2".into(), "hello".into()));
     assert_eq!(ask(&from_two, GET, "dc1", "back").await.unwrap(), ("dc1".into(), "back".into()));
     assert!(gateway_of(&two.toy, "dc1") && gateway_of(&one.toy, "dc2"));
@@ -35,7 +35,7 @@ async fn headers_cross_and_hops_count() {
     call.headers_mut().insert("traceparent", HeaderValue::from_static(trace));
     call.headers_mut().insert("causeway-token", HeaderValue::from_static("secret"));
     call.headers_mut().insert("causeway-hops", HeaderValue::from_static("1"));
-    read(one.door().call(call).await.unwrap()).await.unwrap();
+    read(one.channel().call(call).await.unwrap()).await.unwrap();
     let headers = two.toy.last_headers.lock().unwrap().clone();
     assert_eq!(headers["traceparent"], trace);
     assert_eq!(headers["causeway-token"], DerivedToken::new("secret", "dc2").text());
@@ -47,10 +47,10 @@ async fn large_bodies_both_ways() {
     let (_federation, one, _two) = linked_pair().await;
     for size in [0, 1, 1 << 20, 9 << 20] {
         let body = Bytes::from((0..size).map(|i| (i % 251) as u8).collect::<Vec<_>>());
-        let (_, back) = ask(&one.door(), GET, "dc2", body.clone()).await.unwrap();
+        let (_, back) = ask(&one.channel(), GET, "dc2", body.clone()).await.unwrap();
         assert!(back == body, "{size} bytes came back as {}", back.len());
     }
-    let refused = ask(&one.door(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
+    let refused = ask(&one.channel(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
     assert!(refused.is_err(), "over the limit");
 }
 
@@ -59,8 +59,8 @@ const PIECES: usize = 120;
 static PIECE: [u8; 32 << 10] = [7; 32 << 10];
 
 /// Servers that send their answers to reads slowly, as a thin line does.
-fn slowly(servers: Door, _: &str) -> Door {
-    Door::from_fn(move |request: Request| {
+fn slowly(servers: Channel, _: &str) -> Channel {
+    Channel::from_fn(move |request: Request| {
         let servers = servers.clone();
         async move {
             let is_read = request.uri().path() == GET;
@@ -83,7 +83,7 @@ async fn a_long_response_outlives_the_replacement_of_its_link() {
     let two = Plan { wrap: Some(slowly), ..federation.site("dc2") }.start().await;
     let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
     until("a link over QUIC", || one.is_up("gw-dc2", "quic")).await;
-    let response = one.door().call(request(GET, "dc2", "")).await.unwrap();
+    let response = one.channel().call(request(GET, "dc2", "")).await.unwrap();
     // Links are replaced to be traced.
     one.gateway().set_qlog(Some(federation.dir.0.join("traces")));
     let (_, body) = read(response).await.unwrap();
@@ -95,8 +95,8 @@ async fn two_hundred_calls_at_once() {
     let (_federation, one, two) = linked_pair().await;
     let mut calls = tokio::task::JoinSet::new();
     for n in 0..200_u32 {
-        let (door, dc) = if n % 2 == 0 { (one.door(), "dc2") } else { (two.door(), "dc1") };
-        calls.spawn(async move { (n, ask(&door, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await) });
+        let (channel, dc) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
+        calls.spawn(async move { (n, ask(&channel, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await) });
     }
     while let Some(done) = calls.join_next().await {
         let (n, answer) = done.unwrap();
@@ -107,7 +107,7 @@ async fn two_hundred_calls_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_view_streams_and_its_end_is_seen_at_the_far_end() {
     let (_federation, _wan, one, two) = one_link().await;
-    let response = one.door().call(request(SUBSCRIBE, "dc2", "")).await.unwrap();
+    let response = one.channel().call(request(SUBSCRIBE, "dc2", "")).await.unwrap();
     let mut body = response.into_body();
     let mut got = Vec::new();
     while got.len() < 40 {
@@ -122,8 +122,8 @@ async fn a_view_streams_and_its_end_is_seen_at_the_far_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_is_dropped_before_its_answer_is_dropped_at_the_far_end() {
     let (_federation, _wan, one, two) = one_link().await;
-    let door = one.door();
-    let call = tokio::spawn(async move { door.call(request(NEVER, "dc2", "")).await });
+    let channel = one.channel();
+    let call = tokio::spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     until("the call arrives", || two.toy.begun.load(Ordering::SeqCst) == 1).await;
     call.abort();
     until("the call is dropped at the far end", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
@@ -139,7 +139,7 @@ async fn a_deadline_ends_a_call_at_both_ends() {
         assert!(Instant::now() < end, "no call gets there");
         let mut call = request(NEVER, "dc2", "");
         call.headers_mut().insert("grpc-timeout", HeaderValue::from_static("100m"));
-        let refusal = read(one.door().call(call).await.unwrap()).await.unwrap_err();
+        let refusal = read(one.channel().call(call).await.unwrap()).await.unwrap_err();
         assert!(matches!(refusal.0, Reason::Deadline), "{refusal:?}");
     }
     until("dropped at the far end", || begun() == dropped()).await;
@@ -148,10 +148,10 @@ async fn a_deadline_ends_a_call_at_both_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_does_not_cross_and_where_there_is_no_way() {
     let (_federation, one, two) = linked_pair().await;
-    let door = one.door();
+    let channel = one.channel();
     let refusal = |path: &'static str, dc: &'static str| {
-        let door = door.clone();
-        async move { ask(&door, path, dc, "").await.unwrap_err() }
+        let channel = channel.clone();
+        async move { ask(&channel, path, dc, "").await.unwrap_err() }
     };
     assert_eq!(refusal(GET, "dc9").await, (Reason::NoPath, "No path to datacenter".into()));
     assert_eq!(refusal("/causeway.raft.v1.Raft/Vote", "dc2").await.0, Reason::Refused);
@@ -174,15 +174,15 @@ async fn too_many_calls_to_one_site_are_refused_and_others_are_not_harmed() {
     one.linked("dc3").await;
     let mut held = tokio::task::JoinSet::new();
     for _ in 0..8 {
-        let door = one.door();
-        held.spawn(async move { door.call(request(NEVER, "dc2", "")).await });
+        let channel = one.channel();
+        held.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("eight calls wait", || two.toy.begun.load(Ordering::SeqCst) == 8).await;
-    assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
-    assert!(ask(&one.door(), GET, "dc3", "").await.is_ok());
+    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    assert!(ask(&one.channel(), GET, "dc3", "").await.is_ok());
     held.abort_all();
     until("their end is seen", || two.toy.dropped.load(Ordering::SeqCst) == 8).await;
-    assert!(ask(&one.door(), GET, "dc2", "").await.is_ok());
+    assert!(ask(&one.channel(), GET, "dc2", "").await.is_ok());
 }
 
 /// A call without an early answer is hedged over the standby link. A refusal of the second attempt for lack of capacity does not end the
@@ -194,7 +194,7 @@ async fn a_second_try_that_is_turned_away_does_not_end_the_first() {
     let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
     standby(&one, &two).await;
     two.toy.slow_ms.store(1000, Ordering::SeqCst);
-    let answer = ask(&one.door(), APPLY, "dc2", "x").await;
+    let answer = ask(&one.channel(), APPLY, "dc2", "x").await;
     assert_eq!(answer, Ok(("dc2".into(), "x".into())));
 }
 
@@ -210,9 +210,9 @@ async fn the_other_end_bounds_calls_too() {
     one.linked("dc2").await;
     let mut held = tokio::task::JoinSet::new();
     for _ in 0..4 {
-        let door = one.door();
-        held.spawn(async move { door.call(request(NEVER, "dc2", "")).await });
+        let channel = one.channel();
+        held.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("four calls wait", || two.toy.begun.load(Ordering::SeqCst) == 4).await;
-    assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
 }

@@ -9,8 +9,8 @@ use tokio::task::JoinSet;
 /// Starts ten calls at once, which all return their refusal.
 fn ask_all(calls: &mut JoinSet<(Reason, String)>, site: &Site) {
     for _ in 0..10 {
-        let door = site.door();
-        calls.spawn(async move { ask(&door, GET, "dc2", "x").await.unwrap_err() });
+        let channel = site.channel();
+        calls.spawn(async move { ask(&channel, GET, "dc2", "x").await.unwrap_err() });
     }
 }
 
@@ -29,5 +29,5 @@ async fn calls_end_with_a_reason_when_the_links_are_given_up() {
         assert_eq!(reason, Reason::Unreachable, "{text}");
         assert!(text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "), "{text}");
     }
-    assert_eq!(ask(&one.door(), GET, "dc2", "x").await.unwrap_err().0, Reason::Unreachable);
+    assert_eq!(ask(&one.channel(), GET, "dc2", "x").await.unwrap_err().0, Reason::Unreachable);
 }

@@ -22,14 +22,14 @@ async fn is_refused(site: &Site) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_gateway_is_unreachable_and_calls_in_flight_end() {
     let (_federation, one, two) = linked_pair().await;
-    let door = one.door();
-    let under_way = tokio::spawn(async move { ask(&door, NEVER, "dc2", "").await });
+    let channel = one.channel();
+    let under_way = tokio::spawn(async move { ask(&channel, NEVER, "dc2", "").await });
     until("the call arrives", || two.toy.begun.load(Ordering::SeqCst) > 0).await;
     two.kill().await;
     one.state("dc2", Some(SiteState::Unreachable), SOON).await;
     // Calls wait while the link is only suspect. They are refused as soon as the host rejects connections.
-    assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
-    let refusal = ask(&one.door(), GET, "dc2", "").await.unwrap_err();
+    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+    let refusal = ask(&one.channel(), GET, "dc2", "").await.unwrap_err();
     assert!(refusal.0 == Reason::Unreachable && refusal.1.starts_with(UNREACHABLE), "{refusal:?}");
     let refusal = under_way.await.unwrap().unwrap_err();
     assert_eq!(refusal.0, Reason::Unreachable);
@@ -98,7 +98,7 @@ async fn a_site_that_leaves_is_no_path() {
     let (_federation, one, mut two) = linked_pair().await;
     two.gateway.take().unwrap().leave().await;
     one.state("dc2", Some(SiteState::Left), SOON).await;
-    assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
+    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +113,7 @@ async fn who_does_not_belong_is_refused() {
     two.linked("dc1").await;
     for bad in [&wrong_role, &other_authority] {
         is_refused(bad).await;
-        assert_eq!(ask(&bad.door(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
+        assert_eq!(ask(&bad.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
     }
     let sites = two.gateway().sites().borrow().clone();
     let known: Vec<_> = sites.iter().filter_map(|s| s.site.as_ref().map(|s| s.datacenter.as_str())).collect();
@@ -145,8 +145,8 @@ async fn nonsense_on_streams_does_no_harm() {
         let _ = uni.finish();
         let _ = conn.send_datagram(nonsense[..usize::from(n)].to_vec().into());
     }
-    assert!(ask(&one.door(), GET, "dc2", "x").await.is_ok());
-    assert!(ask(&two.door(), GET, "dc1", "x").await.is_ok());
+    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
+    assert!(ask(&two.channel(), GET, "dc1", "x").await.is_ok());
     assert_eq!(two.toy.begun.load(Ordering::SeqCst), 1, "nonsense reached the server");
 }
 
@@ -190,14 +190,14 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
         })
     });
     while !storm.is_finished() {
-        for (door, to) in [(one.door(), "dc2"), (two.door(), "dc1")] {
-            let asked = tokio::time::timeout(SOON, ask(&door, GET, to, "x")).await;
+        for (channel, to) in [(one.channel(), "dc2"), (two.channel(), "dc1")] {
+            let asked = tokio::time::timeout(SOON, ask(&channel, GET, to, "x")).await;
             assert!(asked.expect("an answer in time").is_ok());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(storm.join().unwrap(), "handshakes without end");
-    assert!(ask(&one.door(), GET, "dc2", "x").await.is_ok());
+    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
 }
 
 /// Two addresses occupy all slots for TCP handshakes, and reoccupy each one that they lose.
@@ -253,5 +253,5 @@ async fn a_gateway_that_lies_about_its_datacenter_is_cut() {
     let one = federation.site("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     is_refused(&liar).await;
-    assert_eq!(ask(&two.door(), GET, "dc7", "").await.unwrap_err().0, Reason::NoPath);
+    assert_eq!(ask(&two.channel(), GET, "dc7", "").await.unwrap_err().0, Reason::NoPath);
 }

@@ -85,7 +85,7 @@ async fn datacenters_and_gateways_that_others_make_up_are_shown_nowhere() {
     for site in [&one, &two] {
         let shown = format!("{:?}", site.gateway().sites().borrow());
         assert!(!knows(site, "made-up") && !shown.contains("name: \"made-up\""), "{shown}");
-        assert!(ask(&site.door(), GET, "made-up", "x").await.is_err());
+        assert!(ask(&site.channel(), GET, "made-up", "x").await.is_err());
     }
     answered(&one, "dc2").await;
 }
@@ -144,7 +144,7 @@ async fn made_up_gateways_are_dialled_a_few_at_a_time() {
     println!("{quic} handshakes over QUIC and {tcp} connections over TCP in {time:?}");
     let most = 120 * usize::try_from(time.as_secs()).unwrap();
     assert!(quic < most && tcp < most, "{quic} {tcp}");
-    assert!(ask(&one.door(), GET, "dc2", "x").await.is_ok());
+    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
 }
 
 /// The rogue announces addresses and asks for a connectivity check.

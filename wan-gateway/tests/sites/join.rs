@@ -16,7 +16,7 @@ use causeway_gateway::federation::membership::RemoveError;
 use causeway_gateway::{Access, Config, Dependencies, Extras, Gateway, Proxy, SharedState};
 use causeway_gateway_testkit::support::{Federation, Plan, SOON, free_port, unary, until};
 use causeway_proto::acl::{ItemReply, LogoutReply, ReplicationReply};
-use causeway_proto::door::{Door, TransportError};
+use causeway_proto::channel::{Channel, TransportError};
 use causeway_proto::member::Members;
 use causeway_proto::rejection::Reason;
 use quinn::crypto::rustls::QuicClientConfig;
@@ -42,7 +42,7 @@ async fn issuer_at(federation: &Federation, name: &str, listen: &str, shared_sta
         c.listen = Some(listen.parse().unwrap());
     };
     // Any call that reaches a server fails the test.
-    let servers = Door::from_fn(|request| async move {
+    let servers = Channel::from_fn(|request| async move {
         panic!("{} reached a server", request.uri());
         #[allow(unreachable_code, reason = "gives the type")]
         Err(TransportError::in_flight(""))
@@ -53,7 +53,7 @@ async fn issuer_at(federation: &Federation, name: &str, listen: &str, shared_sta
 async fn issuer_before(
     federation: &Federation,
     change: impl FnOnce(&mut Config),
-    servers: Door,
+    servers: Channel,
     shared_state: SharedState,
 ) -> Issuer {
     let read = |name: &str| std::fs::read(federation.dir.0.join(name)).unwrap();
@@ -100,7 +100,7 @@ async fn who_joins_is_told_the_primary_of_now_and_not_the_configured_one() {
     let federation = Federation::new(&["a"]);
     let moved = Arc::new(AtomicBool::new(false));
     let says = Arc::clone(&moved);
-    let servers = Door::from_fn(move |request| {
+    let servers = Channel::from_fn(move |request| {
         let reply = ReplicationReply { primary: "c".into(), ..ReplicationReply::default() };
         let known = request.uri().path() == "/causeway.acl.v1.Acl/Replication" && says.load(Ordering::SeqCst);
         async move { if known { Ok(unary(&reply)) } else { Err(TransportError::in_flight("not now")) } }
@@ -122,7 +122,7 @@ async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
     let is_upgraded = Arc::new(AtomicBool::new(false));
     let [kept, deleted] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
     let (knows, told, gone) = (Arc::clone(&is_upgraded), Arc::clone(&kept), Arc::clone(&deleted));
-    let servers = Door::from_fn(move |request| {
+    let servers = Channel::from_fn(move |request| {
         let answer = match request.uri().path() {
             "/causeway.acl.v1.Acl/Logout" if knows.load(Ordering::SeqCst) => {
                 gone.fetch_add(1, Ordering::SeqCst);

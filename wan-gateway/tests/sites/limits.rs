@@ -21,11 +21,11 @@ pub(super) struct CallingPair {
 impl CallingPair {
     pub(super) fn ask_each_other(one: &Site, two: &Site) -> Self {
         let (answered, mut asking) = (Arc::<[AtomicUsize; 2]>::default(), JoinSet::new());
-        for (way, (door, to)) in both(one, two).into_iter().enumerate() {
+        for (way, (channel, to)) in both(one, two).into_iter().enumerate() {
             let answered = Arc::clone(&answered);
             asking.spawn(async move {
                 loop {
-                    let answer = ask(&door, GET, to, "x").await;
+                    let answer = ask(&channel, GET, to, "x").await;
                     answered[way].fetch_add(usize::from(answer.is_ok()), Ordering::SeqCst);
                     // Leaves processor time to other tests.
                     tokio::time::sleep(Duration::from_millis(5)).await;

@@ -27,7 +27,7 @@ struct Full {
 async fn full(plan: Plan, extras: Extras) -> Full {
     let toy = Arc::new(Toy { datacenter: plan.config.datacenter.clone(), ..Toy::default() });
     let (members, watch) = watch::channel(Members::default());
-    let world = Dependencies { material: plan.material, servers: door(&toy), members: watch };
+    let world = Dependencies { material: plan.material, servers: channel(&toy), members: watch };
     let gateway = Gateway::start_with(plan.config, world, extras, CancellationToken::new()).await.unwrap();
     Full { gateway, _members: members }
 }
@@ -72,8 +72,8 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
         becomes(name, gateway, "c", Some(SiteState::Linked)).await;
     }
     // Calls in flight end, too.
-    let door = b.door();
-    let under_way = tokio::spawn(async move { ask(&door, NEVER, "c", "").await });
+    let channel = b.channel();
+    let under_way = tokio::spawn(async move { ask(&channel, NEVER, "c", "").await });
     until("the call at c", || c.toy.begun.load(Ordering::SeqCst) > 0).await;
 
     assert!(a.gateway.remove("c".into()).await.unwrap(), "it is signed");
@@ -81,7 +81,7 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
         becomes(name, gateway, "c", None).await;
     }
     assert!(under_way.await.unwrap().is_err());
-    assert!(ask(&b.door(), GET, "c", "x").await.is_err());
+    assert!(ask(&b.channel(), GET, "c", "x").await.is_err());
     // c learns why, and stays out.
     until("c to be told", || {
         let sites = c.gateway().sites();
@@ -186,7 +186,7 @@ async fn a_site_that_was_away_learns_of_a_removal_when_it_is_back() {
         }
     };
     assert!(tokio::time::timeout(SOON, told).await.is_ok(), "c is linked with d");
-    assert!(ask(&d.door(), GET, "c", "x").await.is_err());
+    assert!(ask(&d.channel(), GET, "c", "x").await.is_err());
 }
 
 /// Whether a datacenter is linked at any moment within this time.
@@ -242,7 +242,7 @@ fn write(files: &Files, datacenter: &str, trusted: &[&Authority], issuer: &Autho
 
 /// Calls in a loop until stopped and counts the calls. Returns the failures.
 async fn load(
-    door: causeway_proto::door::Door,
+    channel: causeway_proto::channel::Channel,
     path: &'static str,
     to: &'static str,
     asked: Arc<AtomicUsize>,
@@ -250,7 +250,7 @@ async fn load(
 ) -> Vec<String> {
     let mut failed = Vec::new();
     while !stop.load(Ordering::SeqCst) {
-        match tokio::time::timeout(SOON, ask(&door, path, to, "x")).await {
+        match tokio::time::timeout(SOON, ask(&channel, path, to, "x")).await {
             Ok(Ok((by, _))) => assert_eq!(by, to),
             other => failed.push(format!("{other:?}")),
         }
@@ -271,10 +271,11 @@ async fn a_hundred_renewals_under_load_fail_no_call() {
     a.linked("b").await;
     b.linked("a").await;
     let (asked, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-    let loads: Vec<_> = [(a.door(), GET, "b"), (b.door(), GET, "a"), (a.door(), APPLY, "b"), (b.door(), APPLY, "a")]
-        .into_iter()
-        .map(|(door, path, to)| tokio::spawn(load(door, path, to, Arc::clone(&asked), Arc::clone(&stop))))
-        .collect();
+    let loads: Vec<_> =
+        [(a.channel(), GET, "b"), (b.channel(), GET, "a"), (a.channel(), APPLY, "b"), (b.channel(), APPLY, "a")]
+            .into_iter()
+            .map(|(channel, path, to)| tokio::spawn(load(channel, path, to, Arc::clone(&asked), Arc::clone(&stop))))
+            .collect();
     for turn in 0..100 {
         let before = asked.load(Ordering::SeqCst);
         papers[turn % 2].renew(&[&authority], &authority);
@@ -309,7 +310,7 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     until("a link and its standby", || b.gateway().sites().borrow().iter().any(|site| links(site) == 2)).await;
     let first = made();
     let stop = Arc::new(AtomicBool::new(false));
-    let calls = tokio::spawn(load(b.door(), GET, "a", Arc::default(), Arc::clone(&stop)));
+    let calls = tokio::spawn(load(b.channel(), GET, "a", Arc::default(), Arc::clone(&stop)));
     // First certificates of the new authority, then bundles without the old one. Both links are replaced each time.
     for (turn, bundle) in [&[&old, &new][..], &[&new]].into_iter().enumerate() {
         for paper in &papers {

@@ -19,13 +19,13 @@ async fn a_site_learns_of_another_through_a_third_and_dials_it() {
     let three = federation.site("dc3").dials(&[two.addr()]).start().await;
     one.linked("dc3").await;
     three.linked("dc1").await;
-    assert_eq!(ask(&one.door(), GET, "dc3", "x").await.unwrap().0, "dc3");
-    assert_eq!(ask(&three.door(), GET, "dc1", "x").await.unwrap().0, "dc1");
+    assert_eq!(ask(&one.channel(), GET, "dc3", "x").await.unwrap().0, "dc3");
+    assert_eq!(ask(&three.channel(), GET, "dc1", "x").await.unwrap().0, "dc1");
     // Once there is a direct link, the datacenter that introduced them is not needed any more.
     until("a direct link", || ["quic", "tcp"].contains(&one.path("dc3").as_str())).await;
     two.kill().await;
     one.state("dc2", Some(SiteState::Unreachable), SOON).await;
-    assert_eq!(ask(&one.door(), GET, "dc3", "x").await.unwrap().0, "dc3");
+    assert_eq!(ask(&one.channel(), GET, "dc3", "x").await.unwrap().0, "dc3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,8 +38,8 @@ async fn sites_that_cannot_be_dialled_are_known_and_unreachable_to_each_other() 
     one.linked("dc2").await;
     one.state("dc3", Some(SiteState::Unreachable), SOON).await;
     two.linked("dc3").await;
-    assert_eq!(ask(&two.door(), GET, "dc3", "x").await.unwrap().0, "dc3");
-    let refusal = ask(&one.door(), GET, "dc3", "x").await.unwrap_err();
+    assert_eq!(ask(&two.channel(), GET, "dc3", "x").await.unwrap().0, "dc3");
+    let refusal = ask(&one.channel(), GET, "dc3", "x").await.unwrap_err();
     assert!(refusal.1.starts_with("Remote DC has no server currently reachable"), "{}", refusal.1);
     drop(three);
 }
@@ -56,7 +56,7 @@ async fn addresses_survive_a_restart() {
     plan.config.peers.clear();
     let one = plan.start().await;
     one.linked("dc2").await;
-    assert_eq!(ask(&one.door(), GET, "dc2", "x").await.unwrap().0, "dc2");
+    assert_eq!(ask(&one.channel(), GET, "dc2", "x").await.unwrap().0, "dc2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,13 +67,13 @@ async fn a_read_under_way_is_answered_by_the_other_gateway_when_one_dies() {
     let one = federation.site("dc1").dials(&[a.addr(), b.addr()]).start().await;
     until("links to both", || one.is_up("a", "quic") && one.is_up("b", "quic")).await;
     // A call that never ends occupies one gateway. The stub servers show which.
-    let door = one.door();
-    let stuck = tokio::spawn(async move { ask(&door, NEVER, "dc2", "").await });
+    let channel = one.channel();
+    let stuck = tokio::spawn(async move { ask(&channel, NEVER, "dc2", "").await });
     until("the call arrives", || a.toy.begun.load(Ordering::SeqCst) + b.toy.begun.load(Ordering::SeqCst) > 0).await;
     let (dies, lives) = if a.toy.begun.load(Ordering::SeqCst) > 0 { (a, b) } else { (b, a) };
     dies.kill().await;
     until("the call is made again", || lives.toy.begun.load(Ordering::SeqCst) > 0).await;
-    assert!(ask(&one.door(), GET, "dc2", "x").await.is_ok());
+    assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
     stuck.abort();
 }
 
@@ -96,7 +96,7 @@ async fn servers_are_told_and_the_directory_is_served() {
     tokio::time::timeout(SOON, told).await.unwrap().unwrap();
     let end = Instant::now() + SOON;
     loop {
-        let reply = DirectoryClient::new(one.door()).sites(SitesRequest::default()).await.unwrap().into_inner();
+        let reply = DirectoryClient::new(one.channel()).sites(SitesRequest::default()).await.unwrap().into_inner();
         let name = |s: &SiteStatus| (s.site.clone().unwrap_or_default().datacenter, s.local);
         let shown: Vec<_> = reply.sites.iter().map(name).collect();
         assert_eq!(shown, [("dc1".to_owned(), true), ("dc2".to_owned(), false)]);

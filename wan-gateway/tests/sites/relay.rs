@@ -41,7 +41,7 @@ async fn way(site: &Site, datacenter: &str, via: &str, links: u32) {
 }
 
 async fn asks(site: &Site, datacenter: &str) {
-    let answer = ask(&site.door(), GET, datacenter, "x").await;
+    let answer = ask(&site.channel(), GET, datacenter, "x").await;
     assert_eq!(answer.map(|(by, body)| (by, body.to_vec())), Ok((datacenter.to_owned(), b"x".to_vec())));
 }
 
@@ -75,7 +75,7 @@ async fn two_spokes_are_linked_through_their_hub() {
     shows(&one, "dc3", "why it is not dialled", |s| s.candidates.iter().any(direct)).await;
     // A link that the other end made serves calls of this end, too, also large ones.
     let large = vec![7_u8; 3 << 20];
-    let answer = ask(&one.door(), GET, "dc3", large.clone()).await.unwrap();
+    let answer = ask(&one.channel(), GET, "dc3", large.clone()).await.unwrap();
     assert!(answer.1 == large);
 }
 
@@ -153,8 +153,8 @@ impl Ring {
 async fn a_dead_middle_is_gone_around() {
     let Ring { one, two, three, _four, by_two, _by_four } = Ring::new().await;
     asks(&one, "dc3").await;
-    let door = one.door();
-    let in_flight = tokio::spawn(async move { ask(&door, NEVER, "dc3", "").await });
+    let channel = one.channel();
+    let in_flight = tokio::spawn(async move { ask(&channel, NEVER, "dc3", "").await });
     until("the call at dc3", || three.toy.begun.load(Ordering::SeqCst) >= 2).await;
     two.kill().await;
     drop(by_two);
@@ -173,11 +173,11 @@ async fn a_way_that_becomes_dear_is_left() {
     let _machine = exclusive_machine();
     let Ring { one, two: _two, three: _three, _four, by_two, _by_four } = Ring::new().await;
     asks(&one, "dc3").await;
-    let door = one.door();
+    let channel = one.channel();
     by_two.delay(ms(600), ms(0));
     let end = Instant::now() + SOON;
     while status(&one, "dc3").path != "relay via dc4" {
-        ask(&door, GET, "dc3", "x").await.unwrap();
+        ask(&channel, GET, "dc3", "x").await.unwrap();
         assert!(Instant::now() < end, "not re-routed: {:#?}", status(&one, "dc3"));
     }
     // The old path is no longer chosen, and its status says why.

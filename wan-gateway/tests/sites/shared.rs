@@ -193,7 +193,7 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
         linked.len() == 3
     })
     .await;
-    assert_eq!(ask(&b.door(), GET, "a", "x").await.unwrap().0, "a");
+    assert_eq!(ask(&b.channel(), GET, "a", "x").await.unwrap().0, "a");
 }
 
 /// Path of a system program. If it is missing, the test fails and says how to install it.

@@ -60,7 +60,7 @@ async fn a_link_tells_its_transport_and_a_fallback_its_reason() {
     let theirs = chosen_is(&two, "dc1", "up", |_| true).await;
     assert!(!theirs.dialled && theirs.reason == "the other gateway dialled it by quic", "{theirs:?}");
     for _ in 0..10 {
-        ask(&one.door(), GET, "dc2", vec![7; 1000]).await.unwrap();
+        ask(&one.channel(), GET, "dc2", vec![7; 1000]).await.unwrap();
     }
     let after = chosen_is(&one, "dc2", "10 kB of calls, both ways", |l| {
         let (sent, received) = bytes(l.rpc);
@@ -134,7 +134,7 @@ async fn connections_are_traced_on_demand() {
     // Enabled on a live link: the link is replaced, and calls continue.
     one.gateway().set_qlog(Some(here.clone()));
     chosen_is(&one, "dc2", "another link", |l| l.transport == "quic" && l.id != old.id).await;
-    ask(&one.door(), GET, "dc2", "x").await.unwrap();
+    ask(&one.channel(), GET, "dc2", "x").await.unwrap();
     until("a trace of what was dialled", || traces(&here).1 > 2000).await;
     one.gateway().set_qlog(None);
     // A dial that lost its race leaves a short trace.

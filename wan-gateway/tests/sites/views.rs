@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use causeway_gateway::{Dependencies, Gateway};
 use causeway_gateway_testkit::support::{Federation, Plan, SOON, StallMonitor, until};
 use causeway_gateway_testkit::wan::{Wan, Way};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::SiteState;
 use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
@@ -83,18 +83,18 @@ struct Pair {
 async fn pair(padding: usize) -> Pair {
     let federation = Federation::new(&["dc1", "dc2"]);
     let names = Names { count: Arc::new(watch::Sender::new(3)), opened: Arc::default(), open: Arc::default(), padding };
-    let start = async |plan: Plan, servers: Door| {
+    let start = async |plan: Plan, servers: Channel| {
         let world = Dependencies { material: plan.material, servers, members: watch::channel(Members::default()).1 };
         Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
     };
     let nowhere = vec!["127.0.0.1:1".into()];
     let far = federation.site("dc2").with(|c| c.advertise = nowhere);
-    let far = start(far, Door::new(ViewsServer::new(names.clone()))).await;
+    let far = start(far, Channel::new(ViewsServer::new(names.clone()))).await;
     let wan = Wan::to(far.local_addr()).await;
     // With a standby link, a silent view would move there and be counted twice.
     wan.block_tcp(true);
     let plan = federation.site("dc1").outbound_only().dials(&[wan.addr]);
-    let near = start(plan, Door::closed(Status::unimplemented("nobody asks dc1"))).await;
+    let near = start(plan, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
     let pair = Pair { _federation: federation, near, far: Some(far), names, wan };
     pair.state(SiteState::Linked).await;
     pair
@@ -112,7 +112,7 @@ impl Pair {
     async fn subscribe(&self, key: &str, token: Option<&str>) -> Result<View, Status> {
         let meta = Meta { datacenter: Some("dc2".into()), token: token.map(str::to_owned), ..Meta::default() };
         let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: key.to_owned() };
-        let mut client = ViewsClient::new(self.near.door());
+        let mut client = ViewsClient::new(self.near.channel());
         let stream = client.subscribe(meta.request(ask)).await?.into_inner();
         Ok(View { stream, seen: BTreeSet::new(), resets: 0 })
     }
@@ -217,15 +217,15 @@ async fn a_view_moves_before_its_gateway_stops() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let names =
         Names { count: Arc::new(watch::Sender::new(3)), opened: Arc::default(), open: Arc::default(), padding: 0 };
-    let start = async |plan: Plan, servers: Door| {
+    let start = async |plan: Plan, servers: Channel| {
         let world = Dependencies { material: plan.material, servers, members: watch::channel(Members::default()).1 };
         Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
     };
     let far = |name: &'static str| federation.site("dc2").with(move |c| c.node_name = name.to_owned());
-    let door = || Door::new(ViewsServer::new(names.clone()));
-    let one = start(far("one"), door()).await;
+    let channel = || Channel::new(ViewsServer::new(names.clone()));
+    let one = start(far("one"), channel()).await;
     let near = federation.site("dc1").dials(&[one.local_addr()]);
-    let near = start(near, Door::closed(Status::unimplemented("nobody asks dc1"))).await;
+    let near = start(near, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
     let gateways = || {
         let sites = near.sites().borrow().clone();
         let site = sites.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
@@ -235,10 +235,10 @@ async fn a_view_moves_before_its_gateway_stops() {
     until("a link to one", || gateways().contains("one")).await;
     let meta = Meta { datacenter: Some("dc2".into()), ..Meta::default() };
     let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let stream = ViewsClient::new(near.door()).subscribe(meta.request(ask)).await.unwrap().into_inner();
+    let stream = ViewsClient::new(near.channel()).subscribe(meta.request(ask)).await.unwrap().into_inner();
     let mut view = View { stream, seen: BTreeSet::new(), resets: 0 };
     view.until(3).await;
-    let two = start(far("two").dials(&[near.local_addr()]), door()).await;
+    let two = start(far("two").dials(&[near.local_addr()]), channel()).await;
     until("a link to two", || gateways().contains("two")).await;
     let opened = || names.opened.load(Ordering::SeqCst);
     let (before, pulse, since) = (opened(), StallMonitor::start(), Instant::now());
@@ -278,7 +278,7 @@ async fn a_dead_link_ends_views_and_refuses_new_ones() {
     // A new agent accepts stale data, and learns how old it is.
     let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
     let meta = Meta { datacenter: Some("dc2".into()), last_known: Some(SOON), ..Meta::default() };
-    let answer = ViewsClient::new(pair.near.door()).subscribe(meta.request(ask)).await.unwrap();
+    let answer = ViewsClient::new(pair.near.channel()).subscribe(meta.request(ask)).await.unwrap();
     let age = Meta::read(answer.metadata().as_ref()).last_known;
     assert!(age.is_some_and(|age| !age.is_zero()), "{age:?}");
     let mut old = View { stream: answer.into_inner(), seen: BTreeSet::new(), resets: 0 };

@@ -32,7 +32,7 @@ async fn s5_bursts_of_loss_disconnect_nobody() {
     pass(ms(1500)).await;
     let links = wan.handshakes();
     wan.burst_loss(100, 20.0);
-    let mut view = two.door().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
+    let mut view = two.channel().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
     let load = Load::start(both(&one, &two), ms(20));
     let end = Instant::now() + watch_time(12);
     while Instant::now() < end {
@@ -83,7 +83,7 @@ async fn r7_a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small()
     wan.mtu(1280);
     let load = Load::start(both(&one, &two), ms(20));
     let big = vec![7_u8; 300_000];
-    let (_, answer) = ask(&one.door(), GET, "dc2", big.clone()).await.unwrap();
+    let (_, answer) = ask(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
     assert_eq!(answer.len(), big.len());
     pass(ms(500)).await;
     load.end().await.assert_no_failures();
@@ -144,7 +144,7 @@ async fn a_gateway_that_was_killed_is_refused() {
     two.kill().await;
     // The first call is in flight when the gateway notices the failure.
     for _ in 0..20 {
-        assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+        assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
     }
 }
 
@@ -154,7 +154,7 @@ async fn row21_a_link_heals_after_a_long_outage() {
     wan.blackout(true);
     // QUIC times out after six seconds of silence.
     pass(ms(8300)).await;
-    assert_eq!(ask(&one.door(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+    assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
     wan.blackout(false);
     tokio::join!(answered(&one, "dc2"), answered(&two, "dc1"));
 }
@@ -164,7 +164,7 @@ async fn x5_junk_disturbs_no_link() {
     let (_federation, _wan, one, two) = pair().await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut sent = 0_u32;
-    for (door, to) in both(&one, &two).into_iter().cycle().take(50) {
+    for (channel, to) in both(&one, &two).into_iter().cycle().take(50) {
         // Invalid packets that begin like QUIC's first one, each with its own connection ID.
         for _ in 0..200 {
             let mut packet = [0_u8; 1200];
@@ -174,7 +174,7 @@ async fn x5_junk_disturbs_no_link() {
             let _ = socket.send_to(&packet, two.addr()).await;
             sent += 1;
         }
-        let answer = ask(&door, GET, to, "x").await;
+        let answer = ask(&channel, GET, to, "x").await;
         assert!(answer.is_ok(), "after {sent} packets of junk: {answer:?}");
     }
 }

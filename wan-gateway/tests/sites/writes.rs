@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use causeway_gateway_testkit::load::*;
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::{CALL, GRPC_TIMEOUT, IdempotencyKey};
 use causeway_proto::rejection::Reason;
 use http::HeaderValue;
@@ -27,21 +27,21 @@ struct Writers {
 }
 
 impl Writers {
-    fn start(door: &Door, count: u32) -> Self {
+    fn start(channel: &Channel, count: u32) -> Self {
         let (stop, mut tasks, next) = (CancellationToken::new(), JoinSet::new(), Arc::new(AtomicU32::new(0)));
         for _ in 0..count {
-            let (door, stop, next) = (door.clone(), stop.clone(), Arc::clone(&next));
+            let (channel, stop, next) = (channel.clone(), stop.clone(), Arc::clone(&next));
             tasks.spawn(async move {
                 let (mut done, mut failed) = (Vec::new(), Vec::new());
                 while !stop.is_cancelled() {
                     let word = format!("word {}", next.fetch_add(1, Ordering::Relaxed));
                     let mut request = request(APPLY, "dc2", word.clone());
                     request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
-                    match read(door.call(request).await.unwrap()).await {
+                    match read(channel.call(request).await.unwrap()).await {
                         Ok(_) => done.push(word),
                         // Immediate refusals must not keep the task from being cancelled when the test fails.
-                        Err(why) => {
-                            failed.push(format!("{word}: {why:?}"));
+                        Err(reason) => {
+                            failed.push(format!("{word}: {reason:?}"));
                             tokio::task::yield_now().await;
                         }
                     }
@@ -89,7 +89,7 @@ async fn f6_links_cut_at_random_moments() {
     standby(&one, &two).await;
     let seed = 1;
     let mut rng = StdRng::seed_from_u64(seed);
-    let writers = Writers::start(&one.door(), WRITERS);
+    let writers = Writers::start(&one.channel(), WRITERS);
     for round in 0..6 {
         moment(&mut rng, 400).await;
         match round % 3 {
@@ -140,7 +140,7 @@ async fn f6_one_of_two_gateways_killed() {
     for (site, _) in &far {
         standby(&one, site).await;
     }
-    let writers = Writers::start(&one.door(), WRITERS);
+    let writers = Writers::start(&one.channel(), WRITERS);
     until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
     let chosen = {
         let sites = one.gateway().sites();
@@ -162,12 +162,12 @@ async fn f6_a_write_keeps_the_name_that_it_has_and_ages() {
     let mut named = request(APPLY, "dc2", "x");
     named.headers_mut().insert(CALL, IdempotencyKey::new(7).aged(Duration::from_secs(3)).value());
     let begun = Instant::now();
-    read(one.door().call(named).await.unwrap()).await.unwrap();
+    read(one.channel().call(named).await.unwrap()).await.unwrap();
     let call = IdempotencyKey::of(&two.toy.last_headers.lock().unwrap()).unwrap();
     let ages = Duration::from_secs(3)..Duration::from_secs(4) + begun.elapsed();
     assert!(call.id == 7 && ages.contains(&call.age), "{call:?}");
     // Reads have no idempotency key.
-    ask(&one.door(), GET, "dc2", "x").await.unwrap();
+    ask(&one.channel(), GET, "dc2", "x").await.unwrap();
     assert_eq!(IdempotencyKey::of(&two.toy.last_headers.lock().unwrap()), None);
 }
 
@@ -175,11 +175,11 @@ async fn f6_a_write_keeps_the_name_that_it_has_and_ages() {
 async fn f6_a_write_that_may_have_happened_says_so() {
     let (_federation, wan, one, two) = pair().await;
     two.toy.mute.store(true, Ordering::SeqCst);
-    let door = one.door();
+    let channel = one.channel();
     let asked = tokio::spawn(async move {
         let mut request = request(APPLY, "dc2", "x");
         request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("3S"));
-        read(door.call(request).await.unwrap()).await
+        read(channel.call(request).await.unwrap()).await
     });
     until("it arrives", || two.toy.arrivals.load(Ordering::SeqCst) > 0).await;
     wan.blackout(true);

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::meta::grpc_timeout;
 use causeway_proto::rejection::Reason;
 use http::uri::{Authority, Scheme};
@@ -41,7 +41,7 @@ const CALLS: usize = 1000;
 /// Maximum connections to one target.
 const LINES: usize = 32;
 
-pub(super) fn door(target: Target) -> Door {
+pub(super) fn channel(target: Target) -> Channel {
     let scheme = if target.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
     let authority = Authority::try_from(target.addr.to_string()).ok();
     let target = Arc::new(target);
@@ -56,7 +56,7 @@ pub(super) fn door(target: Target) -> Door {
         Line { link: Arc::new(link), calls: AtomicUsize::new(0), spare }
     };
     let lines: Arc<[Line]> = (0..LINES).map(|n| line(n > 0)).collect();
-    Door::from_fn(move |request| {
+    Channel::from_fn(move |request| {
         let place = Slot::take(&lines).ok_or_else(|| {
             let text = format!("{} calls to {} ({})", LINES * CALLS, target.addr, target.name);
             Reason::Overloaded.status(format!("{text} are in flight; try again later"))
@@ -309,7 +309,7 @@ impl Link {
             .await;
         let (sender, connection) = built.map_err(|e| self.target.explain("connecting to", &e, ""))?;
         let (peer, name) = (self.target.addr.to_string(), self.target.name.to_string());
-        // Ends when the connection fails, or when no door holds the sender and all responses are complete.
+        // Ends when the connection fails, or when no channel holds the sender and all responses are complete.
         tokio::spawn(async move {
             tokio::select! {
                 ended = connection => if let Err(error) = ended {

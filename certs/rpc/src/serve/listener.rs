@@ -1,4 +1,4 @@
-//! Server for gRPC: accepts connections, does the TLS handshake, and passes requests to a door.
+//! Server for gRPC: accepts connections, does the TLS handshake, and passes requests to a channel.
 #![allow(clippy::disallowed_methods, reason = "this is the file that accepts sockets and starts tasks for them")]
 
 pub(super) mod dropped;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use causeway_certs::agents::SIGN_ALPN;
 use causeway_certs::tls_config;
-use causeway_proto::door::{Door, Response};
+use causeway_proto::channel::{Channel, Response};
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
 use causeway_util::quota::QuotaGuard;
@@ -68,14 +68,14 @@ pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr
     listener.accept().await
 }
 
-/// Accepts connections and passes each request to the door, with a [`causeway_proto::peer::Peer`] in its extensions, until `stop`
+/// Accepts connections and passes each request to the channel, with a [`causeway_proto::peer::Peer`] in its extensions, until `stop`
 /// completes. Then it asks peers to leave (GOAWAY), and returns when calls in flight have ended, after 2 s at most.
 ///
 /// Dropping the future closes all connections at once.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Tls>,
-    door: Door,
+    channel: Channel,
     limits: Limits,
     stop: impl Future<Output = ()> + Send,
 ) {
@@ -86,7 +86,7 @@ pub async fn serve(
             let config = tls_config::rpc_server_by(&tls.material, &tls.verify_incoming, tls.signing.is_some());
             (TlsAcceptor::from(config), tls)
         }),
-        door,
+        channel,
         limits,
         complaints: Mutex::default(),
         tasks: Tasks { tracker: TaskTracker::new(), kill: kill.clone() },
@@ -159,7 +159,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
 
 struct Shared {
     tls: Option<(TlsAcceptor, Tls)>,
-    door: Door,
+    channel: Channel,
     limits: Limits,
     complaints: Mutex<Throttle>,
     tasks: Tasks,
@@ -175,19 +175,19 @@ impl Shared {
         };
         match outcome {
             // Allocated only now (boxed), so that connections without a call hold little memory.
-            Ok(Ok(Handshake::Clear(stream, peer))) => Box::pin(self.http2(Box::new(stream), peer, &self.door)).await,
+            Ok(Ok(Handshake::Clear(stream, peer))) => Box::pin(self.http2(Box::new(stream), peer, &self.channel)).await,
             Ok(Ok(Handshake::Tls(stream, peer))) => {
                 let revoked = self.revoked(&stream);
                 tokio::select! {
-                    () = Box::pin(self.http2(stream, peer, &self.door)) => {}
+                    () = Box::pin(self.http2(stream, peer, &self.channel)) => {}
                     () = revoked => if self.may_log(addr.ip()) {
                         tracing::warn!(peer = %addr, "closed a connection: the certificate of the peer is revoked");
                     },
                 }
             }
-            Ok(Ok(Handshake::Signing(stream, peer, door))) => {
+            Ok(Ok(Handshake::Signing(stream, peer, channel))) => {
                 // An agent leaves when it has its certificate; others are cut off after the timeout.
-                let _ = timeout(SIGNING, Box::pin(self.http2(stream, peer, &door))).await;
+                let _ = timeout(SIGNING, Box::pin(self.http2(stream, peer, &channel))).await;
             }
             Ok(Ok(Handshake::Closed)) => {}
             Ok(Err(error)) if self.may_log(addr.ip()) => tracing::warn!(peer = %addr, %error, "refused a connection"),
@@ -229,7 +229,7 @@ impl Shared {
         match (preface(&mut stream, true).await?, signing) {
             (false, _) => Ok(Handshake::Closed),
             (true, None) => Ok(Handshake::Tls(Box::new(stream), peer)),
-            (true, Some(door)) => Ok(Handshake::Signing(Box::new(stream), peer, door)),
+            (true, Some(channel)) => Ok(Handshake::Signing(Box::new(stream), peer, channel)),
         }
     }
 
@@ -245,14 +245,14 @@ impl Shared {
         }
     }
 
-    async fn http2(&self, stream: AnyStream, peer: Peer, door: &Door) {
+    async fn http2(&self, stream: AnyStream, peer: Peer, channel: &Channel) {
         let peer = &peer;
         let service = service_fn(move |request: http::Request<Incoming>| {
-            let (door, peer) = (door.clone(), peer.clone());
+            let (channel, peer) = (channel.clone(), peer.clone());
             async move {
                 let mut request = request.map(Body::new);
                 request.extensions_mut().insert(peer);
-                let answer: Response = match door.call(request).await {
+                let answer: Response = match channel.call(request).await {
                     Ok(answer) => answer,
                     Err(broken) => Reason::Unreachable.status(broken.text).into_http(),
                 };
@@ -295,7 +295,7 @@ enum Handshake {
     Clear(TcpStream, Peer),
     Tls(Box<TlsStream<TcpStream>>, Peer),
     /// An agent without a certificate, which may only use this signing service.
-    Signing(Box<TlsStream<TcpStream>>, Peer, Door),
+    Signing(Box<TlsStream<TcpStream>>, Peer, Channel),
     /// The peer closed the connection without data.
     Closed,
 }

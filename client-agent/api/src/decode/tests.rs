@@ -58,7 +58,7 @@ fn kinds_of_checks() {
 
 #[test]
 fn refusals() {
-    for (text, why) in [
+    for (text, reason) in [
         ("", "EOF"),
         ("{", "unexpected EOF"),
         (r#"{"Name":"x","Check":{"TTL":"zz"}}"#, "time: invalid duration \"zz\""),
@@ -74,7 +74,7 @@ fn refusals() {
         (r#"{"Name":"x","Check":{"TTL":"-5s"}}"#, BAD_SERVICE_CHECK_TTL),
         (r#"{"Name":5}"#, "json: cannot unmarshal number into Go struct field .Name of type string"),
     ] {
-        assert_eq!(service_of(text), Err(why.to_owned()), "{text}");
+        assert_eq!(service_of(text), Err(reason.to_owned()), "{text}");
     }
     assert!(service_of("[]").unwrap_err().starts_with("json: cannot unmarshal array into Go value of type struct"));
     assert!(service_of("notjson").unwrap_err().starts_with("invalid character 'o'"));

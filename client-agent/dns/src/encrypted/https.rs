@@ -69,11 +69,11 @@ pub(super) fn answered(answer: Answer) -> Response<Full<Bytes>> {
 }
 
 /// The refusal of a request without a query.
-pub(super) fn refused(why: &QueryError) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from_static(why.1.as_bytes())));
-    *response.status_mut() = why.0;
+pub(super) fn refused(reason: &QueryError) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(Bytes::from_static(reason.1.as_bytes())));
+    *response.status_mut() = reason.0;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-    if why.0 == StatusCode::METHOD_NOT_ALLOWED {
+    if reason.0 == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, POST"));
     }
     response

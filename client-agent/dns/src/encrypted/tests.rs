@@ -69,7 +69,7 @@ fn stage(change: impl FnOnce(&mut Config)) -> Stage {
     fake.put("dc1", instance("h1", "www.example.com", "cn", "cn", 1));
     fake.put("dc2", instance("r1", "10.2.0.1", "w", "web", 80));
     let stop = CancellationToken::new();
-    let views = Views::start(fake.door(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let any = || vec!["127.0.0.1:0".parse().unwrap()];
     let encrypted = Encrypted { tls: any(), https: any(), quic: any(), allow_from: vec![] };
     // Long timeouts for busy machines.
@@ -264,8 +264,8 @@ async fn connections_of_all_transports_are_limited() {
     let idle = Duration::from_secs(3600);
     let s = stage(|config| config.tcp = TcpLimits { connections: 3, per_client: 2, idle });
     let listeners = s.dns.encrypted();
-    let closed = async |mut connection: TlsStream<TcpStream>, why| {
-        let _ = tokio::time::timeout(PATIENCE, connection.read_to_end(&mut Vec::new())).await.expect(why);
+    let closed = async |mut connection: TlsStream<TcpStream>, reason| {
+        let _ = tokio::time::timeout(PATIENCE, connection.read_to_end(&mut Vec::new())).await.expect(reason);
     };
     let over_tls = connect(&s, listeners.tls[0], b"dot", "127.0.0.1").await;
     let over_https = connect(&s, listeners.https[0], b"h2", "127.0.0.1").await;
@@ -329,7 +329,7 @@ async fn quic_streams_carry_no_id() {
     let (mut send, _receive) = connection.open_bi().await.unwrap();
     send.write_all(&[&u16::try_from(bytes.len()).unwrap().to_be_bytes()[..], &bytes].concat()).await.unwrap();
     let closed = tokio::time::timeout(PATIENCE, connection.closed()).await.unwrap();
-    assert!(matches!(closed, quinn::ConnectionError::ApplicationClosed(why) if why.error_code == 2_u32.into()));
+    assert!(matches!(closed, quinn::ConnectionError::ApplicationClosed(reason) if reason.error_code == 2_u32.into()));
 }
 
 /// Starts another resolver with a zone of its own, for TLS and HTTPS at these addresses.

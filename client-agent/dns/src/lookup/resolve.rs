@@ -113,8 +113,8 @@ fn from_live<T>(
     }
     let mut reply = make(&live.value);
     if let Some(age) = live.age(now) {
-        let why = if live.up { "are silent" } else { "cannot be reached now" };
-        let text = format!("its servers {why}; last heard from {} s ago", age.as_secs());
+        let reason = if live.up { "are silent" } else { "cannot be reached now" };
+        let text = format!("its servers {reason}; last heard from {} s ago", age.as_secs());
         // The name may exist by now. After a failure, clients ask their next name server; after NXDOMAIN they do not.
         if reply.code == ResponseCode::NXDomain {
             let code = ResponseCode::ServFail;

@@ -54,7 +54,7 @@ impl Default for DnsMetrics {
             codes: CODES.map(|code| counter!("consul_dns_queries", "rcode" => code)),
             memory: histogram!("consul_dns_query_seconds", "from" => "memory"),
             waited: histogram!("consul_dns_query_seconds", "from" => "waited"),
-            limited: LimitReason::ALL.map(|(_, why)| counter!("causeway_dns_udp_limited_total", "why" => why)),
+            limited: LimitReason::ALL.map(|(_, reason)| counter!("causeway_dns_udp_limited_total", "why" => reason)),
         }
     }
 }
@@ -83,8 +83,8 @@ impl DnsMetrics {
     }
 
     /// Counts a truncated response over UDP.
-    pub fn limited(&self, why: LimitReason) {
-        let at = LimitReason::ALL.iter().position(|(of, _)| *of == why);
+    pub fn limited(&self, reason: LimitReason) {
+        let at = LimitReason::ALL.iter().position(|(of, _)| *of == reason);
         if let Some(counter) = at.and_then(|at| self.limited.get(at)) {
             counter.increment(1);
         }

@@ -56,8 +56,8 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                 let (entry, client_limit) = shared.limiter.admit(packet, from.ip(), since, unix, limits);
                 (worker.admit(entry, &client_limit, packet, now, unix), Some(client_limit))
             };
-            if let Outcome::Limited(why) = outcome {
-                shared.metrics.limited(why);
+            if let Outcome::Limited(reason) = outcome {
+                shared.metrics.limited(reason);
             }
             match outcome {
                 Outcome::Answered | Outcome::Limited(_) => {}
@@ -79,8 +79,8 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                     }
                 },
             }
-            if let Some(why) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
-                shared.metrics.limited(why);
+            if let Some(reason) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
+                shared.metrics.limited(reason);
             }
             responses.push(worker.answer(), ends);
             codes.add(worker.answer());
@@ -113,8 +113,9 @@ async fn wait(
     };
     shared.metrics.answered(&[(reply.code.low(), 1)]);
     if let Some(mut message) = waiting.encode(&setup, &reply) {
-        if let Some(why) = client_limit.and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message)) {
-            shared.metrics.limited(why);
+        if let Some(reason) = client_limit.and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message))
+        {
+            shared.metrics.limited(reason);
         }
         let _ = socket.send(&message, ends).await;
     }

@@ -112,9 +112,9 @@ impl Worker {
     ) -> Outcome {
         match entry {
             Admission::Answer(most) => self.take_within(bytes, now, unix, most),
-            Admission::Truncate(why) => {
+            Admission::Truncate(reason) => {
                 client_limit.truncate(bytes, &mut self.answer);
-                Outcome::Limited(why)
+                Outcome::Limited(reason)
             }
             Admission::Malformed => self.bare(bytes, ResponseCode::FormErr),
             Admission::Drop => Outcome::Ignored,

@@ -82,8 +82,8 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
         let mut joined = JoinOutcome::default();
         let targets = match timeout_at(until, resolve(&addr, link.port)).await {
             Ok(Ok(targets)) => targets,
-            Ok(Err(why)) => {
-                joined.failures.push((addr, why));
+            Ok(Err(reason)) => {
+                joined.failures.push((addr, reason));
                 return joined;
             }
             Err(_) => {
@@ -221,14 +221,14 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
         for addr in addrs {
             match resolve(addr, link.port).await {
                 Ok(found) => all.extend(found),
-                Err(why) => tracing::debug!(%addr, %why, "cannot resolve an address of retry_join"),
+                Err(reason) => tracing::debug!(%addr, why = %reason, "cannot resolve an address of retry_join"),
             }
         }
         let targets = schedule.targets(&all, &link.members.borrow());
         let targets: Vec<String> = targets.iter().map(SocketAddr::to_string).collect();
         let joined = join(link, &targets, ATTEMPT_DEADLINE).await;
-        for (addr, why) in &joined.failures {
-            tracing::debug!(%addr, %why, "an address of retry_join does not answer");
+        for (addr, reason) in &joined.failures {
+            tracing::debug!(%addr, why = %reason, "an address of retry_join does not answer");
         }
         if joined.others > 0 {
             tracing::info!(answered = joined.others, "joined further nodes");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::access::Secret;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_server::{Keyrings, KeyringsServer};
 use causeway_proto::keyring::{OperateReply, OperateRequest, ReplaceRequest, RotateRequest, Verb};
 use causeway_proto::meta::Meta;
@@ -42,7 +42,7 @@ const MAX_FILE: u64 = 64 << 10;
 pub(super) async fn open(file: Option<&Path>, configured: Vec<Key>) -> Result<Ring, StartError> {
     let Some(path) = file.map(Path::to_owned) else { return Ok(Ring::new(configured)) };
     let shown = path.display().to_string();
-    let wrong = |why: String| StartError::Keyring { path: shown.clone(), why };
+    let wrong = |reason: String| StartError::Keyring { path: shown.clone(), reason };
     let opened = tokio::task::spawn_blocking(move || {
         let text = match std::fs::File::open(&path) {
             Ok(file) => {
@@ -158,7 +158,7 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
     };
     match done {
         Ok(ring) => Frame::Keys(ring),
-        Err(why) => Frame::KeyringRefusal(why),
+        Err(reason) => Frame::KeyringRefusal(reason),
     }
 }
 
@@ -211,8 +211,8 @@ impl Gossip {
     }
 
     /// The service `Keyrings`, for the server in this process.
-    pub fn keyring_door(&self) -> Door {
-        Door::new(KeyringsServer::new(self.clone()))
+    pub fn keyring_channel(&self) -> Channel {
+        Channel::new(KeyringsServer::new(self.clone()))
     }
 
     /// Executes an operation on this node and on every other live member. Members that do not answer are asked through up to
@@ -294,7 +294,7 @@ impl Keyrings for Gossip {
                 Report { error, ..Report::default() }
             }
             (_, Some(Err(KeyError::Length(_)))) => Report::refused(self.alive(), "key size must be 16, 24 or 32 bytes"),
-            (_, Some(Err(why @ KeyError::Aes192))) => Report::refused(self.alive(), &why.to_string()),
+            (_, Some(Err(reason @ KeyError::Aes192))) => Report::refused(self.alive(), &reason.to_string()),
             (Verb::Install, Some(Ok(key))) => self.keyring(KeyringOperation::Install(key), request.relay_factor).await,
             (Verb::Use, Some(Ok(key))) => self.keyring(KeyringOperation::Use(key), request.relay_factor).await,
             (Verb::Remove, Some(Ok(key))) => self.keyring(KeyringOperation::Remove(key), request.relay_factor).await,

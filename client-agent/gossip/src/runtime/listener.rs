@@ -19,7 +19,7 @@ async fn answer_state(link: &Link, theirs: Snapshot) -> Option<Frame> {
         match rx.await.ok()? {
             OfferReply::State(ours) => return Some(Frame::State(ours)),
             OfferReply::Taken(claim) => return Some(Frame::Taken(claim)),
-            OfferReply::Foreign(why) => return Some(Frame::Refused(why)),
+            OfferReply::Foreign(reason) => return Some(Frame::Refused(reason)),
             OfferReply::Gone => return Some(Frame::Refused("the node has left and is about to stop".to_owned())),
             OfferReply::Ask(holder) => match who_is(link, &holder.name, holder.addr).await {
                 Some(claim) => {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_proto::access::Secret;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{ReplaceRequest, Replacement};
 use causeway_proto::member::{Member, MemberStatus};
@@ -54,14 +54,15 @@ impl Gossip {
     pub(super) fn check_all_alive(&self, concerned: impl Fn(&Member) -> bool) -> Result<(), Report> {
         let members = self.link().members.borrow().clone();
         let members: Vec<_> = members.iter().filter(|m| concerned(m)).collect();
-        let why = |away: &Member| {
+        let reason = |away: &Member| {
             let is = if away.status == MemberStatus::Failed { "is down" } else { "has left" };
             let name = &away.name;
             format!(
                 "it {is} and could not come back after the change: start it or, if it is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
             )
         };
-        let away: BTreeMap<_, _> = members.iter().filter(|m| !m.is_alive()).map(|m| (m.name.clone(), why(m))).collect();
+        let away: BTreeMap<_, _> =
+            members.iter().filter(|m| !m.is_alive()).map(|m| (m.name.clone(), reason(m))).collect();
         if away.is_empty() {
             return Ok(());
         }
@@ -157,8 +158,8 @@ impl Gossip {
             // The caller's token is only for servers.
             let servers = settings.servers().into_iter().map(|node| (node, metadata.clone(), &plain));
             let gateways = settings.gateways().into_iter().map(|node| (node, MetadataMap::new(), &sealed));
-            let all = servers.chain(gateways).map(|((name, door), metadata, secrets)| {
-                let asked = replace_there(door, metadata, secrets.clone());
+            let all = servers.chain(gateways).map(|((name, channel), metadata, secrets)| {
+                let asked = replace_there(channel, metadata, secrets.clone());
                 async move { (name, asked.await) }
             });
             done.extend(join_all(all).await);
@@ -191,9 +192,9 @@ async fn readable(all: &[Replacement], settings: &dyn SettingsBackend) -> Vec<(S
 }
 
 /// Asks another node to replace secrets in its settings.
-async fn replace_there(door: Door, metadata: MetadataMap, secrets: Vec<Replacement>) -> Result<(), String> {
+async fn replace_there(channel: Channel, metadata: MetadataMap, secrets: Vec<Replacement>) -> Result<(), String> {
     let request = Request::from_parts(metadata, Default::default(), ReplaceRequest { here: true, secrets });
-    match timeout(NODE_TIMEOUT, KeyringsClient::new(door).replace(request)).await {
+    match timeout(NODE_TIMEOUT, KeyringsClient::new(channel).replace(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             reply if reply.error.is_empty() => Ok(()),
             reply => Err(reply.messages.into_values().next().unwrap_or(reply.error)),

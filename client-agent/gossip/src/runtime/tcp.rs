@@ -142,7 +142,7 @@ pub(super) async fn exchange(link: &Link, to: SocketAddr, deadline: Duration) ->
                 link.send(Command::Dispute(claim)).await;
                 return Err(ExchangeError::Taken(name, addr));
             }
-            Frame::Refused(why) => return Err(ExchangeError::Refused(why)),
+            Frame::Refused(reason) => return Err(ExchangeError::Refused(reason)),
             _ => return Err(ExchangeError::Foreign(to, "an answer to another question".to_owned())),
         }
     }
@@ -157,8 +157,8 @@ pub(super) async fn operation(
 ) -> Result<Result<Ring, KeyringError>, ExchangeError> {
     match call(link, to, frame).await? {
         Frame::Keys(ring) => Ok(Ok(ring)),
-        Frame::KeyringRefusal(why) => Ok(Err(why)),
-        Frame::Refused(why) => Err(ExchangeError::Refused(why)),
+        Frame::KeyringRefusal(reason) => Ok(Err(reason)),
+        Frame::Refused(reason) => Err(ExchangeError::Refused(reason)),
         _ => Err(ExchangeError::Foreign(to, "an answer to another question".to_owned())),
     }
 }

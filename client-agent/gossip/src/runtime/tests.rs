@@ -1,7 +1,7 @@
 //! Tests with real sockets on 127.0.0.1.
 
 use causeway_proto::access::Secret;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::keyring::keyrings_server::Keyrings;
 use causeway_proto::keyring::{AuthorityChange, OperateRequest, ReplaceRequest, Replacement, RotateRequest, Verb};
 use causeway_proto::meta::{IdempotencyKey, Meta};
@@ -480,11 +480,11 @@ impl SettingsBackend for NoFiles {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn servers(&self) -> Vec<(String, Door)> {
+    fn servers(&self) -> Vec<(String, Channel)> {
         Vec::new()
     }
 
-    fn gateways(&self) -> Vec<(String, Door)> {
+    fn gateways(&self) -> Vec<(String, Channel)> {
         Vec::new()
     }
 }

@@ -193,9 +193,9 @@ impl Frame {
                 put_id(&mut out, &claim.id);
                 out.put_u64(claim.started);
             }
-            Self::Refused(why) => {
+            Self::Refused(reason) => {
                 out.put_u8(5);
-                out.put_slice(why.as_bytes());
+                out.put_slice(reason.as_bytes());
             }
             Self::Keyring(operation) => {
                 out.put_u8(7);
@@ -215,10 +215,10 @@ impl Frame {
                     put_key(&mut out, key);
                 }
             }
-            Self::KeyringRefusal(why) => {
+            Self::KeyringRefusal(reason) => {
                 out.put_u8(10);
-                out.put_u8(why.code());
-                if let KeyringError::ByHand(text) = why {
+                out.put_u8(reason.code());
+                if let KeyringError::ByHand(text) = reason {
                     let text = text.as_bytes();
                     let text = text.get(..MAX_TEXT).unwrap_or(text);
                     out.put_u16(text.len() as u16);

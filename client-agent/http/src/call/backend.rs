@@ -16,8 +16,8 @@ use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Statu
 use causeway_api::render::Setting;
 use causeway_proto::access::Tokens;
 use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::channel::Channel;
 use causeway_proto::coordinate::Coordinate;
-use causeway_proto::door::Door;
 use causeway_proto::federation::SitesReply;
 use causeway_proto::in_process::InProcess;
 use causeway_proto::member::Members;
@@ -205,8 +205,8 @@ pub struct Finding {
 pub trait FederationBackend: Send + Sync + 'static {
     /// All known datacenters, the local one first. Must not block.
     fn sites(&self) -> SitesReply;
-    /// Door to the gateway's directory: datacenters with their links, and changes of them.
-    fn directory(&self) -> Door;
+    /// Channel to the gateway's directory: datacenters with their links, and changes of them.
+    fn directory(&self) -> Channel;
     /// Creates a join token.
     fn create_token(&self, request: TokenRequest) -> BoxFuture<'_, Result<CreatedToken, BackendError>>;
     /// Removes a datacenter from the federation. `true`: everywhere; `false`: only at this gateway.
@@ -317,7 +317,7 @@ pub type FollowLog = Arc<dyn Fn(LogLevel, bool) -> Option<tokio::sync::mpsc::Rec
 #[derive(Clone)]
 pub struct Context {
     /// To the servers of this datacenter.
-    pub door: Door,
+    pub channel: Channel,
     /// In-process calls to the server in this process; `None`: there is no server.
     pub memory: Option<Arc<dyn InProcess>>,
     /// Services and checks of this agent.

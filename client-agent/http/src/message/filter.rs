@@ -78,7 +78,7 @@ mod tests {
         let refuse = |text: &str| {
             Filter::parse(text).and_then(|f| f.check(&NODE)).map(|()| format!("{text} passed")).unwrap_err().to_string()
         };
-        for (text, why) in [
+        for (text, reason) in [
             (
                 "Node==",
                 "1:7 (6): no match found, expected: \"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]",
@@ -98,7 +98,7 @@ mod tests {
             ("Meta[x] == 1", "1:6 (5)"),
         ] {
             let text = refuse(text);
-            assert!(text.contains(why), "{text}");
+            assert!(text.contains(reason), "{text}");
         }
         let port = Filter::parse("Port == abc").unwrap().check(&SERVICE).unwrap_err();
         assert!(matches!(port, FilterError::Coerce { .. }));

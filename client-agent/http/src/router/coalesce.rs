@@ -134,8 +134,8 @@ mod tests {
 
         let stop = CancellationToken::new();
         let parts = Parts {
-            views: Views::start(context.door.clone(), "dc1".into(), Limits::default(), stop.clone()),
-            door: context.door.clone(),
+            views: Views::start(context.channel.clone(), "dc1".into(), Limits::default(), stop.clone()),
+            channel: context.channel.clone(),
             gateways: Arc::new(Vec::new),
             node: "s1".into(),
             routed: Vec::new(),

@@ -101,7 +101,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = CatalogClient::new(call.door()).max_decoding_message_size(MAX_RESPONSE);
+        let mut client = CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
         Box::pin(client.register(meta.request(request))).await
     };
     let write = |request| once(&meta, written(request));
@@ -196,12 +196,12 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         // Refreshes do not belong to the trace of this request.
         let meta = causeway_proto::meta::Meta { trace: None, ..options.meta.clone() };
         let key = format!("{:?} {:?} {:?} {:?}", meta.datacenter, meta.token, meta.consistency, request.node_meta);
-        let door = call.door();
+        let channel = call.channel();
         let fetch = Arc::new(move |min_index: u64| -> BoxFuture<'static, _> {
             // Bounded, so that a dead server is noticed.
             let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
             let meta = causeway_proto::meta::Meta { min_index, wait, ..meta.clone() };
-            let mut client = CatalogClient::new(door.clone()).max_decoding_message_size(MAX_RESPONSE);
+            let mut client = CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE);
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });

@@ -313,7 +313,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
 /// Status of ACL replication, here or in another datacenter. Reading it needs no token.
 async fn replication(call: &Call<'_>, datacenter: Option<String>) -> Result<ReplicationReply, Status> {
     let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
-    let mut client = AclClient::new(call.door());
+    let mut client = AclClient::new(call.channel());
     let asked = client.replication(meta.request(ReplicationRequest {}));
     let answered = tokio::time::timeout(SERVERS_TIMEOUT, asked).await;
     answered.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))).map(tonic::Response::into_inner)
@@ -324,7 +324,7 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
     let meta = Meta { datacenter: None, ..call.meta()? };
     let mut request = meta.request(ExamineRequest { datacenter });
     request.set_timeout(CHECK_TIMEOUT);
-    let reply = DirectoryClient::new(call.door()).examine(request).await;
+    let reply = DirectoryClient::new(call.channel()).examine(request).await;
     let reply = reply.map_err(|status| Failure::from_status(&status, false))?.into_inner();
     if !reply.unknown.is_empty() {
         return Err(Failure::not_found(reply.unknown));

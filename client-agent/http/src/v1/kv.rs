@@ -165,7 +165,7 @@ async fn apply(call: &Call<'_>, meta: &Meta, request: ApplyRequest) -> Result<Re
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = KvClient::new(call.door()).max_decoding_message_size(MAX_RESPONSE);
+        let mut client = KvClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
         Box::pin(client.apply(meta.request(request))).await
     };
     let (reply, _) = once(meta, written).await?;

@@ -168,12 +168,12 @@ mod tests {
 
     #[test]
     fn refusals() {
-        for (text, code, why) in [
+        for (text, code, reason) in [
             ("{", 400, "Request decode failed: unexpected EOF"),
             (r#"{"TTL":"x"}"#, 500, "Session TTL 'x' invalid: time: invalid duration \"x\""),
         ] {
             let failure = decoded(text.as_bytes(), "s1").unwrap_err();
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, why));
+            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
         }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn snapshot(call: &Call<'_>) -> Result<Reply, Failure> {
 
 async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
-    let mut client = SnapshotsClient::new(call.door());
+    let mut client = SnapshotsClient::new(call.channel());
     let (mut pieces, answer) = once(&options.meta, client.save(options.meta.request(SaveRequest {}))).await?;
     let remote = options.meta.datacenter.is_some();
     let (mut state, mut at, mut whole) = (Vec::new(), SavedAt::default(), false);
@@ -49,7 +49,7 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let meta = Meta::new(at.index, at.term, state.len() as u64);
     let packed = tokio::task::spawn_blocking(move || archive::pack(&meta, &state)).await;
-    let failed = |why: String| Failure::internal(format!("the snapshot could not be packed: {why}"));
+    let failed = |reason: String| Failure::internal(format!("the snapshot could not be packed: {reason}"));
     let body = packed.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
     let mut reply = Reply { body: body.into(), ..Reply::empty() }.meta(&answer);
     reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-gzip"));

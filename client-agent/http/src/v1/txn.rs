@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn refusals() {
         let many = format!("[{}]", vec!["{}"; 129].join(","));
-        for (text, code, why) in [
+        for (text, code, reason) in [
             ("{", 400, "Failed to parse body: unexpected EOF"),
             (
                 r#"[{"KV":{"Verb":"set","Key":"a","Value":"!!"}}]"#,
@@ -237,7 +237,7 @@ mod tests {
             ),
         ] {
             let failure = decoded(text.as_bytes(), 2).unwrap_err();
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, why));
+            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
         }
     }
 }

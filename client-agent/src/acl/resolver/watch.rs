@@ -116,7 +116,7 @@ impl Acls {
             wait: unless.map(|_| wait),
             ..Meta::default()
         };
-        let mut client = AclClient::new(self.0.door.clone());
+        let mut client = AclClient::new(self.0.channel.clone());
         let asked = client.resolve(meta.request(ResolveRequest { known_version, ..ResolveRequest::default() }));
         match timeout(wait + SERVER_TIMEOUT, asked).await {
             Ok(reply) => reply.map(tonic::Response::into_inner),

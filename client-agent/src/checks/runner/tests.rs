@@ -224,7 +224,7 @@ async fn an_alias_of_a_service_that_left_another_node_is_critical() {
     let services = Services::default().with(CatalogServer::new(fake.clone())).with(HealthServer::new(PassingNodes));
     let context = Context {
         tls: TlsInUse(Arc::new(ArcSwap::from_pointee(Tls::new(&[]).unwrap()))),
-        door: Some(Door::new(services)),
+        channel: Some(Channel::new(services)),
         docker: PathBuf::new(),
         output_max_size: 0,
     };

@@ -78,7 +78,7 @@ impl Inner {
         let stop = self.stop.child_token();
         let failover = Failover(Arc::new(Self {
             views: self.views.for_token(token, stop.clone()),
-            door: self.door.clone(),
+            channel: self.channel.clone(),
             own: Arc::clone(&self.own),
             definitions: Arc::clone(&self.definitions),
             heard: self.heard.clone(),

@@ -75,7 +75,7 @@ impl Inner {
     ) -> Result<(EntriesReply, AnswerMeta), Status> {
         let meta = Meta { consistency: Consistency::Stale, min_index, wait: Some(wait), ..Meta::default() };
         let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
-        let mut client = ConfigClient::new(self.door.clone()).max_decoding_message_size(MAX_BYTES);
+        let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_BYTES);
         let reply = timeout(meta.wait_time(1.0) + CALL, client.list(meta.request(request))).await;
         let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
         let answer = AnswerMeta::of(&reply);

@@ -58,12 +58,12 @@ impl Fakes {
         Self { answers: vec![Arc::new(answer)], calls: Arc::default() }
     }
 
-    fn servers(&self, n: u8, local: Option<Door>) -> (Servers, watch::Sender<Members>) {
+    fn servers(&self, n: u8, local: Option<Channel>) -> (Servers, watch::Sender<Members>) {
         let (sender, receiver) = watch::channel(members(n));
         let (answer, calls) = (self.answers[0].clone(), self.calls.clone());
         let dial = move |_| {
             let (answer, calls) = (answer.clone(), calls.clone());
-            Door::from_fn(move |_| answer(calls.fetch_add(1, Ordering::SeqCst)))
+            Channel::from_fn(move |_| answer(calls.fetch_add(1, Ordering::SeqCst)))
         };
         (Servers::with_dial(receiver, dial, "dc1".into(), local, CancellationToken::new()), sender)
     }
@@ -90,7 +90,7 @@ fn reason(answer: Result<Response, TransportError>) -> Option<Reason> {
 async fn no_server_known() {
     let fakes = Fakes::all(|_| ok());
     let (servers, _keep) = fakes.servers(0, None);
-    let answer = servers.door().call(request(READ)).await.unwrap();
+    let answer = servers.channel().call(request(READ)).await.unwrap();
     let status = tonic::Status::from_header_map(answer.headers()).unwrap();
     assert_eq!((Reason::of(&status), status.message()), (Reason::NoLeader, "No known Consul servers"));
 }
@@ -100,10 +100,10 @@ async fn reads_go_on_to_another_server_and_stay_there() {
     let fakes = Fakes::all(|n| if n == 0 { Err(TransportError::in_flight("reset")) } else { ok() });
     let (servers, _keep) = fakes.servers(3, None);
     let before = servers.addresses();
-    assert_eq!(reason(servers.door().call(request(READ)).await), None);
+    assert_eq!(reason(servers.channel().call(request(READ)).await), None);
     assert_eq!(fakes.calls(), 2);
     assert_eq!(servers.addresses()[0], before[1]);
-    servers.door().call(request(READ)).await.unwrap();
+    servers.channel().call(request(READ)).await.unwrap();
     assert_eq!((fakes.calls(), servers.addresses()[0]), (3, before[1]), "sticks");
 }
 
@@ -111,7 +111,7 @@ async fn reads_go_on_to_another_server_and_stay_there() {
 async fn reads_are_tried_four_times_at_most() {
     let fakes = Fakes::all(|_| Err(TransportError::in_flight("reset")));
     let (servers, _keep) = fakes.servers(7, None);
-    assert!(servers.door().call(request(READ)).await.is_err_and(|broken| broken.sent));
+    assert!(servers.channel().call(request(READ)).await.is_err_and(|broken| broken.sent));
     assert_eq!(fakes.calls(), 4);
 }
 
@@ -122,7 +122,7 @@ async fn what_one_try_sent_was_sent() {
         Err(if n == 0 { TransportError::in_flight("reset") } else { TransportError::unsent("refused") })
     });
     let (servers, _keep) = fakes.servers(2, None);
-    let broken = servers.door().call(request(READ)).await.unwrap_err();
+    let broken = servers.channel().call(request(READ)).await.unwrap_err();
     assert_eq!((broken.text.as_str(), broken.sent, fakes.calls()), ("refused", true, 2));
 }
 
@@ -139,7 +139,7 @@ async fn a_refused_retry_leaves_the_outcome_open() {
             let fakes = Fakes::all(move |n| if n == 0 { Err(broken.clone()) } else { refusal(refused) });
             let (servers, _keep) = fakes.servers(2, None);
             let wanted = if leaves_doubt { Reason::Doubtful } else { refused };
-            assert_eq!(reason(servers.door().call(request(path)).await), Some(wanted), "{path} {first} {refused:?}");
+            assert_eq!(reason(servers.channel().call(request(path)).await), Some(wanted), "{path} {first} {refused:?}");
         }
     }
 }
@@ -159,7 +159,7 @@ async fn writes_are_repeated_by_their_name() {
             _ => ok(),
         });
         let (servers, _keep) = fakes.servers(3, None);
-        let _ = servers.door().call(request(WRITE)).await;
+        let _ = servers.channel().call(request(WRITE)).await;
         assert_eq!(fakes.calls(), calls, "{shown}");
     }
 }
@@ -167,11 +167,11 @@ async fn writes_are_repeated_by_their_name() {
 #[tokio::test]
 async fn the_server_in_this_process_comes_first() {
     let fakes = Fakes::all(|_| ok());
-    let (servers, _keep) = fakes.servers(3, Some(Door::closed(Reason::NotFound.status("local"))));
-    assert_eq!(reason(servers.door().call(request(READ)).await), Some(Reason::NotFound));
+    let (servers, _keep) = fakes.servers(3, Some(Channel::closed(Reason::NotFound.status("local"))));
+    assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::NotFound));
     assert_eq!(fakes.calls(), 0);
-    let (servers, _keep) = fakes.servers(3, Some(Door::closed(Reason::Draining.status("going"))));
-    assert_eq!(reason(servers.door().call(request(READ)).await), None);
+    let (servers, _keep) = fakes.servers(3, Some(Channel::closed(Reason::Draining.status("going"))));
+    assert_eq!(reason(servers.channel().call(request(READ)).await), None);
     assert_eq!(fakes.calls(), 1, "it drains, so another is asked");
 }
 
@@ -188,7 +188,7 @@ async fn a_silent_server_does_not_hold_up_a_read() {
     let (servers, _keep) = fakes.servers(3, None);
     let start = Instant::now();
     let before = servers.addresses();
-    servers.door().call(request(READ)).await.unwrap();
+    servers.channel().call(request(READ)).await.unwrap();
     assert_eq!((start.elapsed().as_secs(), fakes.calls()), (2, 2));
     assert_eq!(servers.addresses()[0], before[1], "the silent one is not asked first again");
 }
@@ -210,20 +210,20 @@ async fn the_only_server_may_be_silent_for_a_while() {
     for path in [READ, WRITE] {
         let fakes = silent_for(3);
         let (servers, _keep) = fakes.servers(1, None);
-        assert_eq!((reason(servers.door().call(request(path)).await), fakes.calls()), (None, 4), "{path}");
+        assert_eq!((reason(servers.channel().call(request(path)).await), fakes.calls()), (None, 4), "{path}");
     }
     let fakes = silent_for(usize::MAX);
     let (servers, _keep) = fakes.servers(1, None);
-    assert_eq!(reason(servers.door().call(request(READ)).await), Some(Reason::Deadline));
+    assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::Deadline));
     // A blocking read may watch a lock.
     let (mut blocking, start) = (request(READ), Instant::now());
     meta::Meta { min_index: 7, ..meta::Meta::default() }.write(blocking.headers_mut());
-    assert!(servers.door().call(blocking).await.is_err());
+    assert!(servers.channel().call(blocking).await.is_err());
     assert!(start.elapsed() < 2 * choose::DEFAULT_DEADLINE, "{:?}", start.elapsed());
 
     let fakes = Fakes::all(|_| Err(TransportError::unsent("connection refused")));
     let (servers, _keep) = fakes.servers(1, None);
-    assert!(servers.door().call(request(READ)).await.is_err());
+    assert!(servers.channel().call(request(READ)).await.is_err());
     assert_eq!(fakes.calls(), 1, "who is gone is not asked again");
 }
 
@@ -238,7 +238,7 @@ async fn every_call_ends_at_its_deadline() {
         if let Some(timeout) = timeout {
             request.headers_mut().insert("grpc-timeout", timeout.parse().unwrap());
         }
-        assert_eq!(reason(servers.door().call(request).await), Some(Reason::Deadline));
+        assert_eq!(reason(servers.channel().call(request).await), Some(Reason::Deadline));
         assert_eq!((start.elapsed().as_secs(), fakes.calls() - before), (seconds, calls), "{path}");
     }
 }
@@ -265,7 +265,7 @@ async fn a_body_is_sent_again_whole_and_large_ones_are_refused() {
         let asked = Arc::new(AtomicUsize::new(0));
         let dial = move |_| {
             let asked = asked.clone();
-            Door::from_fn(move |request: Request| {
+            Channel::from_fn(move |request: Request| {
                 let n = asked.fetch_add(1, Ordering::SeqCst);
                 async move {
                     let body = request.into_body().collect().await.unwrap().to_bytes();
@@ -277,8 +277,8 @@ async fn a_body_is_sent_again_whole_and_large_ones_are_refused() {
         (Servers::with_dial(receiver, dial, "dc1".into(), None, CancellationToken::new()), sender)
     };
     let with = |text: Vec<u8>| request(READ).map(|_| Body::new(Full::new(Bytes::from(text))));
-    assert_eq!(reason(servers.door().call(with(b"hello".to_vec())).await), None);
-    assert_eq!(reason(servers.door().call(with(vec![0; MAX_REQUEST + 1])).await), Some(Reason::TooLarge));
+    assert_eq!(reason(servers.channel().call(with(b"hello".to_vec())).await), None);
+    assert_eq!(reason(servers.channel().call(with(vec![0; MAX_REQUEST + 1])).await), Some(Reason::TooLarge));
 }
 
 /// A response without end is aborted, and those of other datacenters continue.
@@ -296,7 +296,7 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
     let read = async |datacenter: &str, wanted: usize| {
         let mut request = request(READ);
         request.headers_mut().insert(meta::DATACENTER, datacenter.parse().unwrap());
-        let mut body = servers.door().call(request).await.unwrap().into_body();
+        let mut body = servers.channel().call(request).await.unwrap().into_body();
         for came in 0..wanted {
             if body.frame().await.unwrap().is_err() {
                 return (came, body);
@@ -316,16 +316,16 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
 async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
     let fakes = Fakes::all(|_| ok());
     let (servers, _keep) = fakes.servers(1, None);
-    let door = servers.door();
+    let channel = servers.channel();
     let call = |from: &'static str, ends: bool| {
         let first =
             futures::stream::iter([Ok::<_, tonic::Status>(hyper::body::Frame::data(Bytes::from(vec![0; 6 << 20])))]);
         let rest = futures::stream::once(async move { if ends { None } else { std::future::pending().await } });
         let body = http_body_util::StreamBody::new(first.chain(rest.filter_map(|end| async move { end })));
-        let (mut request, door) = (request(READ), door.clone());
+        let (mut request, channel) = (request(READ), channel.clone());
         *request.body_mut() = Body::new(body);
         request.headers_mut().insert(meta::FROM, from.parse().unwrap());
-        async move { reason(door.call(request).await) }
+        async move { reason(channel.call(request).await) }
     };
     let mut running: FuturesUnordered<_> = (0..8).map(|_| Box::pin(call("dc9,dc3", false))).collect();
     for _ in 0..3 {

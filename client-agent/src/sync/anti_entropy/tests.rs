@@ -48,9 +48,9 @@ impl Fake {
         if inner.broken { Err(Reason::NoLeader.status("No cluster leader")) } else { Ok(inner) }
     }
 
-    fn door(&self) -> Door {
+    fn channel(&self) -> Channel {
         let services = Services::default().with(CatalogServer::new(self.clone()));
-        Door::new(services.with(HealthServer::new(self.clone())))
+        Channel::new(services.with(HealthServer::new(self.clone())))
     }
 }
 
@@ -187,7 +187,7 @@ fn bench(fake: Fake) -> Bench {
 fn bench_with(fake: Fake, settings: Settings) -> Bench {
     let registry = Registry::open(None, "n1", Policy::default()).unwrap();
     let stop = CancellationToken::new();
-    let sync = AntiEntropy::start(fake.door(), registry.clone(), info(), settings, stop.clone());
+    let sync = AntiEntropy::start(fake.channel(), registry.clone(), info(), settings, stop.clone());
     Bench { fake, registry, sync, stop }
 }
 

@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-use super::channel::Channel;
 use super::dial::{Dial, Path};
 use super::end::{End, reset, tune};
 use super::metrics::Metrics;
+use super::tunnel_stream::TunnelStream;
 use super::{Inner, MAX_FLOWS, MAX_FLOWS_EACH, PAUSE, WINDOW};
 use crate::tunnel::flow::Flow;
 use crate::tunnel::frame::{FlowId, Frame, Target};
@@ -54,13 +54,13 @@ impl AcceptLoop {
     }
 
     /// The target of a new flow, and the gateway for it. `None`: refused and counted.
-    pub(super) fn target(&self, program: Option<SocketAddr>, udp: bool) -> Option<(Door, Target)> {
+    pub(super) fn target(&self, program: Option<SocketAddr>, udp: bool) -> Option<(Channel, Target)> {
         let (parts, host) = (&self.inner.parts, &self.host);
         let Some(service) = self.inner.service_at_port(host, self.port, udp) else {
             self.metrics.refuse("not-exported", format!("port {} is not exported any more", self.port));
             return None;
         };
-        let Some(door) = (parts.gateways)().into_iter().next() else {
+        let Some(channel) = (parts.gateways)().into_iter().next() else {
             self.metrics.refuse("no-gateway", "this datacenter has no gateway that answers".to_owned());
             return None;
         };
@@ -72,16 +72,16 @@ impl AcceptLoop {
             from_port: program.map_or(0, |addr| u32::from(addr.port())),
             udp,
         };
-        Some((door, target))
+        Some((channel, target))
     }
 
     async fn carry(&self, socket: TcpStream) {
         let (parts, host, program) = (&self.inner.parts, &self.host, socket.peer_addr().ok());
-        let Some((door, target)) = self.target(program, false) else { return reset(socket) };
+        let Some((channel, target)) = self.target(program, false) else { return reset(socket) };
         tune(&socket);
         let (mut flow, id) = (Flow::new(WINDOW), FlowId(rand::random()));
         let first = Frame::Open(id, target.clone(), flow.open());
-        let channel = Channel::open(&door, &host.datacenter, &target.service, &first);
+        let tunnel_stream = TunnelStream::open(&channel, &host.datacenter, &target.service, &first);
         let (datacenter, path) = (host.datacenter.as_str().into(), self.path.clone());
         let gateways = parts.gateways.clone();
         let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };
@@ -97,7 +97,7 @@ impl AcceptLoop {
             is_connected: Arc::default(),
             budget: self.inner.budgets.of(&host.datacenter),
         };
-        let ended = Box::pin(end.run(socket, channel, &self.metrics)).await;
+        let ended = Box::pin(end.run(socket, tunnel_stream, &self.metrics)).await;
         tracing::debug!(%host, port = self.port, program, ?ended, "flow ended");
         self.metrics.end(&ended);
     }

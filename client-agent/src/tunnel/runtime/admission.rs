@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::member::Members;
 use causeway_proto::meta::Meta;
 use causeway_proto::peer::{Peer, Role};
@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::channel::{Channel, Incoming};
 use super::permits::{Permit, Permits, Question, Verdict};
+use super::tunnel_stream::{Incoming, TunnelStream};
 use crate::tunnel::callers::CallerRules;
 use crate::tunnel::frame::{Frame, Refusal};
 
@@ -41,9 +41,9 @@ const ANY_SERVICE: &str = "*";
 /// Dependencies of [`admitting`].
 pub struct AdmissionParts {
     /// The gateway of this process, which carries the admitted flows.
-    pub gateway: Door,
-    /// Door to other datacenters that adds no token; `None`: access control is off.
-    pub tokens_checked_by: Option<Door>,
+    pub gateway: Channel,
+    /// Channel to other datacenters that adds no token; `None`: access control is off.
+    pub tokens_checked_by: Option<Channel>,
     /// Rules for the calling machines.
     pub rules: CallerRules,
     /// This datacenter.
@@ -54,15 +54,15 @@ pub struct AdmissionParts {
     pub members: watch::Receiver<Members>,
 }
 
-/// Returns the door for [`tunnel::OPEN`] from this datacenter. Its tasks end with `stop`.
-pub fn admitting(parts: AdmissionParts, tasks: Tasks, stop: CancellationToken) -> Door {
+/// Returns the channel for [`tunnel::OPEN`] from this datacenter. Its tasks end with `stop`.
+pub fn admitting(parts: AdmissionParts, tasks: Tasks, stop: CancellationToken) -> Channel {
     if parts.tokens_checked_by.is_none() && parts.rules.networks.is_none() {
         return parts.gateway;
     }
 
-    let permits = parts.tokens_checked_by.clone().map(|door| Permits::new(door, tasks, stop));
+    let permits = parts.tokens_checked_by.clone().map(|channel| Permits::new(channel, tasks, stop));
     let admission = Arc::new(Admission { parts, permits, warnings: Mutex::new(Bucket::new(WARNINGS)) });
-    Door::from_fn(move |request| {
+    Channel::from_fn(move |request| {
         let admission = admission.clone();
         async move { Box::pin(admission.open(request)).await }
     })
@@ -106,17 +106,17 @@ impl Admission {
                 Ok(response.map(|body| until_denied(body, permit)))
             }
             Err(AdmissionError::Undecided(status)) => Ok(status.into_http()),
-            Err(AdmissionError::Denied(why)) => {
+            Err(AdmissionError::Denied(reason)) => {
                 metrics::counter!("causeway_flows_denied_total").increment(1);
-                tracing::debug!(why, "refused a flow to another datacenter");
+                tracing::debug!(why = reason, "refused a flow to another datacenter");
                 if let (Frame::Resume(..), Some(datacenter)) = (&first, Meta::read(&head.headers).datacenter) {
                     // Without a path from here the agent tries another gateway. No data passes in the meantime.
                     if !self.reset(&datacenter, &first).await {
-                        return Ok(Reason::Unreachable.status(why).into_http());
+                        return Ok(Reason::Unreachable.status(reason).into_http());
                     }
                 }
                 let mut refusal = BytesMut::new();
-                Frame::Refuse(Refusal::Denied, why.chars().take(500).collect()).encode(&mut refusal);
+                Frame::Refuse(Refusal::Denied, reason.chars().take(500).collect()).encode(&mut refusal);
                 Ok(Response::new(Body::new(Full::new(refusal.freeze()))))
             }
         }
@@ -156,8 +156,8 @@ impl Admission {
             permits.get(question).ok_or_else(|| undecided(Reason::Overloaded, "too many tokens are in use"))?;
         match permit.verdict(VERDICT).await {
             Verdict::Allowed => Ok(Some(permit)),
-            Verdict::Denied(why) => Err(AdmissionError::Denied(format!(
-                "{why}; connections need service:read for the agent's DNS token (acl.tokens.dns, else acl.tokens.default, else the anonymous token)"
+            Verdict::Denied(reason) => Err(AdmissionError::Denied(format!(
+                "{reason}; connections need service:read for the agent's DNS token (acl.tokens.dns, else acl.tokens.default, else the anonymous token)"
             ))),
             // A flow that was admitted once continues until there is an answer.
             Verdict::Pending | Verdict::Unanswered(_) if target.is_none() => Ok(Some(permit)),
@@ -176,12 +176,12 @@ impl Admission {
     /// Tells the service's end that a flow is over. Otherwise it would keep its connection to the service while it waits for the flow.
     /// Returns whether the other datacenter answered.
     async fn reset(&self, datacenter: &str, resume: &Frame) -> bool {
-        let mut channel = Channel::open(&self.parts.gateway, datacenter, ANY_SERVICE, resume);
-        channel.say(&Frame::Reset);
+        let mut tunnel_stream = TunnelStream::open(&self.parts.gateway, datacenter, ANY_SERVICE, resume);
+        tunnel_stream.say(&Frame::Reset);
 
         let mut has_answered = false;
         let confirmed = async {
-            while let Ok(frame) = channel.incoming.next().await {
+            while let Ok(frame) = tunnel_stream.incoming.next().await {
                 has_answered = true;
                 if matches!(frame, Frame::Reset | Frame::Refuse(..)) {
                     break;
@@ -208,7 +208,7 @@ mod tests {
     use prost::Message;
     use tokio::sync::mpsc;
 
-    use super::super::channel::outgoing;
+    use super::super::tunnel_stream::outgoing;
     use super::*;
     use crate::tunnel::frame::{FlowId, Position, Target};
 
@@ -239,15 +239,15 @@ mod tests {
         Ok(response)
     }
 
-    /// The door of a gateway whose far end accepts every flow, and reports the frames that it gets.
-    fn gateway(servers: Arc<Servers>) -> (Door, mpsc::UnboundedReceiver<Frame>) {
+    /// The channel of a gateway whose far end accepts every flow, and reports the frames that it gets.
+    fn gateway(servers: Arc<Servers>) -> (Channel, mpsc::UnboundedReceiver<Frame>) {
         let (report, frames) = mpsc::unbounded_channel();
-        let far_end = Door::from_fn(move |request: Request| {
+        let far_end = Channel::from_fn(move |request: Request| {
             let (report, (out, body)) = (report.clone(), outgoing());
-            let mut channel = Channel { out, incoming: Incoming::of_body(request.into_body()) };
+            let mut tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(request.into_body()) };
             tokio::spawn(async move {
-                channel.say(&Frame::Accept(Position::default()));
-                while let Ok(frame) = channel.incoming.next().await {
+                tunnel_stream.say(&Frame::Accept(Position::default()));
+                while let Ok(frame) = tunnel_stream.incoming.next().await {
                     let _ = report.send(frame);
                 }
             });
@@ -255,7 +255,7 @@ mod tests {
         });
         let parts = AdmissionParts {
             gateway: far_end,
-            tokens_checked_by: Some(Door::from_fn(move |request| answer(servers.clone(), request))),
+            tokens_checked_by: Some(Channel::from_fn(move |request| answer(servers.clone(), request))),
             rules: CallerRules { networks: None, allows_old_agents: true },
             datacenter: "dc1".to_owned(),
             address: [10, 0, 0, 1].into(),
@@ -266,19 +266,19 @@ mod tests {
 
     /// Opens a channel that names `db` in its header, and returns it with the first answer. Without a token it has no such header
     /// either, as from an agent of release 0.2.0 that is no member.
-    async fn open(door: &Door, token: Option<&'static str>, first: &Frame) -> (Channel, Option<Frame>) {
-        let door = door.clone();
-        let with_token = Door::from_fn(move |mut request: Request| {
+    async fn open(channel: &Channel, token: Option<&'static str>, first: &Frame) -> (TunnelStream, Option<Frame>) {
+        let channel = channel.clone();
+        let with_token = Channel::from_fn(move |mut request: Request| {
             let _ = match token {
                 Some(token) => request.headers_mut().insert(TOKEN, http::HeaderValue::from_static(token)),
                 None => request.headers_mut().remove(tunnel::SERVICE),
             };
-            let door = door.clone();
-            async move { door.call(request).await }
+            let channel = channel.clone();
+            async move { channel.call(request).await }
         });
-        let mut channel = Channel::open(&with_token, "dc2", "db", first);
-        let answer = channel.incoming.next().await.ok();
-        (channel, answer)
+        let mut tunnel_stream = TunnelStream::open(&with_token, "dc2", "db", first);
+        let answer = tunnel_stream.incoming.next().await.ok();
+        (tunnel_stream, answer)
     }
 
     fn to(service: &str) -> Frame {
@@ -288,30 +288,30 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flow_needs_a_token_that_may_read_its_service_for_as_long_as_it_lasts() {
         let servers = Arc::new(Servers::default());
-        let (door, mut frames) = gateway(servers.clone());
+        let (channel, mut frames) = gateway(servers.clone());
         let is_denied = |answer: &Option<Frame>| matches!(answer, Some(Frame::Refuse(Refusal::Denied, _)));
         for (token, service) in [(None, "db"), (Some("made-up"), "db"), (Some("db"), "web"), (None, "")] {
-            assert!(is_denied(&open(&door, token, &to(service)).await.1), "{token:?} to {service:?}");
+            assert!(is_denied(&open(&channel, token, &to(service)).await.1), "{token:?} to {service:?}");
         }
         assert!(frames.try_recv().is_err(), "nothing reached the other datacenter");
 
         let accepted = Some(Frame::Accept(Position::default()));
-        let (mut running, answer) = open(&door, Some("db"), &to("DB")).await;
+        let (mut running, answer) = open(&channel, Some("db"), &to("DB")).await;
         assert_eq!(answer, accepted);
         let asked = servers.asked.load(Ordering::SeqCst);
-        assert_eq!(open(&door, Some("db"), &to("db")).await.1, accepted);
+        assert_eq!(open(&channel, Some("db"), &to("db")).await.1, accepted);
         assert_eq!(servers.asked.load(Ordering::SeqCst), asked, "flows share the answer");
 
         // No answer is no refusal, and no permission either.
         servers.is_down.store(true, Ordering::SeqCst);
         assert!(timeout(Duration::from_secs(120), running.incoming.next()).await.is_err(), "the flow goes on");
-        assert_eq!(open(&door, Some("unknown"), &to("db")).await.1, None);
+        assert_eq!(open(&channel, Some("unknown"), &to("db")).await.1, None);
 
         servers.is_deleted.store(true, Ordering::SeqCst);
         servers.is_down.store(false, Ordering::SeqCst);
         assert!(timeout(Duration::from_secs(6), running.incoming.next()).await.unwrap().is_err(), "the flow is cut");
         let resume = Frame::Resume(FlowId([1; 16]), Position::default(), "db-1".to_owned());
-        assert!(is_denied(&open(&door, Some("db"), &resume).await.1));
+        assert!(is_denied(&open(&channel, Some("db"), &resume).await.1));
         assert_eq!(std::iter::from_fn(|| frames.try_recv().ok()).last(), Some(Frame::Reset));
     }
 }

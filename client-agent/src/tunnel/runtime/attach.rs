@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::member::Member;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::Reason;
@@ -24,8 +24,8 @@ use tokio::time::timeout;
 use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use super::channel::{Channel, outgoing_of};
 use super::tickets::{self, Ticket, message, unhex};
+use super::tunnel_stream::{TunnelStream, outgoing_of};
 use crate::tunnel::frame::Frame;
 
 /// Maximum number of tickets that an agent has not read yet.
@@ -35,7 +35,7 @@ const FETCH: Duration = Duration::from_secs(2);
 
 /// A stream that an agent has to fetch.
 struct PendingStream {
-    channel: Channel,
+    tunnel_stream: TunnelStream,
     first: Frame,
     /// Dropped when it is fetched.
     _waits: oneshot::Sender<()>,
@@ -99,15 +99,15 @@ impl FlowAgents {
         &self,
         node: &str,
         from: &str,
-        channel: Channel,
+        tunnel_stream: TunnelStream,
         first: Frame,
-    ) -> Result<(), (Channel, Frame)> {
+    ) -> Result<(), (TunnelStream, Frame)> {
         let Some(agent) = self.agents().get(&node.to_lowercase()).cloned() else {
-            return Err((channel, first));
+            return Err((tunnel_stream, first));
         };
         let ticket: Ticket = rand::random();
         let (_waits, fetched) = oneshot::channel();
-        self.waiting().insert(ticket, PendingStream { channel, first, _waits });
+        self.waiting().insert(ticket, PendingStream { tunnel_stream, first, _waits });
         // After a link broke, more flows arrive at once than the queue holds.
         let offered = async {
             if agent.send(message(ticket, from)).await.is_ok() {
@@ -117,7 +117,7 @@ impl FlowAgents {
         // Either way, the table tells whether it was fetched.
         let _ = timeout(FETCH, offered).await;
         match self.waiting().remove(&ticket) {
-            Some(PendingStream { channel, first, .. }) => Err((channel, first)),
+            Some(PendingStream { tunnel_stream, first, .. }) => Err((tunnel_stream, first)),
             None => Ok(()),
         }
     }
@@ -125,11 +125,11 @@ impl FlowAgents {
     /// Hands a stream to the agent that fetches it, and forwards its data.
     pub(super) fn hand_out(&self, request: Request, tasks: &Tasks, stop: CancellationToken) -> Response {
         let ticket = text(request.headers(), tunnel::TICKET).and_then(unhex);
-        let Some(PendingStream { channel, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
+        let Some(PendingStream { tunnel_stream, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
         else {
             return Reason::NotFound.status("unknown flow ticket").into_http();
         };
-        let Channel { out, incoming } = channel;
+        let TunnelStream { out, incoming } = tunnel_stream;
         let mut back = request.into_body();
         let pass = async move {
             while let Some(Ok(frame)) = back.frame().await {
@@ -157,15 +157,15 @@ mod tests {
     use bytes::BytesMut;
     use tonic::body::Body;
 
-    use super::super::channel::{Incoming, outgoing};
+    use super::super::tunnel_stream::{Incoming, outgoing};
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_gets_all_flows_of_a_burst() {
         let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_of(TICKETS));
         agents.agents().insert("db-1".to_owned(), queue);
-        let channel = || Channel { out: outgoing().0, incoming: Incoming::of_body(Body::empty()) };
-        let burst = join_all((0..4 * TICKETS).map(|_| agents.pass_on("db-1", "dc2", channel(), Frame::Fin)));
+        let tunnel_stream = || TunnelStream { out: outgoing().0, incoming: Incoming::of_body(Body::empty()) };
+        let burst = join_all((0..4 * TICKETS).map(|_| agents.pass_on("db-1", "dc2", tunnel_stream(), Frame::Fin)));
         let fetches = async {
             while let Some(Ok(frame)) = registration.frame().await {
                 let (ticket, _) = tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::accept::AcceptLoop;
-use super::channel::{Channel, ChannelError};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
+use super::tunnel_stream::{ChannelError, TunnelStream};
 use super::{MAX_FLOWS, MAX_FLOWS_EACH, PAUSE};
 use crate::tunnel::frame::{FlowId, Frame, Position};
 
@@ -71,7 +71,7 @@ impl Local {
 }
 
 /// Forwards datagrams in both directions until the session is idle for [`IDLE`] or its channel is lost.
-pub(super) async fn exchange(mut channel: Channel, mut local: Local, metrics: &Metrics) -> Outcome {
+pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, metrics: &Metrics) -> Outcome {
     let mut idle_at = Instant::now() + IDLE;
     // Once the other end has answered, its end of the session is regular, whichever side times out first.
     let mut answered = matches!(local, Local::Service(_));
@@ -83,11 +83,11 @@ pub(super) async fn exchange(mut channel: Channel, mut local: Local, metrics: &M
                 metrics.sent(datagram.len());
                 Frame::Datagram(datagram).encode(&mut bytes);
                 // A full queue drops the datagram.
-                if let Err(mpsc::error::TrySendError::Closed(_)) = channel.out.try_send(bytes.freeze()) {
+                if let Err(mpsc::error::TrySendError::Closed(_)) = tunnel_stream.out.try_send(bytes.freeze()) {
                     return Outcome::Lost("the gateway stopped reading".to_owned());
                 }
             }
-            frame = channel.incoming.next() => match frame {
+            frame = tunnel_stream.incoming.next() => match frame {
                 Ok(Frame::Datagram(datagram)) => {
                     answered = true;
                     metrics.received(datagram.len());
@@ -159,11 +159,11 @@ impl AcceptLoop {
 
     async fn session(&self, local: Local) {
         let Local::Program { at, .. } = &local else { return };
-        let Some((door, target)) = self.target(Some(*at), true) else { return };
+        let Some((channel, target)) = self.target(Some(*at), true) else { return };
         let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
-        let channel = Channel::open_with(&door, &self.host.datacenter, &target.service, &first, QUEUE);
+        let tunnel_stream = TunnelStream::open_with(&channel, &self.host.datacenter, &target.service, &first, QUEUE);
         self.metrics.begin();
-        let ended = exchange(channel, local, &self.metrics).await;
+        let ended = exchange(tunnel_stream, local, &self.metrics).await;
         tracing::debug!(host = %self.host, port = self.port, ?ended, "UDP session ended");
         self.metrics.end(&ended);
     }
@@ -171,8 +171,8 @@ impl AcceptLoop {
 
 #[cfg(test)]
 mod tests {
-    use super::super::channel::{Incoming, outgoing};
     use super::super::metrics::Side;
+    use super::super::tunnel_stream::{Incoming, outgoing};
     use super::*;
     use crate::tunnel::host::{Host, Kind};
 
@@ -181,10 +181,10 @@ mod tests {
         let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let at = socket.local_addr().unwrap();
         let ((program, queue), (out, mut sent), (_answers, body)) = (mpsc::channel(1), mpsc::channel(1), outgoing());
-        let channel = Channel { out, incoming: Incoming::of_body(body) };
+        let tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(body) };
         let session = tokio::spawn(async move {
             let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "log"));
-            exchange(channel, Local::Program { socket, at, queue }, &metrics).await
+            exchange(tunnel_stream, Local::Program { socket, at, queue }, &metrics).await
         });
         for _ in 0..2 {
             program.send(Bytes::from_static(b"a line")).await.unwrap();

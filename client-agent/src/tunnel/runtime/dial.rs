@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
-use super::channel::{Channel, ChannelError};
 use super::end::{Channels, NextChannel, ReplacementChannel};
 use super::outcome::Outcome;
+use super::tunnel_stream::{ChannelError, TunnelStream};
 use super::turns::{LastUse, Turns};
 
 /// Timeout for the other end's answer on a new channel.
@@ -23,8 +23,8 @@ const TURNS: usize = 256;
 /// After every gateway has refused a datacenter for this long, its flows end.
 const REFUSED: Duration = Duration::from_secs(10);
 
-/// Doors to the gateways of this datacenter, in the order to try them.
-pub type Gateways = Arc<dyn Fn() -> Vec<Door> + Send + Sync>;
+/// Channels to the gateways of this datacenter, in the order to try them.
+pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
 
 /// State of the path to a datacenter, shared by its flows.
 pub(super) struct Path {
@@ -95,8 +95,8 @@ impl Dial {
             let turn = self.path.turns.take(failures.saturating_sub(1), &mut used).await;
             restored.mark_unchanged();
             let (mut refusal, mut last_error) = (None, ChannelError::NoGateway("none is a live member".to_owned()));
-            for door in (self.gateways)() {
-                let attempt = self.attempt(&door, &first).await;
+            for channel in (self.gateways)() {
+                let attempt = self.attempt(&channel, &first).await;
                 match &attempt {
                     // Another gateway did answer, so this agent is not the cause.
                     Err(ChannelError::NoGateway(_)) if !matches!(last_error, ChannelError::NoGateway(_)) => {}
@@ -112,8 +112,8 @@ impl Dial {
                     }
                     Ok(Err(ended)) => return Err(ended),
                     Err(ChannelError::Refused(text)) => refusal = Some(text),
-                    Err(ChannelError::NoGateway(why) | ChannelError::Broken(why)) => {
-                        tracing::trace!(datacenter = %self.datacenter, why, "no connection for a flow yet; retrying");
+                    Err(ChannelError::NoGateway(reason) | ChannelError::Broken(reason)) => {
+                        tracing::trace!(datacenter = %self.datacenter, why = reason, "no connection for a flow yet; retrying");
                         refused_since = None;
                     }
                 }
@@ -134,18 +134,22 @@ impl Dial {
     }
 
     /// The inner error comes from the other end, the outer one from the path to it.
-    async fn attempt(&self, door: &Door, first: &Frame) -> Result<Result<ReplacementChannel, Outcome>, ChannelError> {
-        let mut channel = Channel::open(door, &self.datacenter, &self.target.service, first);
+    async fn attempt(
+        &self,
+        channel: &Channel,
+        first: &Frame,
+    ) -> Result<Result<ReplacementChannel, Outcome>, ChannelError> {
+        let mut tunnel_stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
         let answer = async {
             loop {
-                match channel.incoming.next().await {
+                match tunnel_stream.incoming.next().await {
                     Ok(Frame::Holder(node)) => self.set_holder(node),
                     other => return other,
                 }
             }
         };
         match timeout(ANSWER, answer).await {
-            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel { channel, at, greets: None })),
+            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel { tunnel_stream, at, greets: None })),
             Ok(Ok(Frame::Refuse(refusal, text))) => Ok(Err(Outcome::Refused(refusal, text))),
             Ok(Ok(_)) => Err(ChannelError::Broken("an answer out of turn".to_owned())),
             Ok(Err(lost)) => Err(lost),

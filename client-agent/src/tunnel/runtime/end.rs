@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::flow::{Flow, Violation};
 use super::super::frame::{Frame, Position, Refusal};
-use super::channel::{Channel, ChannelError};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
+use super::tunnel_stream::{ChannelError, TunnelStream};
 use super::turns::LastUse;
 
 /// Maximum number of bytes moved at once.
@@ -121,7 +121,7 @@ impl Drop for BudgetShare {
 
 /// A replacement for a lost channel, with the position of the other end.
 pub(super) struct ReplacementChannel {
-    pub(super) channel: Channel,
+    pub(super) tunnel_stream: TunnelStream,
     pub(super) at: Position,
     /// This node's name, if the other end waits for this end's position.
     pub(super) greets: Option<String>,
@@ -244,12 +244,12 @@ async fn ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
 }
 
 /// The last error from a channel whose other side stopped reading.
-async fn last_word(channel: &mut Option<Channel>) -> ChannelError {
+async fn last_word(tunnel_stream: &mut Option<TunnelStream>) -> ChannelError {
     let word = async {
         loop {
             // Skipped frames are sent again on the next channel.
-            if let Err(why) = next(channel).await {
-                return why;
+            if let Err(reason) = next(tunnel_stream).await {
+                return reason;
             }
         }
     };
@@ -264,9 +264,9 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-async fn next(channel: &mut Option<Channel>) -> Result<Frame, ChannelError> {
-    match channel {
-        Some(channel) => channel.incoming.next().await,
+async fn next(tunnel_stream: &mut Option<TunnelStream>) -> Result<Frame, ChannelError> {
+    match tunnel_stream {
+        Some(tunnel_stream) => tunnel_stream.incoming.next().await,
         None => std::future::pending().await,
     }
 }
@@ -286,17 +286,17 @@ pub(super) struct End<C> {
 
 impl<C: Channels> End<C> {
     /// Runs until both programs have finished, or the flow fails.
-    pub(super) async fn run(mut self, socket: TcpStream, channel: Channel, metrics: &Metrics) -> Outcome {
+    pub(super) async fn run(mut self, socket: TcpStream, tunnel_stream: TunnelStream, metrics: &Metrics) -> Outcome {
         let mut program = Some(Program { socket, finished: false, told: false });
-        let mut channel = Some(channel);
-        let ended = self.carry(&mut program, &mut channel, metrics).await;
+        let mut tunnel_stream = Some(tunnel_stream);
+        let ended = self.carry(&mut program, &mut tunnel_stream, metrics).await;
         if let Some(Program { socket, .. }) = program {
             match ended {
                 Outcome::Regular => drop(socket),
                 _ => reset(socket),
             }
         }
-        if let Some(Channel { out, mut incoming }) = channel {
+        if let Some(TunnelStream { out, mut incoming }) = tunnel_stream {
             // Keeps receiving until the other end closes as well, so that the last frames arrive.
             drop(out);
             let _ = tokio::time::timeout(LINGER, async move { while incoming.next().await.is_ok() {} }).await;
@@ -307,7 +307,7 @@ impl<C: Channels> End<C> {
     async fn carry(
         &mut self,
         program: &mut Option<Program>,
-        channel: &mut Option<Channel>,
+        tunnel_stream: &mut Option<TunnelStream>,
         metrics: &Metrics,
     ) -> Outcome {
         let mut joining: Option<NextChannel> = None;
@@ -330,13 +330,13 @@ impl<C: Channels> End<C> {
             if self.flow.is_over() {
                 return aborted.unwrap_or(Outcome::Regular);
             }
-            if channel.is_none() && self.flow.is_aborted_by_peer() {
+            if tunnel_stream.is_none() && self.flow.is_aborted_by_peer() {
                 // A later attempt to resume the flow is told that it has ended.
                 return Outcome::Reset;
             }
             let now = Instant::now();
             used.update(now, self.flow.carried());
-            if joining.is_none() && (channel.is_none() || self.channels.arrive()) {
+            if joining.is_none() && (tunnel_stream.is_none() || self.channels.arrive()) {
                 // If the other end opens the channels, it is told the position on arrival.
                 let at = if self.channels.arrive() { Position::default() } else { self.flow.position() };
                 joining = Some(self.channels.next(at, self.accepted, &mut used));
@@ -347,7 +347,10 @@ impl<C: Channels> End<C> {
             } else if acknowledge_at.is_none() {
                 acknowledge_at = Some(now + ACK_DELAY);
             }
-            let out = channel.as_ref().filter(|_| self.flow.has_frames()).map(|channel| channel.out.clone());
+            let out = tunnel_stream
+                .as_ref()
+                .filter(|_| self.flow.has_frames())
+                .map(|tunnel_stream| tunnel_stream.out.clone());
             let mut lost = None;
             // All frames that have arrived go to the program in one write, and one piece carries all that follows from them. The windows
             // limit what can precede a later branch.
@@ -357,7 +360,7 @@ impl<C: Channels> End<C> {
                     self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
                 }
                 () = until(give_up_at) => {
-                    let last = match channel {
+                    let last = match tunnel_stream {
                         None => self.channels.last_error(),
                         Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN.as_secs()))),
                     };
@@ -367,7 +370,7 @@ impl<C: Channels> End<C> {
                     joining = None;
                     match joined {
                         Ok(joined) => {
-                            if let Err(error) = self.join(joined, channel) {
+                            if let Err(error) = self.join(joined, tunnel_stream) {
                                 return Outcome::Lost(error.to_string());
                             }
                             self.accepted = true;
@@ -385,7 +388,7 @@ impl<C: Channels> End<C> {
                         Err(ended) => return aborted.unwrap_or(ended),
                     }
                 }
-                frame = next(channel) => match frame {
+                frame = next(tunnel_stream) => match frame {
                     Ok(Frame::Accept(at)) if !self.accepted => {
                         (self.accepted, give_up_at) = (true, None);
                         if let Err(error) = self.flow.receive(Frame::Ack(at)) {
@@ -404,7 +407,7 @@ impl<C: Channels> End<C> {
                     Ok(frame) => if let Err(error) = self.flow.receive(frame) {
                         return Outcome::Lost(error.to_string());
                     },
-                    Err(why) => lost = Some(why),
+                    Err(reason) => lost = Some(reason),
                 },
                 ready = ready(program.as_ref(), &self.flow) => {
                     let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
@@ -417,14 +420,14 @@ impl<C: Channels> End<C> {
                 permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
                     match permit {
                         Ok(permit) => permit.send(self.frames(false)),
-                        Err(_) => lost = Some(last_word(channel).await),
+                        Err(_) => lost = Some(last_word(tunnel_stream).await),
                     }
                 }
                 () = until(acknowledge_at) => {
                     acknowledge_at = None;
-                    if let Some(channel) = channel {
+                    if let Some(tunnel_stream) = tunnel_stream {
                         // If the queue is full, the acknowledgement follows with the queued data.
-                        if let Ok(permit) = channel.out.try_reserve() {
+                        if let Ok(permit) = tunnel_stream.out.try_reserve() {
                             permit.send(self.frames(true));
                         }
                     }
@@ -432,9 +435,9 @@ impl<C: Channels> End<C> {
             }
             match lost {
                 Some(ChannelError::Refused(text)) => return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text)),
-                Some(ChannelError::NoGateway(why) | ChannelError::Broken(why)) => {
-                    tracing::debug!(why, "flow resumed on another connection");
-                    *channel = None;
+                Some(ChannelError::NoGateway(reason) | ChannelError::Broken(reason)) => {
+                    tracing::debug!(why = reason, "flow resumed on another connection");
+                    *tunnel_stream = None;
                     self.is_connected.store(false, Ordering::Relaxed);
                     self.flow.disconnected();
                     give_up_at.get_or_insert(Instant::now() + HOLD);
@@ -450,23 +453,23 @@ impl<C: Channels> End<C> {
         program: &mut Option<Program>,
         aborted: &mut Option<Outcome>,
         give_up_at: &mut Option<Instant>,
-        why: Outcome,
+        reason: Outcome,
     ) {
         if let Some(Program { socket, .. }) = program.take() {
             reset(socket);
         }
         self.flow.abort();
-        aborted.get_or_insert(why);
+        aborted.get_or_insert(reason);
         *give_up_at = Some(Instant::now() + LINGER);
     }
 
-    fn join(&mut self, joined: ReplacementChannel, channel: &mut Option<Channel>) -> Result<(), Violation> {
+    fn join(&mut self, joined: ReplacementChannel, tunnel_stream: &mut Option<TunnelStream>) -> Result<(), Violation> {
         self.flow.disconnected();
         self.flow.connected(joined.at)?;
         if let Some(node) = joined.greets {
-            joined.channel.accept(node, self.flow.position());
+            joined.tunnel_stream.accept(node, self.flow.position());
         }
-        *channel = Some(joined.channel);
+        *tunnel_stream = Some(joined.tunnel_stream);
         self.is_connected.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -492,14 +495,14 @@ impl<C: Channels> End<C> {
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::door::{Door, TransportError};
+    use causeway_proto::channel::{Channel, TransportError};
     use causeway_proto::rejection::Reason;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::channel::{Incoming, outgoing};
     use super::super::dial::Dial;
     use super::super::metrics::Side;
+    use super::super::tunnel_stream::{Incoming, outgoing};
     use super::*;
     use crate::tunnel::frame::{FlowId, Target};
     use crate::tunnel::host::{Host, Kind};
@@ -518,7 +521,7 @@ mod tests {
     }
 
     /// Runs an end, and returns its program's connection.
-    async fn start(flow: Flow, channel: Channel) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+    async fn start(flow: Flow, tunnel_stream: TunnelStream) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
@@ -531,7 +534,7 @@ mod tests {
             budget: Budgets::default().of("dc2"),
         };
         let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
-        (program, tokio::spawn(async move { end.run(socket, channel, &metrics).await }))
+        (program, tokio::spawn(async move { end.run(socket, tunnel_stream, &metrics).await }))
     }
 
     #[tokio::test(start_paused = true)]
@@ -540,9 +543,9 @@ mod tests {
         let (mut near, mut far) = (Flow::new(0), Flow::new(0));
         far.connected(near.open()).unwrap();
         near.receive(Frame::Ack(far.position())).unwrap();
-        let channel = |out, body| Channel { out, incoming: Incoming::of_body(body) };
-        let (mut program, near) = start(near, channel(near_out, far_body)).await;
-        let (mut service, far) = start(far, channel(far_out, near_body)).await;
+        let tunnel_stream = |out, body| TunnelStream { out, incoming: Incoming::of_body(body) };
+        let (mut program, near) = start(near, tunnel_stream(near_out, far_body)).await;
+        let (mut service, far) = start(far, tunnel_stream(far_out, near_body)).await;
         for _ in 0..3 {
             program.write_all(b"select 1").await.unwrap();
             service.read_exact(&mut [0; 8]).await.unwrap();
@@ -559,7 +562,7 @@ mod tests {
         let ((out, _sent), (far, body)) = (outgoing(), outgoing());
         let mut flow = Flow::new(0);
         flow.open();
-        let (mut program, end) = start(flow, Channel { out, incoming: Incoming::of_body(body) }).await;
+        let (mut program, end) = start(flow, TunnelStream { out, incoming: Incoming::of_body(body) }).await;
         for (text, resets) in [("hello", false), ("too many clients", true)] {
             let mut frames = BytesMut::new();
             Frame::Data(text.into()).encode(&mut frames);
@@ -576,25 +579,26 @@ mod tests {
     }
 
     /// How a flow ends whose gateways are these.
-    async fn end_through(gateways: Vec<Door>) -> Outcome {
+    async fn end_through(gateways: Vec<Channel>) -> Outcome {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
         let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
-        let channel = Channel::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
+        let tunnel_stream =
+            TunnelStream::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
         let (gateways, path) = (Arc::new(move || gateways.clone()), Arc::default());
         let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
         let (withdrawn, is_connected) = (CancellationToken::new(), Arc::default());
         let budget = Budgets::default().of("dc2");
         let end = End { flow, channels, accepted: false, withdrawn, is_connected, budget };
-        end.run(socket, channel, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
+        end.run(socket, tunnel_stream, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_flow_without_a_connection_says_whose_fault_it_is() {
         let rejecting =
-            || Door::from_fn(|_| async { Err(TransportError::unsent("the peer may reject our certificate")) });
-        let unlinked = || Door::closed(Reason::Unreachable.status("dc2 is not linked"));
+            || Channel::from_fn(|_| async { Err(TransportError::unsent("the peer may reject our certificate")) });
+        let unlinked = || Channel::closed(Reason::Unreachable.status("dc2 is not linked"));
         let Outcome::NoGateway(text) = end_through(vec![rejecting(), rejecting()]).await else { panic!("not told") };
         assert!(text.contains("may reject our certificate") && text.contains("auto_encrypt.tls"), "{text}");
         // The gateway that does answer knows more than the one that does not.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
@@ -27,13 +27,13 @@ struct CachedGrants {
 
 /// The exports of this datacenter, by importing datacenter.
 pub(super) struct Exports {
-    servers: Door,
+    servers: Channel,
     cached: Mutex<BTreeMap<String, CachedGrants>>,
 }
 
 impl Exports {
     /// `servers`: where to read the exports.
-    pub(super) fn new(servers: Door) -> Self {
+    pub(super) fn new(servers: Channel) -> Self {
         Self { servers, cached: Mutex::default() }
     }
 

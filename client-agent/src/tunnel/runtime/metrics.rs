@@ -87,21 +87,21 @@ impl Metrics {
     pub(super) fn end(&self, ended: &Outcome) {
         self.open.fetch_sub(1, Ordering::Relaxed);
         self.shown_open.decrement(1.0);
-        let (why, text) = match ended {
+        let (reason, text) = match ended {
             Outcome::Regular | Outcome::Reset => return,
             Outcome::Refused(refusal, text) => (refusal.as_str(), text.clone()),
             Outcome::Withdrawn => ("withdrawn", "ended: not exported any more, or this process stops".to_owned()),
             Outcome::NoGateway(text) => ("no-gateway", text.clone()),
             Outcome::Lost(text) => ("lost", text.clone()),
         };
-        self.refuse(why, text);
+        self.refuse(reason, text);
     }
 
     /// Counts a flow that was refused or lost.
-    pub(super) fn refuse(&self, why: &'static str, text: String) {
+    pub(super) fn refuse(&self, reason: &'static str, text: String) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let [side, datacenter, name] = self.labels.clone();
-        counter!("causeway_flows_refused_total", &[side, datacenter, name, ("why", why.to_owned())]).increment(1);
+        counter!("causeway_flows_refused_total", &[side, datacenter, name, ("why", reason.to_owned())]).increment(1);
         *self.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
     }
 

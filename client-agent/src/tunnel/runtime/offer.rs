@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::tunnel;
 use http_body_util::BodyExt;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tonic::body::Body;
 
-use super::channel::{Channel, Incoming, outgoing, refusal};
 use super::serve::{FlowServer, Services};
 use super::tickets::{self, Ticket, hex};
+use super::tunnel_stream::{Incoming, TunnelStream, outgoing, refusal};
 use super::{GatewaysByName, LocalServices};
 
 /// Interval at which the agent looks for gateways to register with.
@@ -50,12 +50,12 @@ impl FlowServer {
                 held.drain().for_each(|(_, task)| task.abort());
                 continue;
             }
-            for (name, door) in gateways() {
+            for (name, channel) in gateways() {
                 let server = self.clone();
                 held.entry(name).or_insert_with(|| {
                     self.tasks.spawn(async move {
                         let stop = server.stop.clone();
-                        let _ = stop.run_until_cancelled(server.keep_offering(&door)).await;
+                        let _ = stop.run_until_cancelled(server.keep_offering(&channel)).await;
                     })
                 });
             }
@@ -63,11 +63,11 @@ impl FlowServer {
     }
 
     /// Registers with a gateway, and again as soon as it has restarted.
-    async fn keep_offering(self: &Arc<Self>, door: &Door) {
+    async fn keep_offering(self: &Arc<Self>, channel: &Channel) {
         let mut until = Instant::now();
         loop {
-            if let Some(incoming) = self.register(door).await {
-                self.offer(door, incoming).await;
+            if let Some(incoming) = self.register(channel).await {
+                self.offer(channel, incoming).await;
                 until = Instant::now() + RESTART;
             }
             if Instant::now() >= until {
@@ -78,10 +78,10 @@ impl FlowServer {
     }
 
     /// Returns the stream of tickets, if the gateway accepts this node.
-    async fn register(&self, door: &Door) -> Option<Body> {
+    async fn register(&self, channel: &Channel) -> Option<Body> {
         let mut request = post(tunnel::ATTACH, Body::empty());
         request.headers_mut().insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
-        let response = timeout(OFFER, door.call(request)).await.ok()?.ok()?;
+        let response = timeout(OFFER, channel.call(request)).await.ok()?.ok()?;
         if let Some(status) = refusal(response.headers()) {
             tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
             return None;
@@ -90,17 +90,17 @@ impl FlowServer {
     }
 
     /// Serves the flows that a gateway has for this node, until the gateway disconnects.
-    async fn offer(self: &Arc<Self>, door: &Door, mut incoming: Body) {
+    async fn offer(self: &Arc<Self>, channel: &Channel, mut incoming: Body) {
         let mut buffer = BytesMut::new();
         while let Some(Ok(frame)) = incoming.frame().await {
             let Ok(data) = frame.into_data() else { continue };
             buffer.extend_from_slice(&data);
             while let Some((ticket, from)) = tickets::read(&mut buffer) {
-                let (server, door, stop) = (self.clone(), door.clone(), self.stop.clone());
+                let (server, channel, stop) = (self.clone(), channel.clone(), self.stop.clone());
                 let fetch = async move {
                     match ticket {
                         tickets::END => server.end_lost(&from).await,
-                        ticket => server.fetch(&door, ticket, from).await,
+                        ticket => server.fetch(&channel, ticket, from).await,
                     }
                 };
                 self.tasks.spawn(fetch.with_cancellation_token_owned(stop));
@@ -108,14 +108,14 @@ impl FlowServer {
         }
     }
 
-    async fn fetch(self: Arc<Self>, door: &Door, ticket: Ticket, from: String) {
+    async fn fetch(self: Arc<Self>, channel: &Channel, ticket: Ticket, from: String) {
         let (out, body) = outgoing();
         let mut request = post(tunnel::TAKE, body);
         let Ok(value) = http::HeaderValue::try_from(hex(&ticket)) else { return };
         request.headers_mut().insert(tunnel::TICKET, value);
-        let Ok(Ok(response)) = timeout(FETCH, door.call(request)).await else { return };
+        let Ok(Ok(response)) = timeout(FETCH, channel.call(request)).await else { return };
         if refusal(response.headers()).is_none() {
-            self.serve(from, Channel { out, incoming: Incoming::of_body(response.into_body()) }).await;
+            self.serve(from, TunnelStream { out, incoming: Incoming::of_body(response.into_body()) }).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Outcome of a flow, for metrics and logs.
 
 use super::super::frame::Refusal;
-use super::channel::ChannelError;
+use super::tunnel_stream::ChannelError;
 
 /// How a flow ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,13 +25,13 @@ impl Outcome {
     pub(super) fn unconnected(last: Option<ChannelError>) -> Self {
         const LOST: &str = "no connection to the other datacenter";
         match last {
-            Some(ChannelError::NoGateway(why)) => Self::NoGateway(format!(
-                "no gateway of this datacenter answers this agent: {why}; let TCP through to gateway.lan_port there, and give this agent \
+            Some(ChannelError::NoGateway(reason)) => Self::NoGateway(format!(
+                "no gateway of this datacenter answers this agent: {reason}; let TCP through to gateway.lan_port there, and give this agent \
                  a certificate of its datacenter (auto_encrypt.tls, or cert_file and key_file)"
             )),
-            Some(ChannelError::Refused(why)) => Self::Refused(Refusal::Other, why),
-            Some(ChannelError::Broken(why)) => {
-                Self::Lost(format!("{LOST}: {why}; `causeway federation doctor` looks for the cause"))
+            Some(ChannelError::Refused(reason)) => Self::Refused(Refusal::Other, reason),
+            Some(ChannelError::Broken(reason)) => {
+                Self::Lost(format!("{LOST}: {reason}; `causeway federation doctor` looks for the cause"))
             }
             None => Self::Lost(LOST.to_owned()),
         }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::access::Secret;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
@@ -79,7 +79,7 @@ impl Permit {
 
 /// The permissions that flows through this gateway use.
 pub(super) struct Permits {
-    door: Door,
+    channel: Channel,
     permits: Mutex<BTreeMap<Question, Arc<Permit>>>,
     tasks: Tasks,
     stop: CancellationToken,
@@ -90,9 +90,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Permits {
-    /// `door` leads to other datacenters, and adds no token of its own.
-    pub(super) fn new(door: Door, tasks: Tasks, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self { door, permits: Mutex::default(), tasks, stop })
+    /// `channel` leads to other datacenters, and adds no token of its own.
+    pub(super) fn new(channel: Channel, tasks: Tasks, stop: CancellationToken) -> Arc<Self> {
+        Arc::new(Self { channel, permits: Mutex::default(), tasks, stop })
     }
 
     /// The permission for a question; `None`: too many are in use.
@@ -153,7 +153,7 @@ impl Permits {
             ..Meta::default()
         };
         let request = meta.request(ExportsRequest { readers_of: question.service.clone(), alone: true });
-        let mut client = StatusClient::new(self.door.clone()).max_decoding_message_size(MAX_EXPORTS);
+        let mut client = StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS);
         match timeout(ASK, client.exports(request)).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(Reason::Unreachable.status(format!("{} does not answer", question.datacenter))),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::member::Members;
 use causeway_proto::meta::{Meta, neighbour};
 use causeway_proto::rejection::Reason;
@@ -25,13 +25,13 @@ use super::super::host::{Host, Kind};
 use super::super::instances::healthy;
 use super::WINDOW;
 use super::attach::FlowAgents;
-use super::channel::{Channel, Incoming, outgoing};
 use super::connect::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
 use super::datagrams::{self, Local};
 use super::end::{Budgets, Channels, End, NextChannel, ReplacementChannel, tune};
 use super::exports::{Exports, FRESH};
 use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
+use super::tunnel_stream::{Incoming, TunnelStream, outgoing};
 use super::turns::LastUse;
 use crate::views::Views;
 
@@ -66,8 +66,8 @@ pub struct ServicesParts {
     pub node: String,
     /// Views of the services in this datacenter.
     pub views: Views,
-    /// Door to the servers, which report the exports.
-    pub servers: Door,
+    /// Channel to the servers, which report the exports.
+    pub servers: Channel,
     /// Members of this datacenter.
     pub members: watch::Receiver<Members>,
     /// Services in this agent's registry.
@@ -141,10 +141,10 @@ impl Services {
         lock(&self.0.metrics).keys().cloned().collect()
     }
 
-    /// Door for the streams that a gateway in this process accepted: see [`tunnel`].
-    pub fn door(&self) -> Door {
+    /// Channel for the streams that a gateway in this process accepted: see [`tunnel`].
+    pub fn channel(&self) -> Channel {
         let inner = self.0.clone();
-        Door::from_fn(move |request| {
+        Channel::from_fn(move |request| {
             let inner = inner.clone();
             async move { Ok(inner.take(request)) }
         })
@@ -168,9 +168,9 @@ impl FlowServer {
             return Response::default();
         }
         let (out, body) = outgoing();
-        let channel = Channel { out, incoming: Incoming::of_body(request.into_body()) };
+        let tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(request.into_body()) };
         let (inner, stop) = (self.clone(), self.stop.clone());
-        self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(inner.serve(from, channel))).await });
+        self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream))).await });
         Response::new(body)
     }
 
@@ -186,14 +186,14 @@ impl FlowServer {
     }
 
     /// Serves a stream that another datacenter opened.
-    pub(super) async fn serve(self: Arc<Self>, from: String, mut channel: Channel) {
-        let Ok(Ok(first)) = timeout(FIRST, channel.incoming.next()).await else {
+    pub(super) async fn serve(self: Arc<Self>, from: String, mut tunnel_stream: TunnelStream) {
+        let Ok(Ok(first)) = timeout(FIRST, tunnel_stream.incoming.next()).await else {
             return tracing::debug!(from, "closed a stream that carries no flow");
         };
         let (Frame::Open(id, _, at) | Frame::Resume(id, at, _)) = &first else { return };
         let greets = Some(self.node.clone());
-        let Some(ReplacementChannel { channel, at, greets }) =
-            self.hand_over(&from, *id, ReplacementChannel { channel, at: *at, greets })
+        let Some(ReplacementChannel { tunnel_stream, at, greets }) =
+            self.hand_over(&from, *id, ReplacementChannel { tunnel_stream, at: *at, greets })
         else {
             return;
         };
@@ -205,29 +205,29 @@ impl FlowServer {
                 tunnel::CONNECT
             );
             self.metrics_of_refused(&from, "").refuse(Refusal::NotExported.as_str(), text.clone());
-            return refuse(channel, Refusal::NotExported, text).await;
+            return refuse(tunnel_stream, Refusal::NotExported, text).await;
         }
         let node = match &first {
             Frame::Open(_, target, _) => self.agents.beside(Box::pin(self.nodes_of(&from, target)).await),
             Frame::Resume(_, _, holder) => Some(holder.clone()),
             _ => None,
         };
-        let (channel, first) = match node.filter(|node| !node.eq_ignore_ascii_case(&self.node)) {
-            None => (channel, first),
-            Some(node) => match self.agents.pass_on(&node, &from, channel, first).await {
+        let (tunnel_stream, first) = match node.filter(|node| !node.eq_ignore_ascii_case(&self.node)) {
+            None => (tunnel_stream, first),
+            Some(node) => match self.agents.pass_on(&node, &from, tunnel_stream, first).await {
                 Ok(()) => return,
                 Err(back) => back,
             },
         };
         match first {
             Frame::Open(id, target, _) => {
-                self.begin(from, id, target, ReplacementChannel { channel, at, greets }).await
+                self.begin(from, id, target, ReplacementChannel { tunnel_stream, at, greets }).await
             }
             // The agent has not registered with this gateway yet. The caller retries.
             Frame::Resume(_, _, holder) if !holder.eq_ignore_ascii_case(&self.node) && self.is_expected(&holder) => {}
             _ => {
                 let text = "the flow has ended, or its process was restarted";
-                refuse(channel, Refusal::Unknown, text.to_owned()).await;
+                refuse(tunnel_stream, Refusal::Unknown, text.to_owned()).await;
             }
         }
     }
@@ -315,8 +315,8 @@ impl FlowServer {
                         self.run(&from, socket, joined, channels, (withdrawn, is_connected), &metrics).await
                     }
                     Instance::Udp(socket) => {
-                        joined.channel.accept(self.node.clone(), Position::default());
-                        let exchange = datagrams::exchange(joined.channel, Local::Service(socket), &metrics);
+                        joined.tunnel_stream.accept(self.node.clone(), Position::default());
+                        let exchange = datagrams::exchange(joined.tunnel_stream, Local::Service(socket), &metrics);
                         withdrawn.run_until_cancelled(exchange).await.unwrap_or(Outcome::Withdrawn)
                     }
                 };
@@ -330,7 +330,7 @@ impl FlowServer {
                     self.forget(&from, id);
                 }
                 self.metrics_of_refused(&from, &target.service).refuse(refusal.as_str(), text.clone());
-                refuse(joined.channel, refusal, text).await;
+                refuse(joined.tunnel_stream, refusal, text).await;
             }
         }
     }
@@ -349,10 +349,10 @@ impl FlowServer {
         if let Err(error) = flow.connected(joined.at) {
             return Outcome::Lost(error.to_string());
         }
-        joined.channel.accept(self.node.clone(), flow.position());
+        joined.tunnel_stream.accept(self.node.clone(), flow.position());
         let budget = self.budgets.of(from);
         End { flow, channels, accepted: true, withdrawn, is_connected, budget }
-            .run(socket, joined.channel, metrics)
+            .run(socket, joined.tunnel_stream, metrics)
             .await
     }
 
@@ -404,10 +404,10 @@ impl FlowServer {
 }
 
 /// Sends the reason of a refusal, and waits briefly until the other end has closed.
-async fn refuse(mut channel: Channel, refusal: Refusal, text: String) {
-    channel.say(&Frame::Refuse(refusal, text));
-    drop(channel.out);
-    let _ = timeout(FIRST, async move { while channel.incoming.next().await.is_ok() {} }).await;
+async fn refuse(mut tunnel_stream: TunnelStream, refusal: Refusal, text: String) {
+    tunnel_stream.say(&Frame::Refuse(refusal, text));
+    drop(tunnel_stream.out);
+    let _ = timeout(FIRST, async move { while tunnel_stream.incoming.next().await.is_ok() {} }).await;
 }
 
 /// Channels opened by the other end.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use causeway_proto::door::Request;
+use causeway_proto::channel::Request;
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::{Status as StatusService, StatusServer};
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tonic::body::Body;
 use tonic::{Response, Status};
 
-use super::channel::Channel;
+use super::tunnel_stream::TunnelStream;
 use super::*;
 use crate::PATIENCE;
 use crate::tunnel::frame::{FlowId, Frame, Position, Refusal, Target};
@@ -93,8 +93,8 @@ fn cuttable(body: Body, cut: &watch::Sender<u64>) -> Body {
 }
 
 /// Gateways that connect callers in dc1 with the services in dc2.
-fn gateways(services: Door, cut: Arc<watch::Sender<u64>>) -> Gateways {
-    let door = Door::from_fn(move |request: Request| {
+fn gateways(services: Channel, cut: Arc<watch::Sender<u64>>) -> Gateways {
+    let channel = Channel::from_fn(move |request: Request| {
         let (services, cut) = (services.clone(), cut.clone());
         async move {
             let mut request = request.map(|body| cuttable(body, &cut));
@@ -102,7 +102,7 @@ fn gateways(services: Door, cut: Arc<watch::Sender<u64>>) -> Gateways {
             Ok(services.call(request).await?.map(|body| cuttable(body, &cut)))
         }
     });
-    Arc::new(move || vec![door.clone()])
+    Arc::new(move || vec![channel.clone()])
 }
 
 /// The gateway, and the member that has the services. Both run on this machine.
@@ -150,13 +150,13 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let log = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let udp_port = log.local_addr().unwrap().port();
     servers.udp_port.store(u32::from(udp_port), Ordering::SeqCst);
-    let status = Door::new(StatusServer::new(servers.clone()));
+    let status = Channel::new(StatusServer::new(servers.clone()));
     let views_of = |own: &str, of: &str| {
         let fake = Fake::new();
         // The fake serves requests without a datacenter as dc1.
         fake.put(of, instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
         fake.put(of, instance("db-1", "127.0.0.1", "mail", "mail", i32::from(mail_port)));
-        Views::start(fake.door(), own.to_owned(), views::Limits::default(), stop.clone())
+        Views::start(fake.channel(), own.to_owned(), views::Limits::default(), stop.clone())
     };
     let there = ServicesParts {
         node: "gw-2".to_owned(),
@@ -167,14 +167,14 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     };
     let services = Services::start(there, stop.clone());
     let views = views_of("dc1", "dc2");
-    let gateways = gateways(services.door(), cut.clone());
+    let gateways = gateways(services.channel(), cut.clone());
     let local: Arc<Mutex<LocalPorts>> = Arc::default();
     // The service listens only on its own address, so the agent can use the same port.
     local.lock().unwrap().insert(port, vec![Ipv4Addr::LOCALHOST.into()]);
     let local_ports = local.clone();
     let parts = Parts {
         views: views.clone(),
-        door: status,
+        channel: status,
         gateways,
         node: "app-1".to_owned(),
         routed: vec!["dc9".to_owned()],
@@ -257,14 +257,14 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let one_more = async { TcpStream::connect((at, port)).await?.read_u8().await };
     let end = timeout(PATIENCE, one_more).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
-    let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|why| why.contains("reached its limit"));
+    let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|reason| reason.contains("reached its limit"));
     until(&reach, async || reach.list().iter().any(is_limited)).await;
     drop((member, other));
 
     // A local service that is about to start finds its port free.
     drop(further);
     local.lock().unwrap().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
-    let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, why)| why.contains("is left to a service"));
+    let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, reason)| reason.contains("is left to a service"));
     until(&reach, async || reach.list().iter().any(is_left)).await;
     until(&reach, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
 
@@ -283,8 +283,8 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
     let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
     servers.silent.store(true, Ordering::SeqCst);
     let parts = Parts {
-        views: Views::start(fake.door(), "dc1".to_owned(), views::Limits::default(), stop.clone()),
-        door: Door::new(StatusServer::new(servers.clone())),
+        views: Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone()),
+        channel: Channel::new(StatusServer::new(servers.clone())),
         gateways: Arc::new(Vec::new),
         node: "app-1".to_owned(),
         routed: Vec::new(),
@@ -314,7 +314,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     let port = free.local_addr().unwrap().port();
     let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
     servers.exported.store(true, Ordering::SeqCst);
-    let views = Views::start(fake.door(), "dc1".to_owned(), views::Limits::default(), stop.clone());
+    let views = Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone());
     let deadline = std::time::Instant::now() + PATIENCE;
     let [first, second] = ["db454", "db2729"].map(|name| Host::new("dc2", Kind::Service, name));
     for name in [&first.name, &second.name] {
@@ -323,7 +323,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     }
     let parts = Parts {
         views,
-        door: Door::new(StatusServer::new(servers)),
+        channel: Channel::new(StatusServer::new(servers)),
         gateways: Arc::new(Vec::new),
         node: "app-1".to_owned(),
         routed: Vec::new(),
@@ -354,20 +354,20 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
     let parts = ServicesParts {
         node: "gw-2".to_owned(),
-        views: Views::start(fake.door(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
-        servers: Door::new(StatusServer::new(servers)),
+        views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
+        servers: Channel::new(StatusServer::new(servers)),
         members: members(),
         registered: Arc::new(|_| None),
     };
     let services = Services::start(parts, stop.clone());
-    let door = gateways(services.door(), Arc::new(watch::Sender::new(0)))().remove(0);
+    let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
     let target = Target { service: "db".to_owned(), port: u32::from(port), ..Target::default() };
     let first = Frame::Open(FlowId([3; 16]), target, Position::default());
     let open = async || {
-        let mut channel = Channel::open(&door, "dc2", "db", &first);
+        let mut tunnel_stream = TunnelStream::open(&channel, "dc2", "db", &first);
         loop {
-            match channel.incoming.next().await {
-                Ok(Frame::Accept(_)) => return channel,
+            match tunnel_stream.incoming.next().await {
+                Ok(Frame::Accept(_)) => return tunnel_stream,
                 Ok(_) => {}
                 Err(error) => panic!("{error:?}"),
             }
@@ -392,16 +392,16 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     };
     let parts = ServicesParts {
         node: "gw-2".to_owned(),
-        views: Views::start(fake.door(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
-        servers: Door::new(StatusServer::new(servers.clone())),
+        views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
+        servers: Channel::new(StatusServer::new(servers.clone())),
         members: watch::channel(Arc::new(vec![there])).1,
         registered: Arc::new(|_| None),
     };
     let services = Services::start(parts, stop.clone());
-    let door = gateways(services.door(), Arc::new(watch::Sender::new(0)))().remove(0);
+    let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
     let refused = async |first: Frame| {
-        let mut channel = Channel::open(&door, "dc2", "db", &first);
-        match channel.incoming.next().await {
+        let mut tunnel_stream = TunnelStream::open(&channel, "dc2", "db", &first);
+        match tunnel_stream.incoming.next().await {
             Ok(Frame::Refuse(refusal, text)) => (refusal, text),
             other => panic!("{first:?}: {other:?}"),
         }

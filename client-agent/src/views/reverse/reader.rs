@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{ListNodesRequest, ServiceNodesRequest};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use futures::StreamExt;
 use tokio::sync::Mutex;
@@ -29,7 +29,7 @@ type CachedIndex = Mutex<Option<(Instant, Arc<Index>)>>;
 
 /// Access to the catalog of the agent's own datacenter.
 pub(in crate::views) struct Catalog<'a> {
-    pub(in crate::views) door: Door,
+    pub(in crate::views) channel: Channel,
     pub(in crate::views) meta: Meta,
     pub(in crate::views) datacenter: &'a str,
 }
@@ -75,7 +75,7 @@ async fn cached(
 }
 
 async fn read_nodes(catalog: &Catalog<'_>) -> Result<Index, ViewError> {
-    let mut client = CatalogClient::new(catalog.door.clone()).max_decoding_message_size(MAX_MESSAGE);
+    let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
     let reply = client.list_nodes(catalog.meta.request(ListNodesRequest::default())).await;
     Ok(nodes(reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?.into_inner().nodes))
 }
@@ -89,7 +89,7 @@ async fn read_services(
     let names: Vec<String> = names.value.iter().take(MAX_SERVICES).map(ToString::to_string).collect();
     let mut replies = futures::stream::iter(names)
         .map(|service| {
-            let mut client = CatalogClient::new(catalog.door.clone()).max_decoding_message_size(MAX_MESSAGE);
+            let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
             let ask = catalog.meta.request(ServiceNodesRequest { service, ..ServiceNodesRequest::default() });
             async move { client.service_nodes(ask).await }
         })

@@ -217,7 +217,7 @@ async fn follow<C: Topic>(
         },
         ..Meta::default()
     };
-    let mut client = ViewsClient::new(inner.door.clone()).max_decoding_message_size(MAX_MESSAGE);
+    let mut client = ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
     let ask = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
     let asked = boot_clock::now();
     let mut stream = match timeout(OPEN_TIME, ask).await {

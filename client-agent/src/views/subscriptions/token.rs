@@ -41,7 +41,7 @@ impl Views {
     pub(crate) fn for_token(&self, token: Option<String>, stop: CancellationToken) -> Self {
         let inner = &*self.0;
         let limits = Limits { views: inner.limits.views.min(MAX_CLIENT_VIEWS), ..inner.limits.clone() };
-        let views = Self::new(inner.door.clone(), inner.datacenter.clone(), limits, stop, inner.home.clone());
+        let views = Self::new(inner.channel.clone(), inner.datacenter.clone(), limits, stop, inner.home.clone());
         views.set_stale_limit(self.stale_limit());
         views.set_token(token);
         views

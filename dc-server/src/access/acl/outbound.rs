@@ -2,7 +2,7 @@
 
 use causeway_proto::access::{NOT_FOUND, TokenKind};
 use causeway_proto::body_token::BodyToken;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::meta::{FILTERED, Meta, TOKEN};
 use causeway_proto::rejection::Reason;
 use http::HeaderValue;
@@ -12,10 +12,10 @@ use super::{Acls, Credential};
 
 impl Acls {
     /// For clients' calls: removes tokens that are valid only in this datacenter, so that the other one sees an anonymous call, as in Consul.
-    pub fn for_clients(&self, door: Door) -> Door {
+    pub fn for_clients(&self, channel: Channel) -> Channel {
         let acls = self.clone();
-        Door::from_fn(move |mut request: Request| {
-            let (door, acls) = (door.clone(), acls.clone());
+        Channel::from_fn(move |mut request: Request| {
+            let (channel, acls) = (channel.clone(), acls.clone());
             async move {
                 let secret = request.headers().get(TOKEN).and_then(|v| v.to_str().ok());
                 if let Some(secret) = secret.filter(|secret| acls.is_local(secret)) {
@@ -25,7 +25,7 @@ impl Acls {
                     }
                     request.headers_mut().remove(TOKEN);
                 }
-                door.call(request).await
+                channel.call(request).await
             }
         })
     }
@@ -39,10 +39,10 @@ impl Acls {
     }
 
     /// For this server's replications: adds `acl.tokens.replication` to calls to the primary datacenter, and only to those.
-    pub fn for_replication(&self, door: Door) -> Door {
+    pub fn for_replication(&self, channel: Channel) -> Channel {
         let acls = self.clone();
-        Door::from_fn(move |mut request: Request| {
-            let (door, acls) = (door.clone(), acls.clone());
+        Channel::from_fn(move |mut request: Request| {
+            let (channel, acls) = (channel.clone(), acls.clone());
             async move {
                 if !request.headers().contains_key(TOKEN)
                     && Meta::read(request.headers()).datacenter.is_some_and(|to| acls.is_primary(&to))
@@ -52,18 +52,18 @@ impl Acls {
                     value.set_sensitive(true);
                     request.headers_mut().insert(TOKEN, value);
                 }
-                door.call(request).await
+                channel.call(request).await
             }
         })
     }
 }
 
 /// Refuses filtered responses: a replica would take hidden items for deleted ones.
-pub fn require_complete(door: Door) -> Door {
-    Door::from_fn(move |request: Request| {
-        let door = door.clone();
+pub fn require_complete(channel: Channel) -> Channel {
+    Channel::from_fn(move |request: Request| {
+        let channel = channel.clone();
         async move {
-            let response = door.call(request).await?;
+            let response = channel.call(request).await?;
             if response.headers().contains_key(FILTERED) {
                 let text = "the token for copying may not read all of what is copied, or there is none; nothing is copied: give the \
                             token a policy that may (acl.tokens.replication; for keys kv_replication.token)";
@@ -105,13 +105,13 @@ mod tests {
         };
         let nowhere = Gateways {
             members: watch::Sender::new(Members::default()).subscribe(),
-            dial: Arc::new(|_| Door::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+            dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
             local: None,
         };
         let acls = Acls::new(settings, "dc2".into(), Some("dc1".into()), Arc::new(Store::new()), nowhere);
         let arrived = Arc::new(Mutex::new(Vec::new()));
         let record = arrived.clone();
-        let door = acls.for_replication(Door::from_fn(move |request: Request| {
+        let channel = acls.for_replication(Channel::from_fn(move |request: Request| {
             let meta = Meta::read(request.headers());
             record.lock().unwrap().push((meta.datacenter.unwrap_or_default(), meta.token));
             async { Ok(Reason::Internal.status("").into_http()) }
@@ -121,7 +121,7 @@ mod tests {
             let meta = Meta { datacenter: to, token: own.map(str::to_owned), ..Meta::default() };
             let mut request = Request::new(tonic::body::Body::empty());
             meta.write(request.headers_mut());
-            door.call(request).await.unwrap();
+            channel.call(request).await.unwrap();
         }
         let wanted = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
         let wanted = wanted.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));

@@ -39,7 +39,7 @@ pub enum MoveError {
     },
     /// The target's replica is not complete.
     #[error(
-        "{to} is {lag_ms} ms behind ({why}): nothing is moved that would be lost; look at GET /v1/acl/replication?dc={to}"
+        "{to} is {lag_ms} ms behind ({reason}): nothing is moved that would be lost; look at GET /v1/acl/replication?dc={to}"
     )]
     Behind {
         /// The target datacenter.
@@ -47,7 +47,7 @@ pub enum MoveError {
         /// Time since its replica was last confirmed.
         lag_ms: u64,
         /// The target's reason.
-        why: String,
+        reason: String,
     },
 }
 
@@ -63,8 +63,8 @@ pub fn ready(to: &str, own: &str, says: &ReplicationReply) -> Result<(), MoveErr
         return Err(MoveError::NoCopy { to: to.to_owned(), own: own.to_owned() });
     }
     if !says.running || says.lag_ms > MAX_LAG_MS || !says.error.is_empty() {
-        let why = if says.error.is_empty() { "it has not caught up" } else { &says.error };
-        return Err(MoveError::Behind { to: to.to_owned(), lag_ms: says.lag_ms, why: why.to_owned() });
+        let reason = if says.error.is_empty() { "it has not caught up" } else { &says.error };
+        return Err(MoveError::Behind { to: to.to_owned(), lag_ms: says.lag_ms, reason: reason.to_owned() });
     }
     Ok(())
 }

@@ -433,10 +433,10 @@ impl Acls {
     }
 
     /// The result while the primary is unreachable: only cached identities may continue.
-    fn without_primary(&self, before: Option<Arc<Identity>>, why: &Status) -> Result<Arc<Identity>, Status> {
+    fn without_primary(&self, before: Option<Arc<Identity>>, reason: &Status) -> Result<Arc<Identity>, Status> {
         let known = before.filter(|who| !is_expired(who) && self.0.settings.down == DownPolicy::Extend);
         tracing::debug!(
-            error = why.message(),
+            error = reason.message(),
             known = known.is_some(),
             "cannot look up a token in the primary datacenter"
         );
@@ -462,7 +462,7 @@ impl Acls {
     /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
     fn client_gateways(&self) -> Gateways {
         let acls = self.clone();
-        self.0.gateways.with(move |door| acls.for_clients(door))
+        self.0.gateways.with(move |channel| acls.for_clients(channel))
     }
 
     /// Forwards a write to the primary.

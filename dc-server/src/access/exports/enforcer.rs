@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use causeway_proto::channel::Response;
 use causeway_proto::config::Imports;
-use causeway_proto::door::Response;
 use causeway_proto::meta::{FILTERED, neighbour};
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::Reader;
@@ -234,11 +234,11 @@ impl FilteredStream {
     }
 
     /// An error that makes the client subscribe again.
-    fn end(&mut self, why: &str) -> Result<Frame<Bytes>, Status> {
+    fn end(&mut self, reason: &str) -> Result<Frame<Bytes>, Status> {
         self.over = true;
         let mut trailers = HeaderMap::new();
         // Fails only for text that is invalid in a header.
-        let _ = Reason::Draining.status(why).add_header(&mut trailers);
+        let _ = Reason::Draining.status(reason).add_header(&mut trailers);
         Ok(Frame::trailers(trailers))
     }
 }

@@ -107,7 +107,7 @@ mod tests {
         assert_eq!([&plain["namespace"], &plain["name"], &plain["uid"]], ["shop", "web", "u1"]);
         let renamed = values(json!({ "metadata": { "annotations": { SERVICE_NAME: "front" } } }));
         assert_eq!(renamed["name"], "front");
-        for (status, why) in [
+        for (status, reason) in [
             (json!({ "authenticated": false }), ReviewError::Invalid),
             (json!({}), ReviewError::Invalid),
             (json!({ "error": "expired" }), ReviewError::Refused("expired".into())),
@@ -116,7 +116,7 @@ mod tests {
             (user("system:serviceaccount:../../x:web"), ReviewError::NoAccount),
             (user("system:serviceaccount:..:web"), ReviewError::NoAccount),
         ] {
-            assert_eq!(review(status), Err(why));
+            assert_eq!(review(status), Err(reason));
         }
         assert!(Account::read(b"[]").is_err());
     }

@@ -49,14 +49,14 @@ const FETCHES: usize = 4;
 
 /// Why keys could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("fetching keys: {url:?}: {why}")]
+#[error("fetching keys: {url:?}: {reason}")]
 pub struct FetchError {
     url: String,
-    why: String,
+    reason: String,
 }
 
-fn failed(url: &str, why: impl std::fmt::Display) -> FetchError {
-    FetchError { url: redact::url(url), why: redact::text(&why.to_string()) }
+fn failed(url: &str, reason: impl std::fmt::Display) -> FetchError {
+    FetchError { url: redact::url(url), reason: redact::text(&reason.to_string()) }
 }
 
 type Connect = dyn Fn(&str) -> Option<BoxFuture<'static, io::Result<TcpStream>>> + Send + Sync;
@@ -243,9 +243,9 @@ async fn keys_of(place: &KeySource, source: &Source, proxy: &Proxy) -> Result<Ve
     let text = |name: &str| said.get(name).and_then(Value::as_str).unwrap_or_default();
     let issuer = text("issuer");
     if issuer != url {
-        let why =
+        let reason =
             format!("oidc: issuer did not match the issuer returned by provider, expected {url:?} got {issuer:?}");
-        return Err(failed(&place.url, why));
+        return Err(failed(&place.url, reason));
     }
     let keys = KeySource { url: text("jwks_uri").to_owned(), authorities: place.authorities.clone() };
     fetchable(&keys.url).map_err(|error| failed(&place.url, format!("jwks_uri: {error}")))?;
@@ -268,21 +268,21 @@ async fn ask(
     bearer: Option<&str>,
     body: Option<String>,
 ) -> Result<Bytes, FetchError> {
-    let fail = |why: &dyn std::fmt::Display| failed(&place.url, why);
+    let fail = |reason: &dyn std::fmt::Display| failed(&place.url, reason);
     let uri: Uri = place.url.parse().map_err(|e| fail(&e))?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let tls = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let request = request(&uri, bearer, body).map_err(|why| fail(&why))?;
+    let request = request(&uri, bearer, body).map_err(|reason| fail(&reason))?;
     if !tls {
         let stream = TcpStream::connect((host.as_str(), port)).await.map_err(|e| fail(&e))?;
-        return exchange(stream, request).await.map_err(|why| fail(&why));
+        return exchange(stream, request).await.map_err(|reason| fail(&reason));
     }
     let stream = proxy.connect(&host, port).await.map_err(|e| fail(&e))?;
-    let config = trusting(&place.authorities).await.map_err(|why| fail(&why))?;
+    let config = trusting(&place.authorities).await.map_err(|reason| fail(&reason))?;
     let name = ServerName::try_from(host).map_err(|e| fail(&e))?;
     let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|e| fail(&e))?;
-    exchange(stream, request).await.map_err(|why| fail(&why))
+    exchange(stream, request).await.map_err(|reason| fail(&reason))
 }
 
 fn request(uri: &Uri, bearer: Option<&str>, body: Option<String>) -> Result<Request<Full<Bytes>>, String> {
@@ -345,11 +345,11 @@ mod tests {
         let place = |url: &str| KeySource { url: url.to_owned(), authorities: String::new() };
         let error = fetch(&place("https://login.example/keys"), &proxy).await.unwrap_err();
         assert_eq!(
-            (error.why.as_str(), asked.lock().unwrap().as_slice()),
+            (error.reason.as_str(), asked.lock().unwrap().as_slice()),
             ("the proxy is away", &["login.example:443".to_owned()][..])
         );
         let error = fetch(&place("https://127.0.0.1:1/keys"), &proxy).await.unwrap_err();
-        assert!(!error.why.contains("proxy"), "{error}");
+        assert!(!error.reason.contains("proxy"), "{error}");
     }
 
     /// A mock of a cluster's API that knows one token. Returns its URL and the requests it receives.

@@ -617,7 +617,7 @@ fn rules_of_clusters_are_about_service_accounts() {
     let of = |config: &Value| {
         Config::of(&AuthMethod { r#type: "kubernetes".into(), config: config.to_string(), ..method("k8s") })
     };
-    for (key, value, why) in [
+    for (key, value, reason) in [
         ("Host", Value::Null, "Config.Host is required"),
         ("CACert", Value::Null, "Config.CACert is required"),
         ("CACert", json!("x"), "error checking CACert: could not parse CA PEM value successfully"),
@@ -628,7 +628,7 @@ fn rules_of_clusters_are_about_service_accounts() {
         let mut bad = whole.clone();
         bad[key] = value;
         let error = of(&bad).unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(reason), "{error}");
     }
     let config = of(&whole).unwrap();
     let web = rule("service", "${serviceaccount.name}", "serviceaccount.namespace==shop");

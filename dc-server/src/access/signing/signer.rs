@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwapOption;
 use causeway_certs::agents::{self, AgentRoots, Agents};
 use causeway_certs::authority::{Authority, IssueError};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::signing::signing_server::{Signing as Service, SigningServer};
 use causeway_proto::signing::{Authority as Kept, SetAuthority, SignReply, SignRequest};
@@ -61,10 +61,16 @@ impl Service for SigningService {
 }
 
 /// The signing service, for connections with [`causeway_certs::agents::SIGN_ALPN`]; serves nothing else.
-pub(crate) fn door(store: Arc<Store>, datacenter: &str, domain: &str, life: Duration, proven: ProofCheck) -> Door {
+pub(crate) fn channel(
+    store: Arc<Store>,
+    datacenter: &str,
+    domain: &str,
+    life: Duration,
+    proven: ProofCheck,
+) -> Channel {
     let (datacenter, domain) = (datacenter.to_owned(), domain.to_owned());
     let service = SigningService { store, datacenter, domain, life, proven, pace: Mutex::default() };
-    Door::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST))
+    Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST))
 }
 
 /// Trust anchors for agents' certificates, always from the current store.
@@ -126,7 +132,7 @@ mod tests {
         let proven: ProofCheck = Arc::new(|_, proof| proof == b"right");
         let life = Duration::from_secs(3600);
         let ask = |store: &Arc<Store>, request: SignRequest| {
-            let mut client = SigningClient::new(door(store.clone(), "dc1", "consul", life, proven.clone()));
+            let mut client = SigningClient::new(channel(store.clone(), "dc1", "consul", life, proven.clone()));
             async move { client.sign(request).await.map(Response::into_inner) }
         };
         let store = with_authority();
@@ -147,8 +153,8 @@ mod tests {
     async fn requests_without_proof_leave_the_rate_to_agents() {
         let csr = KeyRequest::new(None).unwrap().csr;
         let proven: ProofCheck = Arc::new(|_, proof| proof == b"right");
-        let door = door(with_authority(), "dc1", "consul", Duration::from_secs(3600), proven);
-        let mut client = SigningClient::new(door);
+        let channel = channel(with_authority(), "dc1", "consul", Duration::from_secs(3600), proven);
+        let mut client = SigningClient::new(channel);
         let good = SignRequest { csr, proof: b"right".to_vec(), ..SignRequest::default() };
         for _ in 0..1000 {
             let refused = client.sign(SignRequest { proof: Vec::new(), ..good.clone() }).await.unwrap_err();
@@ -157,11 +163,11 @@ mod tests {
         client.sign(good).await.unwrap();
     }
 
-    /// The door serves only this method.
+    /// The channel serves only this method.
     #[tokio::test]
     async fn nothing_else_is_answered() {
-        let door = door(with_authority(), "dc1", "consul", Duration::from_secs(60), Arc::new(|_, _| true));
-        let mut kv = causeway_proto::kv::kv_client::KvClient::new(door);
+        let channel = channel(with_authority(), "dc1", "consul", Duration::from_secs(60), Arc::new(|_, _| true));
+        let mut kv = causeway_proto::kv::kv_client::KvClient::new(channel);
         let refused = kv.get(causeway_proto::kv::GetRequest { key: "a".into() }).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Unimplemented, "{refused:?}");
     }

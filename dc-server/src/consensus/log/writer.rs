@@ -426,7 +426,7 @@ impl Writer {
             }
             // After a failed sync the disk's content is unknown, so nothing more is written until a restart.
             let result = match &failed {
-                Some(why) => Err(io::Error::other(why.clone())),
+                Some(reason) => Err(io::Error::other(reason.clone())),
                 None => self.write(&batch.records, shared().as_deref()),
             };
             if let Err(error) = &result

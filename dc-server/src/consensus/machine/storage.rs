@@ -154,17 +154,17 @@ impl Machine {
                     *lock(&machine.current) = Some((meta, file));
                     return Ok(machine);
                 }
-                Err(why) => {
-                    tracing::error!(file = %path.display(), why, "cannot read a snapshot; trying the previous one");
-                    newest_error.get_or_insert_with(|| format!("{}: {why}", path.display()));
+                Err(reason) => {
+                    tracing::error!(file = %path.display(), why = reason, "cannot read a snapshot; trying the previous one");
+                    newest_error.get_or_insert_with(|| format!("{}: {reason}", path.display()));
                 }
             }
         }
         if newest_error.is_none() && purged.is_none() {
             return Ok(machine);
         }
-        let why = newest_error.unwrap_or_else(|| "the newest is missing".to_owned());
-        Err(SnapshotError::Damaged { dir: dir.to_owned(), why, data: dir.parent().unwrap_or(dir).to_owned() })
+        let reason = newest_error.unwrap_or_else(|| "the newest is missing".to_owned());
+        Err(SnapshotError::Damaged { dir: dir.to_owned(), reason, data: dir.parent().unwrap_or(dir).to_owned() })
     }
 
     /// Position of the last applied entry.

@@ -77,9 +77,12 @@ fn message(prev: u64) -> AppendEntriesRequest<Types> {
 
 async fn link(together: usize) -> (Link, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
-    let door = Door::new(RaftServer::new(Follower { together, calls: calls.clone() }));
-    let mut network =
-        Network::new(Arc::new(move |_| door.clone()), Addresses::default(), Arc::new(|| Moment { ms: 1, applied: 0 }));
+    let channel = Channel::new(RaftServer::new(Follower { together, calls: calls.clone() }));
+    let mut network = Network::new(
+        Arc::new(move |_| channel.clone()),
+        Addresses::default(),
+        Arc::new(|| Moment { ms: 1, applied: 0 }),
+    );
     let peer = Peer { address: "127.0.0.1:1".into(), ..Peer::default() };
     (network.new_client(2, &peer).await, calls)
 }

@@ -26,8 +26,8 @@ pub async fn recover(dir: &Path, log: &mut Log, machine: &mut Machine, id: u64, 
     };
     let Some(text) = read(&path).map_err(io("read"))? else { return Ok(()) };
     tracing::info!(file = %path.display(), "found peers.json, recovering the Raft configuration");
-    let refused = |why| OpenError::Recovery(RecoveryError { path: path.clone(), why });
-    let raft = |why: String| OpenError::Raft { dir: dir.to_owned(), why };
+    let refused = |reason| OpenError::Recovery(RecoveryError { path: path.clone(), reason });
+    let raft = |reason: String| OpenError::Raft { dir: dir.to_owned(), reason };
     let named = parse(&text).map_err(refused)?;
     let known =
         StorageHelper::<Types, _, _>::new(log, machine).get_membership().await.map_err(|e| raft(e.to_string()))?;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::member::MemberStatus;
 use causeway_proto::raft::raft_server::RaftServer;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use super::steps::Recorder;
 use super::{FOUNDERS, SLOTS};
 use crate::consensus::log::Options;
 use crate::consensus::machine::Machine;
-use crate::consensus::network::{Addresses, Doors};
+use crate::consensus::network::{Addresses, Channels};
 use crate::consensus::node::{Consensus, Leadership, Parts, Settings};
 use crate::store::Store;
 
@@ -134,7 +134,7 @@ impl Cluster {
             log: Options::default(),
         };
         let (lan, own) = (Arc::clone(&self.lan), Arc::clone(&process));
-        let doors: Doors = Arc::new(move |to| lan.door(i, &own, to));
+        let channels: Channels = Arc::new(move |to| lan.channel(i, &own, to));
         let parts = Parts {
             id: slot.id,
             log: log.clone(),
@@ -143,16 +143,16 @@ impl Cluster {
             files: None,
             suspended_ms: runtime::suspended_ms,
         };
-        let started = process.spawn(Consensus::start(settings, parts, doors, Addresses::default()));
+        let started = process.spawn(Consensus::start(settings, parts, channels, Addresses::default()));
         let consensus = Arc::new(started.await.unwrap().unwrap());
         let settling = Arc::clone(&consensus);
         process.spawn(async move { settling.settle().await });
         process.spawn(membership::keep(Arc::clone(&consensus), self.gossip.clone()));
-        let mut door = Door::new(RaftServer::new(consensus.service()));
+        let mut channel = Channel::new(RaftServer::new(consensus.service()));
         if let Some(recorder) = &self.recorder {
-            door = recorder.door(&log, &consensus, door);
+            channel = recorder.channel(&log, &consensus, channel);
         }
-        self.lan.listen(i, Some(Listener { process: Arc::clone(&process), door }));
+        self.lan.listen(i, Some(Listener { process: Arc::clone(&process), channel }));
         self.gossip.tell(slot.id, i, MemberStatus::Alive);
         self.members[i] = Some(Member { process, consensus, store, looked: Arc::default() });
         self.history.set_members(self.members.clone());

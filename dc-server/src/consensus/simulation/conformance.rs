@@ -126,9 +126,9 @@ fn the_model_takes_each_step_of_openraft() {
     let (mut counts, mut tells_a_flaw) = (BTreeMap::<_, u64>::new(), false);
     for seed in seeds {
         let recorder = Recorder::default();
-        run(seed, &plan(seed, time), Some(&recorder)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        run(seed, &plan(seed, time), Some(&recorder)).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         for step in recorder.take() {
-            replay(&step, None).unwrap_or_else(|why| panic!("seed {seed}: {why}\nin {step:?}"));
+            replay(&step, None).unwrap_or_else(|reason| panic!("seed {seed}: {reason}\nin {step:?}"));
             tells_a_flaw = tells_a_flaw || replay(&step, Some(Flaw::NoSync)).is_err();
             *counts.entry(kind(&step)).or_default() += 1;
         }

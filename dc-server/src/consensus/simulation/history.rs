@@ -98,8 +98,8 @@ impl History {
         self.events().violation.clone()
     }
 
-    pub(super) fn violate(&self, why: String) {
-        self.events().violation.get_or_insert(why);
+    pub(super) fn violate(&self, reason: String) {
+        self.events().violation.get_or_insert(reason);
     }
 
     pub(super) fn shown(&self) -> Operations {
@@ -170,8 +170,8 @@ impl History {
             let Some(member) = member else { continue };
             let wrong =
                 self.judge_age(member).or_else(|| Self::judge_term(member)).or_else(|| self.judge_store(member));
-            if let Some(why) = wrong {
-                self.violate(format!("server {i} {why}"));
+            if let Some(reason) = wrong {
+                self.violate(format!("server {i} {reason}"));
             }
         }
     }

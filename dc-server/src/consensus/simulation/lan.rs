@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::sync::{mpsc, oneshot};
@@ -29,7 +29,7 @@ const SILENCE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) process: Arc<Process>,
-    pub(super) door: Door,
+    pub(super) channel: Channel,
 }
 
 #[derive(Default)]
@@ -137,10 +137,10 @@ impl Lan {
         Body::new(StreamBody::new(Box::pin(frames)))
     }
 
-    /// The door from one server to the server at this address.
-    pub(super) fn door(self: &Arc<Self>, from: usize, process: &Arc<Process>, to: SocketAddr) -> Door {
+    /// The channel from one server to the server at this address.
+    pub(super) fn channel(self: &Arc<Self>, from: usize, process: &Arc<Process>, to: SocketAddr) -> Channel {
         let (lan, process, to) = (Arc::clone(self), Arc::clone(process), server(to));
-        Door::from_fn(move |request| {
+        Channel::from_fn(move |request| {
             let (lan, process) = (Arc::clone(&lan), Arc::clone(&process));
             async move { lan.call(from, process, to, request).await }
         })
@@ -163,8 +163,8 @@ impl Lan {
         let (head, body) = request.into_parts();
         let request = Request::from_parts(head, self.carry(from, to, &process, body));
         let (reply, answered) = oneshot::channel();
-        let door = listener.door.clone();
-        listener.process.spawn(async move { reply.send(door.call(request).await) });
+        let channel = listener.channel.clone();
+        listener.process.spawn(async move { reply.send(channel.call(request).await) });
         let answer = answered.await;
         self.cross(to, from).await.map_err(reset)?;
         let response = answer.map_err(|_| reset(Reset))??;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::raft as wire;
 use causeway_proto::raft::append_reply::Outcome;
 use http_body_util::{BodyExt as _, Full};
@@ -124,12 +124,12 @@ impl Recorder {
         std::mem::take(&mut *self.recorded()).steps
     }
 
-    /// Puts the recorder in front of a server's door.
-    pub(super) fn door(&self, log: &Log, consensus: &Arc<Consensus>, door: Door) -> Door {
+    /// Puts the recorder in front of a server's channel.
+    pub(super) fn channel(&self, log: &Log, consensus: &Arc<Consensus>, channel: Channel) -> Channel {
         let id = consensus.id();
         self.recorded().servers.insert(id, (log.clone(), Arc::clone(consensus)));
-        let server = Arc::new(tokio::sync::Mutex::new((self.clone(), log.clone(), door)));
-        Door::from_fn(move |request: Request| {
+        let server = Arc::new(tokio::sync::Mutex::new((self.clone(), log.clone(), channel)));
+        Channel::from_fn(move |request: Request| {
             let server = Arc::clone(&server);
             async move {
                 if request.uri().path().ends_with("/Appends") {
@@ -137,10 +137,10 @@ impl Recorder {
                 }
                 let (head, body) = request.into_parts();
                 let (asked, _) = whole(body).await?;
-                let (recorder, log, door) = &*server.lock().await;
+                let (recorder, log, channel) = &*server.lock().await;
                 let (path, before) = (head.uri.path().to_owned(), state(log));
                 let (head, body) =
-                    door.call(Request::from_parts(head, Body::new(Full::new(asked.clone())))).await?.into_parts();
+                    channel.call(Request::from_parts(head, Body::new(Full::new(asked.clone())))).await?.into_parts();
                 let (answer, trailers) = whole(body).await?;
                 // Without a message, the server has refused the call.
                 if !answer.is_empty() {

@@ -144,8 +144,8 @@ impl Pilot {
     }
 
     async fn ask(&self, id: u64, peer: &crate::consensus::types::Peer) -> Option<Report> {
-        let door = self.consensus.network().door(id, Some(peer))?;
-        let reply = StatusClient::new(door).stats(StatsRequest {}).await.ok()?.into_inner();
+        let channel = self.consensus.network().channel(id, Some(peer))?;
+        let reply = StatusClient::new(channel).stats(StatsRequest {}).await.ok()?.into_inner();
         let number = |name: &str| reply.raft.get(name)?.parse().ok();
         Some(Report {
             last_contact: Duration::from_micros(reply.last_contact_us),
@@ -195,7 +195,10 @@ impl Pilot {
             )));
         }
         if id == self.consensus.id() {
-            self.consensus.transfer_leadership(None, PATIENCE).await.map_err(|why| Reason::Refused.status(why))?;
+            self.consensus
+                .transfer_leadership(None, PATIENCE)
+                .await
+                .map_err(|reason| Reason::Refused.status(reason))?;
             return Err(Reason::NoLeader.status(NO_LEADER));
         }
         tracing::info!(server = peer.node, id = peer.uuid, "an operator removed a server from the Raft configuration");
@@ -235,7 +238,7 @@ impl Pilot {
                 Some(found.ok_or_else(unknown)?)
             }
         };
-        self.consensus.transfer_leadership(successor, PATIENCE).await.map_err(|why| Reason::Refused.status(why))
+        self.consensus.transfer_leadership(successor, PATIENCE).await.map_err(|reason| Reason::Refused.status(reason))
     }
 }
 

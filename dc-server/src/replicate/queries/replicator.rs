@@ -118,7 +118,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use causeway_proto::door::{Door, Request};
+    use causeway_proto::channel::{Channel, Request};
     use causeway_proto::jobs::job;
     use causeway_proto::member::Members;
     use causeway_proto::query::{PreparedQuery, Verb};
@@ -141,7 +141,7 @@ mod tests {
             let applied = store.apply(index.fetch_add(1, Ordering::Relaxed), command);
             assert_eq!(applied.outcome.error, "");
         };
-        let primary = Door::from_fn(move |request: Request| {
+        let primary = Channel::from_fn(move |request: Request| {
             let mut reply = answer(body(&QueriesReply { queries: vec![theirs.clone()] }));
             AnswerMeta { index: 5, ..AnswerMeta::default() }.write(reply.headers_mut());
             async move {
@@ -153,7 +153,7 @@ mod tests {
         });
         let gateways = Gateways {
             members: watch::Sender::new(Members::default()).subscribe(),
-            dial: Arc::new(|_| Door::closed(Status::unavailable("there is one gateway"))),
+            dial: Arc::new(|_| Channel::closed(Status::unavailable("there is one gateway"))),
             local: Some(primary),
         };
         write(&command(Verb::Create, query(2)));

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_proto::door::Response;
+use causeway_proto::channel::Response;
 use causeway_proto::meta::Meta;
 use causeway_proto::method::Method;
 use causeway_proto::rejection::Reason;

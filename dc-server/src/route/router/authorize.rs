@@ -21,7 +21,7 @@ use crate::access::exports::enforcer::{filtered, follow};
 use crate::route::decide::{Proof, is_long};
 
 impl Router {
-    /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the door then resolves it.
+    /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the channel then resolves it.
     pub(crate) fn may_read_key(&self, meta: &Meta, key: &str) -> bool {
         self.may(meta, |who| who.authorizer.key(key, Access::Read))
     }

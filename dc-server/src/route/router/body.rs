@@ -1,7 +1,7 @@
 //! Bodies of requests and responses.
 
 use bytes::Bytes;
-use causeway_proto::door::Response;
+use causeway_proto::channel::Response;
 use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::{GRPC_TIMEOUT, Meta};
 use causeway_proto::method::{Kind, Method};
 use causeway_proto::rejection::{Interruption, Reason};

@@ -1,6 +1,6 @@
 //! Forwards calls to the leader and to other datacenters.
 
-use causeway_proto::door::{Door, Response};
+use causeway_proto::channel::{Channel, Response};
 use causeway_proto::federation::SitesRequest;
 use causeway_proto::method::{Kind, SITES};
 use causeway_proto::rejection::{NO_PATH, Reason, UNREACHABLE};
@@ -22,10 +22,10 @@ impl Router {
     /// Forwards a call to the leader.
     pub(super) async fn forward_to_leader(&self, call: &Call, leader: u64) -> Result<Attempt, Status> {
         let membership = self.consensus.membership();
-        let Some(door) = self.consensus.network().door(leader, membership.get_node(&leader)) else {
+        let Some(channel) = self.consensus.network().channel(leader, membership.get_node(&leader)) else {
             return Ok(Attempt::Again);
         };
-        match timeout_at(call.deadline, door.call(call.next_hop())).await {
+        match timeout_at(call.deadline, channel.call(call.next_hop())).await {
             Ok(Ok(response)) => Ok(classify(call, response, false)),
             Ok(Err(broken)) if call.method.kind != Kind::Write || !broken.sent => Ok(Attempt::Again),
             Ok(Err(broken)) => Ok(Attempt::Doubt(Reason::Doubtful.status(format!(
@@ -36,22 +36,22 @@ impl Router {
     }
 
     /// The gateways of this datacenter, in the order to try them.
-    fn gateway_doors(&self, call: &Call) -> Result<Vec<Door>, Status> {
-        let doors = match (call.method.kind, call.meta.datacenter.as_deref()) {
-            (Kind::Stream, Some(to)) => self.gateways.doors_for_view(to, &call.body),
+    fn gateway_channels(&self, call: &Call) -> Result<Vec<Channel>, Status> {
+        let channels = match (call.method.kind, call.meta.datacenter.as_deref()) {
+            (Kind::Stream, Some(to)) => self.gateways.channels_for_view(to, &call.body),
             // Each gateway has its own links: a blocking query for them must return to the same one.
             (_, to) if to.is_none_or(|to| to == self.datacenter) && asks_for_links(call) => {
-                self.gateways.doors_for_view(&self.datacenter, &[])
+                self.gateways.channels_for_view(&self.datacenter, &[])
             }
-            _ => self.gateways.doors(),
+            _ => self.gateways.channels(),
         };
-        if doors.is_empty() {
+        if channels.is_empty() {
             // Gateways exist but are down: other datacenters are unreachable, not unknown.
             let known = self.gateways.exist();
             let cut = || Reason::Unreachable.status(format!("{UNREACHABLE}: no gateway of {} is up", self.datacenter));
             return Err(if known { cut() } else { Reason::NoPath.status(NO_PATH) });
         }
-        Ok(doors)
+        Ok(channels)
     }
 
     /// Forwards a call through a gateway of this datacenter. While none responds, they are retried for as long as a call waits
@@ -62,12 +62,12 @@ impl Router {
         let mut refused: Option<Response> = None;
         loop {
             let (began, mut silent) = (Instant::now(), true);
-            let doors = match self.gateway_doors(call) {
-                Ok(doors) => doors,
+            let channels = match self.gateway_channels(call) {
+                Ok(channels) => channels,
                 Err(none) => return refused.ok_or(none),
             };
-            for door in doors {
-                let answer = timeout_at(call.deadline, door.call(call.next_hop())).await;
+            for channel in channels {
+                let answer = timeout_at(call.deadline, channel.call(call.next_hop())).await;
                 silent &= !matches!(answer, Ok(Ok(_)));
                 match answer {
                     Ok(Ok(response)) => match refusal(&response) {

@@ -28,14 +28,14 @@ pub(crate) enum TemplateError {
         place: String,
     },
     /// An unknown variable, or an invalid argument.
-    #[error("Bad evaluation for '{text}' in {place}: {why}")]
+    #[error("Bad evaluation for '{text}' in {place}: {reason}")]
     Evaluation {
         /// The whole text.
         text: String,
         /// The field.
         place: String,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
 }
 
@@ -53,8 +53,10 @@ fn compile(pattern: &str) -> Result<Option<Regex>, TemplateError> {
     }
     let built = RegexBuilder::new(pattern).size_limit(REGEX_SIZE).build();
     // The last line has the reason; those before it mark the position.
-    let why = |e: regex::Error| e.to_string().lines().last().unwrap_or_default().trim().to_owned();
-    built.map(Some).map_err(|e| TemplateError::Regexp(format!("{}: `{pattern}`", why(e).trim_start_matches("error: "))))
+    let reason = |e: regex::Error| e.to_string().lines().last().unwrap_or_default().trim().to_owned();
+    built
+        .map(Some)
+        .map_err(|e| TemplateError::Regexp(format!("{}: `{pattern}`", reason(e).trim_start_matches("error: "))))
 }
 
 /// Validates a query's template, if it has one.
@@ -124,7 +126,7 @@ fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), T
 }
 
 fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, TemplateError> {
-    let bad = |why: String| TemplateError::Evaluation { text: text.to_owned(), place: place.to_owned(), why };
+    let bad = |reason: String| TemplateError::Evaluation { text: text.to_owned(), place: place.to_owned(), reason };
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, behind)) = rest.split_once("${") {

@@ -16,12 +16,12 @@ fn query(name: &str, datacenters: &[&str], nearest_n: i64) -> PreparedQuery {
 
 async fn apply(bench: &Bench, verb: Verb, query: PreparedQuery) -> Result<String, Status> {
     let request = ApplyRequest { verb: verb.into(), query: Some(query) };
-    QueriesClient::new(bench.door.clone()).apply(request).await.map(|reply| reply.into_inner().id)
+    QueriesClient::new(bench.channel.clone()).apply(request).await.map(|reply| reply.into_inner().id)
 }
 
 async fn execute(bench: &Bench, name: &str) -> Result<ExecuteReply, Status> {
     let request = ExecuteRequest { id_or_name: name.into(), ..ExecuteRequest::default() };
-    QueriesClient::new(bench.door.clone()).execute(request).await.map(Response::into_inner)
+    QueriesClient::new(bench.channel.clone()).execute(request).await.map(Response::into_inner)
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let request = ApplyRequest { verb: Verb::Create.into(), query: Some(copy) };
     let create = command::Command { call: None, command: Some(command::command::Command::Query(request)) };
     bench.log.propose(create).await.unwrap();
-    let mut client = QueriesClient::new(bench.door.clone());
+    let mut client = QueriesClient::new(bench.channel.clone());
     let caller = Meta { token: Some("caller".into()), ..Meta::default() };
     let request = caller.request(ExecuteRequest { id_or_name: "copy".into(), ..ExecuteRequest::default() });
     assert_eq!(client.execute(request).await.unwrap().into_inner().datacenter, "dc4");
@@ -106,7 +106,7 @@ async fn writes_are_checked() {
         assert_eq!(text(apply(&bench, verb, named(id)).await.unwrap_err()), wanted);
     }
     apply(&bench, Verb::Update, named(&id)).await.unwrap();
-    let mut client = QueriesClient::new(bench.door.clone());
+    let mut client = QueriesClient::new(bench.channel.clone());
     let found = client.get(GetRequest { id: id.clone() }).await.unwrap().into_inner().queries;
     assert_eq!(found.first().map(|q| q.name.as_str()), Some("x"));
     apply(&bench, Verb::Delete, named(&id)).await.unwrap();

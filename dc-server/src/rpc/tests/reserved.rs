@@ -10,7 +10,7 @@ const IDENTITY: &str = "causeway/federation/identity";
 
 async fn apply(bench: &Bench, verb: Verb, key: &str) -> Result<bool, Status> {
     let request = ApplyRequest { verb: verb.into(), key: key.into(), ..ApplyRequest::default() };
-    Ok(KvClient::new(bench.door.clone()).apply(request).await?.into_inner().done)
+    Ok(KvClient::new(bench.channel.clone()).apply(request).await?.into_inner().done)
 }
 
 async fn transact(bench: &Bench, ops: &[(&str, &str)]) -> Result<TxnReply, Status> {
@@ -18,7 +18,7 @@ async fn transact(bench: &Bench, ops: &[(&str, &str)]) -> Result<TxnReply, Statu
         let entry = Some(Entry { key: (*key).to_owned(), ..Entry::default() });
         txn::Op { op: Some(op::Op::Kv(KvOp { verb: (*verb).to_owned(), entry })) }
     });
-    TxnClient::new(bench.door.clone()).apply(TxnRequest { ops: ops.collect() }).await.map(Response::into_inner)
+    TxnClient::new(bench.channel.clone()).apply(TxnRequest { ops: ops.collect() }).await.map(Response::into_inner)
 }
 
 /// A datacenter of this feature level whose gateway has written its identity.
@@ -30,7 +30,7 @@ async fn federated(level: u32) -> Bench {
 }
 
 async fn identity(bench: &Bench) -> Option<Entry> {
-    KvClient::new(bench.door.clone()).get(GetRequest { key: IDENTITY.into() }).await.unwrap().into_inner().entry
+    KvClient::new(bench.channel.clone()).get(GetRequest { key: IDENTITY.into() }).await.unwrap().into_inner().entry
 }
 
 #[tokio::test]

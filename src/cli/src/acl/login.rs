@@ -333,12 +333,12 @@ fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
     }
     let all = api.get("/v1/acl/binding-rules")?;
     let mut found = all.as_array().into_iter().flatten().map(|it| text(it, "ID")).filter(|it| it.starts_with(id));
-    let why = match (found.next(), found.next()) {
+    let reason = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(Ok(only.to_owned())),
         (None, _) => format!("No such rule ID with prefix: {id}"),
         _ => "Binding rule ID is not unique".to_owned(),
     };
-    Ok(Err(misuse(&format!("Error determining binding rule ID: {why}"))))
+    Ok(Err(misuse(&format!("Error determining binding rule ID: {reason}"))))
 }
 
 fn rule_path(id: &str) -> String {

@@ -134,8 +134,8 @@ pub fn tables(sites: &[Value]) -> String {
             let (reason, standing) = (client::text(link, "Reason"), client::text(link, "Standing"));
             explain(format!("  {id}  {datacenter}, {}: {reason} ({standing})", transport(link)));
             if link["Fallbacks"].as_u64().unwrap_or(0) > 0 {
-                let (why, ago) = (client::text(link, "FallbackReason"), age(&link["FallbackMs"]));
-                explain(format!("     last fallback {ago} ago: {why}"));
+                let (reason, ago) = (client::text(link, "FallbackReason"), age(&link["FallbackMs"]));
+                explain(format!("     last fallback {ago} ago: {reason}"));
             }
             let error = client::text(link, "LastError");
             if !error.is_empty() {

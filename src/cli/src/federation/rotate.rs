@@ -97,9 +97,9 @@ impl RotationError {
     /// Changes the text.
     fn with(self, words: impl FnOnce(String) -> String) -> Self {
         match self {
-            Self::ByHand(why) => Self::ByHand(words(why)),
-            Self::Failed(why) => Self::Failed(words(why)),
-            Self::Refused(why) => Self::Refused(words(why)),
+            Self::ByHand(reason) => Self::ByHand(words(reason)),
+            Self::Failed(reason) => Self::Failed(words(reason)),
+            Self::Refused(reason) => Self::Refused(words(reason)),
         }
     }
 }
@@ -128,7 +128,7 @@ fn ask(api: &Api, what: &str, datacenter: &str, body: impl Into<bytes::Bytes>) -
 fn tell(datacenter: &str, outcome: Result<&String, &RotationError>) {
     match outcome {
         Ok(done) => print_out(&format!("{datacenter}: {done}\n")),
-        Err(why) => eprintln!("{datacenter}: not done: {why}"),
+        Err(reason) => eprintln!("{datacenter}: not done: {reason}"),
     }
 }
 

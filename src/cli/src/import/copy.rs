@@ -148,9 +148,9 @@ impl<'a> Import<'a> {
                     self.secrets.insert(key.clone(), secret);
                 }
                 Err(ApiError::Refused { code: 403 | 404, .. }) => {
-                    let why =
+                    let reason =
                         "its secret is not a UUID. Give its clients a new token, and delete this one at the source";
-                    self.refused_tokens.insert(key.clone(), why.to_owned());
+                    self.refused_tokens.insert(key.clone(), reason.to_owned());
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -238,15 +238,15 @@ impl<'a> Import<'a> {
     /// Counts an item of the source, reports a conflict, and returns whether the item is to be written.
     fn admit(&mut self, kind: Kind, write: &Write<'_>) -> bool {
         let &Write { key, item, replaces } = write;
-        if let Some(why) = self.refused_tokens.get(key).filter(|_| kind == Kind::Token) {
-            self.report.refused(kind, &item.name, why);
+        if let Some(reason) = self.refused_tokens.get(key).filter(|_| kind == Kind::Token) {
+            self.report.refused(kind, &item.name, reason);
             return false;
         }
 
         let (written, returned) = (self.record.get(kind, key), self.returned.get(kind, key));
         let is_anonymous = kind == Kind::Token && key == ANONYMOUS;
         let missing = item.references().into_iter().find(|reference| self.failed.contains(reference));
-        let why = match (decide(item, replaces, written, returned, self.may_overwrite(kind)), missing) {
+        let reason = match (decide(item, replaces, written, returned, self.may_overwrite(kind)), missing) {
             (Decision::Same, None) => {
                 self.report.counts(kind).same += 1;
                 return false;
@@ -272,7 +272,7 @@ impl<'a> Import<'a> {
             }
             (Decision::Conflict(conflict), _) => conflict.to_string(),
         };
-        self.report.conflict(kind, &item.name, &why);
+        self.report.conflict(kind, &item.name, &reason);
         self.failed.insert((kind, key.to_owned()));
         false
     }

@@ -27,7 +27,7 @@ pub(super) enum Decision {
 /// The reason why an existing item may be neither replaced nor deleted. `overwrite`: a flag overrides conflicts.
 pub(super) fn obstacle(existing: &Item, written: Option<&Entry>, overwrite: bool) -> Option<Conflict> {
     match (existing.protected, written) {
-        (Some(why), _) => Some(Conflict::Protected(why)),
+        (Some(reason), _) => Some(Conflict::Protected(reason)),
         _ if overwrite => None,
         (None, None) => Some(Conflict::NotImported),
         (None, Some(entry)) => (entry.destination != existing.version).then_some(Conflict::Changed),

@@ -57,8 +57,8 @@ impl<'a> End<'a> {
         if self.is_source { "source" } else { "destination" }
     }
 
-    fn unproven(&self, why: String) -> ImportError {
-        ImportError::Unproven { end: self.name(), flag: self.flag, why }
+    fn unproven(&self, reason: String) -> ImportError {
+        ImportError::Unproven { end: self.name(), flag: self.flag, reason }
     }
 
     /// Explains a refusal to read `what`.

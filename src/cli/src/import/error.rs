@@ -8,9 +8,9 @@ pub(super) enum ImportError {
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error(
-        "the token for the {end} is not proven to see everything: {why}. Lists omit what a token may not read, so the copy could be incomplete. Set {flag} to a token with the policy global-management. Nothing was written"
+        "the token for the {end} is not proven to see everything: {reason}. Lists omit what a token may not read, so the copy could be incomplete. Set {flag} to a token with the policy global-management. Nothing was written"
     )]
-    Unproven { end: &'static str, flag: &'static str, why: String },
+    Unproven { end: &'static str, flag: &'static str, reason: String },
     #[error(
         "the {end} hides part of {path} from the token of {flag}. Use a token with the policy global-management, valid in the primary datacenter too"
     )]

@@ -97,8 +97,8 @@ pub(super) fn adapt(all: &mut BTreeMap<Kind, Items>, scope: &Scope<'_>) -> Remar
 
     for kind in [Kind::Role, Kind::Token] {
         for (key, item) in all.entry(kind).or_default() {
-            if let Err(why) = replace_links(item, &mut policies, scope) {
-                remarks.refused_tokens.insert(key.clone(), why);
+            if let Err(reason) = replace_links(item, &mut policies, scope) {
+                remarks.refused_tokens.insert(key.clone(), reason);
             }
         }
     }

@@ -42,18 +42,18 @@ impl Report {
         }
     }
 
-    pub(super) fn conflict(&mut self, kind: Kind, name: &str, why: &str) {
+    pub(super) fn conflict(&mut self, kind: Kind, name: &str, reason: &str) {
         self.counts(kind).conflicts += 1;
         if self.diff {
-            self.difference('!', kind, &format!("{name}: {why}"));
+            self.difference('!', kind, &format!("{name}: {reason}"));
         } else {
-            eprintln!("{}: {}: conflict: {}", kind.name(), cell(name), cell(why));
+            eprintln!("{}: {}: conflict: {}", kind.name(), cell(name), cell(reason));
         }
     }
 
-    pub(super) fn refused(&mut self, kind: Kind, name: &str, why: &str) {
+    pub(super) fn refused(&mut self, kind: Kind, name: &str, reason: &str) {
         self.counts(kind).refused += 1;
-        eprintln!("{}: {}: {}", kind.name(), cell(name), cell(why));
+        eprintln!("{}: {}: {}", kind.name(), cell(name), cell(reason));
     }
 
     /// Prints the table and returns the exit code. The column of conflicts appears only if there are some.

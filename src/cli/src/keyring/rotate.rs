@@ -70,7 +70,7 @@ fn path(site: &str) -> String {
 }
 
 /// The agent's error text alone.
-fn why(error: ApiError) -> String {
+fn reason(error: ApiError) -> String {
     match error {
         ApiError::Refused { body, .. } => body.trim().to_owned(),
         other => other.to_string(),
@@ -88,13 +88,13 @@ fn away(pool: &Value, critical: &Value) -> BTreeSet<String> {
 /// Switches a datacenter to its new key, and returns the number of its members.
 fn rotate(api: &Api, site: &str, new: &str) -> Result<u64, String> {
     for _ in 0..STEPS {
-        let pools = api.get(&path(site)).map_err(why)?;
+        let pools = api.get(&path(site)).map_err(reason)?;
         let pool = &pools[0];
         let error = text(pool, "Error");
         if !error.is_empty() {
             let silent = pool["Messages"].as_object().into_iter().flatten();
             let silent: String =
-                silent.map(|(node, why)| format!("\n  {node}: {}", why.as_str().unwrap_or_default())).collect();
+                silent.map(|(node, reason)| format!("\n  {node}: {}", reason.as_str().unwrap_or_default())).collect();
             return Err(format!("{error}{silent}"));
         }
         let (method, key) = match next(pool, new) {
@@ -105,7 +105,7 @@ fn rotate(api: &Api, site: &str, new: &str) -> Result<u64, String> {
         };
         if method != "POST" {
             let critical = format!("/v1/health/state/critical?dc={}", escape(site, false));
-            let away = away(pool, &api.get(&critical).map_err(why)?);
+            let away = away(pool, &api.get(&critical).map_err(reason)?);
             if !away.is_empty() {
                 return Err(format!(
                     "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {site}",
@@ -114,7 +114,7 @@ fn rotate(api: &Api, site: &str, new: &str) -> Result<u64, String> {
             }
         }
         let answer = api.request(method, &path(site), json!({ "Key": key }).to_string());
-        answer.and_then(crate::client::Answer::ok).map_err(why)?;
+        answer.and_then(crate::client::Answer::ok).map_err(reason)?;
     }
     Err("its keys change at the same time by another hand".to_owned())
 }
@@ -128,8 +128,8 @@ pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, A
         let Some(new) = keys.get(site) else { continue };
         match rotate(api, site, new) {
             Ok(members) => print_out(&format!("{site}: all {members} members use the new key, and have no other\n")),
-            Err(why) => {
-                eprintln!("{site}: not done: {why}");
+            Err(reason) => {
+                eprintln!("{site}: not done: {reason}");
                 code = ExitCode::FAILURE;
             }
         }

@@ -35,8 +35,8 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
             each(v, origin, option.key, &mut |object| {
                 let reader = Reader::new(origin, option.key, object);
                 out.services.push(reader.service()?);
-                for (key, why) in WITHOUT_EFFECT_IN_SERVICES.iter().filter(|(key, _)| reader.get(key).is_some()) {
-                    out.warnings.push(format!("{origin}: key \"{}.{key}\" has no effect: {why}", option.key));
+                for (key, reason) in WITHOUT_EFFECT_IN_SERVICES.iter().filter(|(key, _)| reader.get(key).is_some()) {
+                    out.warnings.push(format!("{origin}: key \"{}.{key}\" has no effect: {reason}", option.key));
                 }
                 Ok(())
             })?;

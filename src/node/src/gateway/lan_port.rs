@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::method::EXAMINE;
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 
 /// Sends flows to `flows`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
-pub(super) fn guarded(gateway: Door, flows: Door, datacenter: &str) -> Door {
+pub(super) fn guarded(gateway: Channel, flows: Channel, datacenter: &str) -> Channel {
     let datacenter: Arc<str> = datacenter.into();
-    let refusal = Door::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
-    Door::from_fn(move |request: Request| {
+    let refusal = Channel::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
+    Channel::from_fn(move |request: Request| {
         let is_agent = |peer: &Peer| {
             peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.is(role, &datacenter))
         };
-        let door = match request.uri().path() {
+        let channel = match request.uri().path() {
             tunnel::OPEN => flows.clone(),
             EXAMINE if request.extensions().get::<Peer>().is_some_and(is_agent) => refusal.clone(),
             _ => gateway.clone(),
         };
-        async move { door.call(request).await }
+        async move { channel.call(request).await }
     })
 }
 
@@ -34,7 +34,8 @@ mod tests {
 
     #[tokio::test]
     async fn agents_pass_no_check_by_calling_the_gateway_themselves() {
-        let door = guarded(Door::closed(Reason::NoPath.status("")), Door::closed(Reason::Overloaded.status("")), "dc1");
+        let channel =
+            guarded(Channel::closed(Reason::NoPath.status("")), Channel::closed(Reason::Overloaded.status("")), "dc1");
         for (role, path, wanted) in [
             (Role::Agent, tunnel::OPEN, Reason::Overloaded),
             (Role::Agent, EXAMINE, Reason::Denied),
@@ -45,7 +46,7 @@ mod tests {
             *request.uri_mut() = path.parse().unwrap();
             let identities = vec![Identity { role, datacenter: "dc1".into(), domain: "consul".into() }];
             request.extensions_mut().insert(Peer { identities, ..Peer::in_process() });
-            let status = tonic::Status::from_header_map(door.call(request).await.unwrap().headers()).unwrap();
+            let status = tonic::Status::from_header_map(channel.call(request).await.unwrap().headers()).unwrap();
             assert_eq!(Reason::of(&status), wanted, "{role:?} calls {path}");
         }
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use causeway_proto::door::{Door, Request};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::method::Kind;
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{self, Reason};
@@ -47,7 +47,7 @@ const HEAD: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct CallHandler {
     pub(crate) own: Arc<str>,
-    pub(crate) servers: Door,
+    pub(crate) servers: Channel,
     pub(crate) peer: Peer,
     /// Datacenter of the peer.
     pub(crate) from: Arc<str>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use causeway_proto::acl::ReplicationRequest;
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::is_acl_disabled;
 use causeway_util::files;
@@ -50,7 +50,11 @@ pub(crate) fn save(dir: &Path, releases: &Releases) -> std::io::Result<()> {
 
 /// Reports whether our servers keep replicated tokens with their secrets, as an earlier release did, and each change of that. Ends when
 /// `tell` returns `false`.
-pub(crate) async fn follow<F: Future<Output = bool>>(servers: Door, tell: impl Fn(bool) -> F, stop: CancellationToken) {
+pub(crate) async fn follow<F: Future<Output = bool>>(
+    servers: Channel,
+    tell: impl Fn(bool) -> F,
+    stop: CancellationToken,
+) {
     let mut known = None;
     loop {
         let mut client = AclClient::new(servers.clone());

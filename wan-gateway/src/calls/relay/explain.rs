@@ -108,10 +108,10 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     }
     if facts.links.iter().all(|l| l.via.is_some()) {
         let reason = match (facts.refused, facts.dialable, facts.direct_error) {
-            (Some(why), ..) => format!("it dials this gateway, and {why}"),
+            (Some(error), ..) => format!("it dials this gateway, and {error}"),
             (None, false, _) => "it tells no address that could be dialled, and does not dial us now".to_owned(),
             (None, true, "") => "not linked".to_owned(),
-            (None, true, why) => why.to_owned(),
+            (None, true, error) => error.to_owned(),
         };
         out.push(Candidate { path: "direct".to_owned(), links: 1, reason, ..Candidate::default() });
     }
@@ -120,7 +120,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             continue;
         }
         let reason = match (error, chosen) {
-            (Some(why), _) => format!("failed: {why}"),
+            (Some(error), _) => format!("failed: {error}"),
             (None, Some(c)) if c.via.is_none() => "not dialled: a direct link works".to_owned(),
             (None, Some(c)) => format!("not dialled: {} against {}", show(way.cost), show(c.rtt)),
             (None, None) => "being dialled".to_owned(),

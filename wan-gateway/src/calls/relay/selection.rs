@@ -279,17 +279,17 @@ impl Relays {
     }
 
     /// Notes that a dial failed.
-    pub fn failed(&mut self, now: Instant, target: &str, attempt: u64, why: String) {
+    pub fn failed(&mut self, now: Instant, target: &str, attempt: u64, reason: String) {
         if let Some(aim) = self.aims.get_mut(target) {
-            fail(aim, now, attempt, why, &mut self.rng);
+            fail(aim, now, attempt, reason, &mut self.rng);
         }
     }
 
     /// Notes that the peer closed a new link, for instance because it rejects our certificate. Without a pause it would be dialled over and
     /// over.
-    pub fn refused(&mut self, now: Instant, target: &str, via: &str, why: String) {
+    pub fn refused(&mut self, now: Instant, target: &str, via: &str, reason: String) {
         if let Some(aim) = self.aims.get_mut(target) {
-            avoid(aim, now, via.to_owned(), why, &mut self.rng);
+            avoid(aim, now, via.to_owned(), reason, &mut self.rng);
         }
     }
 
@@ -302,13 +302,13 @@ impl Relays {
 
     /// Error of the last dial through a neighbour, while that path is avoided.
     pub fn error(&self, now: Instant, target: &str, via: &str) -> Option<&str> {
-        let (until, _, why) = self.aims.get(target)?.avoid.get(via)?;
-        (*until > now).then_some(why.as_str())
+        let (until, _, reason) = self.aims.get(target)?.avoid.get(via)?;
+        (*until > now).then_some(reason.as_str())
     }
 
     /// Last error of all paths to a datacenter.
     pub fn last_error(&self, target: &str) -> Option<&str> {
-        self.aims.get(target)?.avoid.values().max_by_key(|(until, _, _)| *until).map(|(_, _, why)| why.as_str())
+        self.aims.get(target)?.avoid.values().max_by_key(|(until, _, _)| *until).map(|(_, _, reason)| reason.as_str())
     }
 
     /// When [`Relays::next_actions`] is due at the latest.
@@ -400,16 +400,16 @@ fn surplus<'a>(ways: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = Con
     up.iter().map(|l| l.conn).filter(move |conn| Some(*conn) != stays)
 }
 
-fn fail(aim: &mut RelayTarget, now: Instant, attempt: u64, why: String, rng: &mut StdRng) {
+fn fail(aim: &mut RelayTarget, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
     if let Some(failed) = aim.attempt.take_if(|a| a.number == attempt) {
-        avoid(aim, now, failed.via, why, rng);
+        avoid(aim, now, failed.via, reason, rng);
     }
 }
 
-fn avoid(aim: &mut RelayTarget, now: Instant, via: String, why: String, rng: &mut StdRng) {
+fn avoid(aim: &mut RelayTarget, now: Instant, via: String, reason: String, rng: &mut StdRng) {
     let failures = aim.avoid.get(&via).map_or(0, |(_, failures, _)| *failures).saturating_add(1);
     let until = now + avoided(failures).mul_f64(rng.random_range(0.6..1.0));
-    aim.avoid.insert(via, (until, failures, why));
+    aim.avoid.insert(via, (until, failures, reason));
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::rejection::Reason;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, StatusCode};

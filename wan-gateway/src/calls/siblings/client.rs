@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::{CALL, IdempotencyKey, Meta};
 use causeway_proto::method::Kind;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -89,8 +89,8 @@ async fn read_body(body: Body, limit: usize) -> Result<Bytes, Status> {
 /// Sends a call to one sibling. `None`: it had no effect there, and may take another path.
 async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Option<Response> {
     let name = sibling.name.clone();
-    let broken = move |why: &str| {
-        let text = format!("{UNREACHABLE}: the connection to the gateway {name} failed ({why})");
+    let broken = move |error: &str| {
+        let text = format!("{UNREACHABLE}: the connection to the gateway {name} failed ({error})");
         if is_write {
             Reason::Doubtful.status(format!("{text}; the write may or may not have happened"))
         } else {
@@ -118,7 +118,7 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
 mod tests {
     use std::sync::Mutex;
 
-    use causeway_proto::door::{Door, TransportError};
+    use causeway_proto::channel::{Channel, TransportError};
 
     use super::*;
 
@@ -131,13 +131,14 @@ mod tests {
         request
     }
 
-    fn failing(error: TransportError) -> Door {
-        Door::from_fn(move |_| std::future::ready(Err(error.clone())))
+    fn failing(error: TransportError) -> Channel {
+        Channel::from_fn(move |_| std::future::ready(Err(error.clone())))
     }
 
     /// The reason in the response; `None`: the request is left to our own links, with its whole body.
-    async fn outcome(doors: &[Door], request: Request) -> Option<Reason> {
-        let siblings: Vec<_> = doors.iter().map(|door| Sibling::new("other", "dc1", || door.clone())).collect();
+    async fn outcome(channels: &[Channel], request: Request) -> Option<Reason> {
+        let siblings: Vec<_> =
+            channels.iter().map(|channel| Sibling::new("other", "dc1", || channel.clone())).collect();
         match call(|_| siblings, "dc1", 1024, request).await {
             Routed::Answered(response) => Some(Reason::of(&Status::from_header_map(response.headers()).unwrap())),
             Routed::Unsent(request) => {
@@ -149,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_takes_the_next_path_only_if_it_had_no_effect() {
-        let answering = |reason: Reason| Door::closed(reason.status(""));
+        let answering = |reason: Reason| Channel::closed(reason.status(""));
         for (path, first, expected) in [
             (READ, answering(Reason::Unreachable), Reason::NotFound),
             (READ, answering(Reason::Denied), Reason::Denied),
@@ -169,7 +170,7 @@ mod tests {
     async fn a_call_from_a_sibling_is_not_passed_on() {
         let received = Arc::new(Mutex::new(Vec::new()));
         let inbox = Arc::clone(&received);
-        let siblings = [Door::from_fn(move |request| {
+        let siblings = [Channel::from_fn(move |request| {
             inbox.lock().unwrap().push(request);
             std::future::ready(Ok(Reason::NotFound.status("").into_http()))
         })];

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use causeway_certs::signed_statement::still_gateway;
-use causeway_proto::door::{Door, Request, Response, TransportError};
+use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{NO_PATH, Reason, limit_reached};
 use causeway_proto::tunnel;
@@ -99,7 +99,7 @@ pub(crate) struct Parts {
     /// Client addresses slowed down for having too many connections.
     pub(crate) slowed: Arc<SlowedAddresses>,
     /// Serves flows from other datacenters; `None`: they are refused.
-    pub(crate) services: Option<Door>,
+    pub(crate) services: Option<Channel>,
     pub(crate) tasks: Tasks,
     pub(crate) stop: CancellationToken,
 }
@@ -292,8 +292,8 @@ impl Flows {
         let (inner, stop) = (Arc::clone(&self.0), self.0.parts.stop.clone());
         self.0.parts.tasks.spawn(async move {
             let wanted = Box::pin(inner.connection_beside(&link, EACH));
-            if let Some(Err(why)) = stop.run_until_cancelled(wanted).await {
-                tracing::debug!(datacenter = link.datacenter, why, "cannot connect for flows");
+            if let Some(Err(reason)) = stop.run_until_cancelled(wanted).await {
+                tracing::debug!(datacenter = link.datacenter, why = reason, "cannot connect for flows");
             }
             drop(asked);
         });
@@ -321,7 +321,7 @@ impl Inner {
         let own = &self.parts.config.datacenter;
         let target = Meta::read(&parts.headers).datacenter.filter(|target| target != own);
         let target = target.ok_or_else(|| Reason::Invalid.status("flows go to other datacenters only"))?;
-        let unreachable = |why: String| Reason::Unreachable.status(format!("no path to {target}: {why}"));
+        let unreachable = |reason: String| Reason::Unreachable.status(format!("no path to {target}: {reason}"));
         let mut headers = HeaderMap::new();
         Meta { datacenter: Some(target.clone()), ..Meta::default() }.write(&mut headers);
         if let Some(sibling) = self.sibling_for(&target).filter(|_| !is_from_sibling(&parts.headers, own)) {
@@ -410,8 +410,8 @@ impl Inner {
             };
             return Ok(match connected {
                 Ok(connection) => FlowPath::Own(connection),
-                Err(why) => {
-                    tracing::debug!(datacenter, why, "flows use the link");
+                Err(reason) => {
+                    tracing::debug!(datacenter, why = reason, "flows use the link");
                     FlowPath::Link(link)
                 }
             });
@@ -969,7 +969,7 @@ mod tests {
         let (at_once, never) = (Duration::ZERO, Duration::MAX);
         let silent = std::future::pending::<Result<&str, String>>;
         let connects = |name| async move { Ok(name) };
-        let fails = |why: &'static str| async move { Err::<&str, _>(why.to_owned()) };
+        let fails = |reason: &'static str| async move { Err::<&str, _>(reason.to_owned()) };
         assert_eq!(first_to_connect(connects("quic"), silent(), never).await, Ok("quic"));
         assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await, Ok("tcp"));
         assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await, Ok("tcp"));

@@ -35,7 +35,7 @@ pub(super) fn body<H: Future<Output = ()> + Send + 'static>(
         match gathered {
             Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((incoming, given_up)))),
             Ok(None) => None,
-            Err(why) => Some((Err(Reason::Unreachable.status(why)), None)),
+            Err(reason) => Some((Err(Reason::Unreachable.status(reason)), None)),
         }
     });
     Body::new(StreamBody::new(stream))

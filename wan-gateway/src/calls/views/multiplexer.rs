@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use causeway_proto::door::{Door, Request, Response};
+use causeway_proto::channel::{Channel, Request, Response};
 use causeway_proto::meta::{AnswerMeta, GRPC_TIMEOUT, LAST_CONTACT, LAST_KNOWN, Meta};
 use causeway_proto::rejection::{Reason, UNREACHABLE};
 use causeway_proto::trace::TRACEPARENT;
@@ -134,9 +134,9 @@ impl Shared {
 
 struct Inner {
     /// Calls to other datacenters.
-    away: Door,
+    away: Channel,
     /// The servers of this datacenter, which resolve tokens; `None`: access control is off.
-    servers: Option<Door>,
+    servers: Option<Channel>,
     topics: Mutex<HashMap<ViewKey, Arc<Shared>>>,
     subscribers: AtomicUsize,
     bytes: Mutex<KeptBytes>,
@@ -177,8 +177,8 @@ fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
 
 impl ViewMultiplexer {
     pub(crate) fn new(
-        away: Door,
-        servers: Option<Door>,
+        away: Channel,
+        servers: Option<Channel>,
         bounds: Bounds,
         tasks: Tasks,
         stop: CancellationToken,
@@ -187,8 +187,8 @@ impl ViewMultiplexer {
     }
 
     fn with_clock(
-        away: Door,
-        servers: Option<Door>,
+        away: Channel,
+        servers: Option<Channel>,
         bounds: Bounds,
         tasks: Tasks,
         stop: CancellationToken,
@@ -325,13 +325,13 @@ impl Inner {
         Ok(Some((Subscription { inner: Arc::clone(self), shared }, begun)))
     }
 
-    /// Last content of a view that cannot be followed because of `why`, if the subscriber accepts stale data.
+    /// Last content of a view that cannot be followed because of `reason`, if the subscriber accepts stale data.
     fn recall(
         self: &Arc<Self>,
         content_with: Option<(ViewKey, Duration)>,
-        why: &Status,
+        reason: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
-        let (key, most) = content_with.filter(|_| Reason::of(why) == Reason::Unreachable)?;
+        let (key, most) = content_with.filter(|_| Reason::of(reason) == Reason::Unreachable)?;
         let (shared, age) = lock(&self.last_known).recall(&key, self.now(), most)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         // At least a millisecond, since 0 would mean current.
@@ -616,7 +616,7 @@ async fn open(inner: &Inner, head: &http::request::Parts, ask: &Bytes) -> Result
     Err(Reason::Deadline.status("the other datacenter responds too slowly for a view; subscribe again"))
 }
 
-async fn open_once(away: &Door, request: Request) -> Result<(HeaderMap, Remote), Status> {
+async fn open_once(away: &Channel, request: Request) -> Result<(HeaderMap, Remote), Status> {
     let response = away.call(request).await.map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
@@ -696,7 +696,7 @@ mod tests {
 
     fn gateway() -> (ViewMultiplexer, Server) {
         let (ask, asked) = mpsc::channel(4);
-        let away = Door::from_fn(move |_: Request| {
+        let away = Channel::from_fn(move |_: Request| {
             let (respond, response) = oneshot::channel();
             assert!(ask.try_send(respond).is_ok());
             async move { Ok(response.await.unwrap()) }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use causeway_proto::access::ResolvedToken;
 use causeway_proto::acl::ResolveRequest;
 use causeway_proto::acl::acl_client::AclClient;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 
@@ -25,7 +25,7 @@ pub(super) enum TokenVersion {
 }
 
 /// Asks the leader first: a follower may not have the change yet because of which an agent subscribes again.
-pub(super) async fn resolve(servers: &Door, token: Option<&str>) -> TokenVersion {
+pub(super) async fn resolve(servers: &Channel, token: Option<&str>) -> TokenVersion {
     for consistency in [Consistency::Default, Consistency::Stale] {
         let meta = Meta { token: token.map(str::to_owned), consistency, ..Meta::default() };
         let mut client = AclClient::new(servers.clone());

@@ -135,11 +135,11 @@ impl Doctor {
                 ways.iter().any(|(of, way)| of.as_ref() == Some(dc) && way.is_err_and(Fault::concerns_certificate));
             if !is_told
                 && !linked.contains(dc)
-                && let Some(why) = self.material.refused_caller(dc, SystemTime::now())
+                && let Some(reason) = self.material.refused_caller(dc, SystemTime::now())
             {
-                let why = DialError::from(std::io::Error::other(why));
-                found.push(super::refused_caller(dc, &why));
-                ways.push((Some(dc.clone()), Err(why.fault)));
+                let reason = DialError::from(std::io::Error::other(reason));
+                found.push(super::refused_caller(dc, &reason));
+                ways.push((Some(dc.clone()), Err(reason.fault)));
             }
         }
         let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &ways, &linked));
@@ -260,15 +260,15 @@ impl Doctor {
         let (quic, mtu) = match quic {
             Ok((took, mtu)) => (Ok(took), mtu),
             // QUIC reports a certificate error as a number, TLS over TCP as a detailed reason.
-            Err(why) if why.fault == Fault::Certificate => match &tcp {
+            Err(reason) if reason.fault == Fault::Certificate => match &tcp {
                 Err(more) if matches!(more.fault, Fault::Time | Fault::Readmitted) => (Err(more.clone()), None),
-                _ => (Err(why), None),
+                _ => (Err(reason), None),
             },
-            Err(why) if why.fault == Fault::Silent => {
+            Err(reason) if reason.fault == Fault::Silent => {
                 let fault = super::timeout_cause(tcp.as_ref().err().map(|tcp| tcp.fault));
-                (Err(DialError::new(fault, why.text)), None)
+                (Err(DialError::new(fault, reason.text)), None)
             }
-            Err(why) => (Err(why), None),
+            Err(reason) => (Err(reason), None),
         };
         found.push(super::udp(&address, &quic));
         if let Some(mtu) = mtu {
@@ -280,9 +280,9 @@ impl Doctor {
         let direct = quic.is_ok() || tcp.is_ok();
         // Over TCP a refusal may look like a broken connection.
         let refused = |error: &DialError| error.fault.is_refusal() || error.fault == Fault::BrokenOff;
-        let is_same = |why: &DialError| tcp.as_ref().is_err_and(|tcp| super::is_same(why.fault, tcp.fault));
+        let is_same = |reason: &DialError| tcp.as_ref().is_err_and(|tcp| super::is_same(reason.fault, tcp.fault));
         found.push(match &quic {
-            Err(why) if is_same(why) || why.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) => {
+            Err(reason) if is_same(reason) || reason.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) => {
                 super::tcp_refused(&address)
             }
             _ => super::tcp(&address, &tcp, passes),
@@ -330,7 +330,7 @@ impl Doctor {
                 // The path works. All datacenters may share one `gateway.peers`, which includes their own gateways.
                 End::OwnSite | End::Superseded => return Ok((took, None)),
             };
-            return Err(DialError::new(fault, closed.why));
+            return Err(DialError::new(fault, closed.reason));
         }
         let mtu = match &conn {
             Transport::Quic(conn) => Some(conn.stats().path.current_mtu),

@@ -28,8 +28,8 @@ impl Report {
         Self { nonce, findings: findings.collect(), error: String::new() }
     }
 
-    pub(crate) fn refused(nonce: u64, why: &str) -> Self {
-        Self { nonce, findings: Vec::new(), error: why.to_owned() }
+    pub(crate) fn refused(nonce: u64, reason: &str) -> Self {
+        Self { nonce, findings: Vec::new(), error: reason.to_owned() }
     }
 
     /// Findings at that datacenter. Unknown results and checks are skipped.

@@ -88,7 +88,14 @@ pub(crate) fn changed(datacenter: &str, gateway: &str, change: &Change) {
             ];
             metrics::counter!("causeway_gateway_fallbacks_total", &labels).increment(1);
             let (from, to) = (fallback.from.as_str(), fallback.to.as_str());
-            tracing::warn!(datacenter, gateway, from, to, why = fallback.why, "calls fell back to a worse transport");
+            tracing::warn!(
+                datacenter,
+                gateway,
+                from,
+                to,
+                why = fallback.reason,
+                "calls fell back to a worse transport"
+            );
         }
         Change::Return { from, to } => {
             let (from, to) = (from.as_str(), to.as_str());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::SummaryRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{CatalogSummary, SiteStatus};
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 
 /// Follows the summary until `stop`. Passes announcements to `tell`, and ends when that returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
-    servers: Door,
+    servers: Channel,
     sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
     tell: impl Fn(ExportedSummary) -> F,
     stop: CancellationToken,
@@ -71,7 +71,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     }
 }
 
-async fn ask(servers: Door, answers: mpsc::Sender<ExportedSummary>) {
+async fn ask(servers: Channel, answers: mpsc::Sender<ExportedSummary>) {
     let mut index = 0;
     loop {
         // Stale reads are fine, since the summary is delayed anyway.

@@ -52,7 +52,7 @@ impl Throttled {
     }
 
     pub(crate) fn from_code(code: u64) -> Option<Self> {
-        [Self::Address, Self::Gateway].into_iter().find(|why| u64::from(why.code()) == code)
+        [Self::Address, Self::Gateway].into_iter().find(|reason| u64::from(reason.code()) == code)
     }
 
     pub(crate) const fn text(self) -> &'static str {

@@ -19,7 +19,7 @@ use causeway_certs::material::Material;
 use causeway_certs::{requests, signed_statement};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{LogoutRequest, OwnRequest, ReplicationRequest};
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::SiteStatus;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::meta::Meta;
@@ -71,7 +71,7 @@ pub(crate) struct JoinService {
     sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
     members: watch::Receiver<Members>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
-    servers: Door,
+    servers: Channel,
     shared_state: SharedState,
     /// Locked only briefly.
     attempts: Mutex<AttemptLimit>,
@@ -93,7 +93,7 @@ pub(crate) struct JoinServiceParts {
     pub(crate) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
-    pub(crate) servers: Door,
+    pub(crate) servers: Channel,
     pub(crate) shared_state: SharedState,
 }
 
@@ -378,7 +378,7 @@ impl JoinService {
 
     async fn decide(&self, request: &[u8]) -> JoinReply {
         let malformed =
-            |why: &str| JoinReply::refused(Refusal::Malformed, format!("the request makes no sense: {why}"));
+            |reason: &str| JoinReply::refused(Refusal::Malformed, format!("the request makes no sense: {reason}"));
         let Ok(request) = JoinRequest::decode(request) else { return malformed("it cannot be read") };
         if request.requests.len() != Kind::ALL.len() {
             return malformed("three keys are required, for gateway, server and agent");
@@ -397,15 +397,15 @@ impl JoinService {
                 Ok(Some(reply)) => return reply,
                 // Another gateway was faster: read its result.
                 Ok(None) => {}
-                Err(why) => {
+                Err(reason) => {
                     tracing::warn!(
                         datacenter = request.datacenter,
-                        why,
+                        why = reason,
                         "cannot admit a datacenter: the servers that keep join tokens do not answer"
                     );
                     return JoinReply::refused(
                         Refusal::Busy,
-                        format!("the servers of {} do not answer its gateway now ({why})", self.config.datacenter),
+                        format!("the servers of {} do not answer its gateway now ({reason})", self.config.datacenter),
                     );
                 }
             }
@@ -518,7 +518,7 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
     let from = conn.remote_address().ip().to_canonical();
     let _permit = match service.admits(from) {
         Ok(permit) => permit,
-        Err(why) => return conn.close(VarInt::from_u32(why.code()), why.text().as_bytes()),
+        Err(reason) => return conn.close(VarInt::from_u32(reason.code()), reason.text().as_bytes()),
     };
     let work = async {
         let request = async {
@@ -549,8 +549,8 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     let from = from.ip().to_canonical();
     let _permit = match service.admits(from) {
         Ok(permit) => permit,
-        Err(why) => {
-            let busy = JoinReply::refused(Refusal::Busy, why.text());
+        Err(reason) => {
+            let busy = JoinReply::refused(Refusal::Busy, reason.text());
             let _ = tokio::time::timeout(SAY, write_message(&mut stream, &busy.encode_to_vec())).await;
             return;
         }

@@ -86,7 +86,7 @@ impl World {
                 self.gateways[gateway].1.push(Work { site, index: self.kept.1, spent, answer });
             }
             JoinDecision::Again(answer) => self.answered(site, answer),
-            JoinDecision::Refuse(why, _) => self.refused(site, why),
+            JoinDecision::Refuse(reason, _) => self.refused(site, reason),
         }
     }
 
@@ -112,8 +112,8 @@ impl World {
         assert_eq!(holders, 1, "seed {}: {holders} sites hold certificates of one token", self.seed);
     }
 
-    fn refused(&mut self, site: usize, why: Refusal) {
-        self.sites[site].refusals.insert(format!("{why:?}"));
+    fn refused(&mut self, site: usize, reason: Refusal) {
+        self.sites[site].refusals.insert(format!("{reason:?}"));
     }
 
     fn step(&mut self) {

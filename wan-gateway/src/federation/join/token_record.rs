@@ -223,7 +223,7 @@ impl TokenRecord {
 
     /// Decides on a request, without changing anything. `keys`: hash of its public keys.
     pub fn decide(&self, now: u64, secret: &[u8], datacenter: &str, keys: &[u8]) -> JoinDecision {
-        let refuse = |why, text: String| JoinDecision::Refuse(why, text);
+        let refuse = |reason, text: String| JoinDecision::Refuse(reason, text);
         if self.hash != hash(secret) {
             return unknown();
         }
@@ -285,7 +285,7 @@ mod tests {
     }
 
     fn refusal(verdict: &JoinDecision) -> Option<Refusal> {
-        if let JoinDecision::Refuse(why, _) = verdict { Some(*why) } else { None }
+        if let JoinDecision::Refuse(reason, _) = verdict { Some(*reason) } else { None }
     }
 
     #[test]

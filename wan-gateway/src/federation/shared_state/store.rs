@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::{AnswerMeta, Meta};
@@ -24,7 +24,7 @@ struct Memory {
 
 #[derive(Clone)]
 enum Backend {
-    Servers(Door),
+    Servers(Channel),
     Memory(Arc<Mutex<Memory>>, watch::Sender<u64>),
 }
 
@@ -43,9 +43,9 @@ fn stored_entry(entry: Entry) -> StoredEntry {
 }
 
 impl SharedState {
-    /// Uses the store of the servers behind this door.
-    pub fn servers(door: Door) -> Self {
-        Self(Backend::Servers(door))
+    /// Uses the store of the servers behind this channel.
+    pub fn servers(channel: Channel) -> Self {
+        Self(Backend::Servers(channel))
     }
 
     /// Keeps the state in memory, for this process only.
@@ -56,8 +56,8 @@ impl SharedState {
     /// Reads an entry.
     pub(crate) async fn get(&self, key: &str) -> Result<Option<StoredEntry>, String> {
         match &self.0 {
-            Backend::Servers(door) => {
-                let mut client = KvClient::new(door.clone());
+            Backend::Servers(channel) => {
+                let mut client = KvClient::new(channel.clone());
                 let ask = client.get(Meta::default().request(GetRequest { key: key.to_owned() }));
                 let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| late())?.map_err(|s| words(&s))?;
                 Ok(reply.into_inner().entry.map(stored_entry))
@@ -86,8 +86,8 @@ impl SharedState {
 
     async fn apply(&self, verb: Verb, key: &str, value: Vec<u8>, index: u64) -> Result<bool, String> {
         match &self.0 {
-            Backend::Servers(door) => {
-                let mut client = KvClient::new(door.clone());
+            Backend::Servers(channel) => {
+                let mut client = KvClient::new(channel.clone());
                 let request =
                     ApplyRequest { verb: verb.into(), key: key.to_owned(), value, index, ..ApplyRequest::default() };
                 let ask = client.apply(Meta::default().request(request));
@@ -121,8 +121,8 @@ impl SharedState {
         wait: Duration,
     ) -> Result<(Vec<StoredEntry>, u64), String> {
         match &self.0 {
-            Backend::Servers(door) => {
-                let mut client = KvClient::new(door.clone());
+            Backend::Servers(channel) => {
+                let mut client = KvClient::new(channel.clone());
                 let meta = Meta { min_index: after, wait: (after > 0).then_some(wait), ..Meta::default() };
                 let ask = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
                 let limit = if after > 0 { wait + wait / 8 + TIME } else { TIME };

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{GatewayRecord, NameClaim, Server, SignedRecord, SiteStatus};
 use causeway_proto::member::Members;
 use causeway_proto::peer::Peer;
@@ -123,7 +123,7 @@ pub(crate) struct Parts {
     /// Addresses for other datacenters to dial; [`Command::Moved`] reports a change.
     pub(crate) advertised: Arc<ArcSwap<Vec<String>>>,
     pub(crate) tls: Tls,
-    pub(crate) servers: Door,
+    pub(crate) servers: Channel,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) endpoint: Endpoint,
     pub(crate) dialler: Dialler,
@@ -558,32 +558,32 @@ impl ControlLoop {
     fn apply_event(&mut self, event: LinkEvent) {
         let now = Instant::now();
         match event {
-            LinkEvent::Dialled { key, attempt, result: Ok(DialledTransport { transport, mut why }) } => {
+            LinkEvent::Dialled { key, attempt, result: Ok(DialledTransport { transport, mut reason }) } => {
                 let before = self.links.target_error(&key);
                 if !before.is_empty() {
-                    why.push_str(&format!("; the dial before: {before}"));
+                    reason.push_str(&format!("; the dial before: {before}"));
                 }
-                self.connected(now, transport, Some((key, attempt)), why, None);
+                self.connected(now, transport, Some((key, attempt)), reason, None);
             }
-            LinkEvent::Dialled { key, attempt, result: Err(why) } => {
-                tracing::debug!(target = key, why, "cannot dial a gateway");
-                self.links.handle(now, Event::DialFailed { key, attempt, why });
+            LinkEvent::Dialled { key, attempt, result: Err(reason) } => {
+                tracing::debug!(target = key, why = reason, "cannot dial a gateway");
+                self.links.handle(now, Event::DialFailed { key, attempt, reason });
             }
             LinkEvent::Accepted(conn) => {
-                let why = happy_eyeballs::accepted(conn.kind());
-                self.connected(now, conn, None, why, None);
+                let reason = happy_eyeballs::accepted(conn.kind());
+                self.connected(now, conn, None, reason, None);
             }
             LinkEvent::Relayed { target, attempt, result: Ok(conn) } => {
                 let hops = self.relays.connected(&target, attempt);
-                let why = match self.links.last_error(&target) {
+                let reason = match self.links.last_error(&target) {
                     "" => "no direct link works".to_owned(),
-                    why => format!("no direct link works: {why}"),
+                    reason => format!("no direct link works: {reason}"),
                 };
-                self.connected(now, conn, Some((format!("relay/{target}"), attempt)), why, hops);
+                self.connected(now, conn, Some((format!("relay/{target}"), attempt)), reason, hops);
             }
-            LinkEvent::Relayed { target, attempt, result: Err(why) } => {
-                tracing::debug!(target, why, "cannot relay a link");
-                self.relays.failed(now, &target, attempt, why);
+            LinkEvent::Relayed { target, attempt, result: Err(reason) } => {
+                tracing::debug!(target, why = reason, "cannot relay a link");
+                self.relays.failed(now, &target, attempt, reason);
                 // Release the calls that wait for this link.
                 self.changed = true;
             }
@@ -625,8 +625,8 @@ impl ControlLoop {
                     held.link.set_state(State::Closed);
                     if let Some(gateway) = self.links.gateway(id) {
                         let kind = held.link.conn.kind();
-                        let why = format!("{}: {}", kind.as_str(), error.why);
-                        self.transports.ended(&held.link.datacenter, gateway, kind, why);
+                        let reason = format!("{}: {}", kind.as_str(), error.reason);
+                        self.transports.ended(&held.link.datacenter, gateway, kind, reason);
                     }
                     if error.end == End::NameTaken {
                         self.refused_for_name(now, &held.link.datacenter);
@@ -635,7 +635,7 @@ impl ControlLoop {
                     let about = format!("closed {} {:?}", held.link.datacenter, error.end);
                     let works = self.links.gateway(id).is_some();
                     if let Some(via) = held.link.conn.via().filter(|_| held.ours && !works) {
-                        self.relays.refused(now, &held.link.datacenter, via, error.why.clone());
+                        self.relays.refused(now, &held.link.datacenter, via, error.reason.clone());
                         // Release the calls that wait for this link.
                         self.changed = true;
                     }
@@ -654,7 +654,7 @@ impl ControlLoop {
                         }
                     }
                 }
-                self.links.handle(now, Event::Closed { conn: id, end: error.end, why: error.why });
+                self.links.handle(now, Event::Closed { conn: id, end: error.end, reason: error.reason });
             }
         }
     }
@@ -682,8 +682,8 @@ impl ControlLoop {
             }
             conn.close(CloseCode::Identity);
             if let Some((key, attempt)) = dialled {
-                let why = format!("{from} shows a certificate that names no gateway of {}", config.domain);
-                self.links.handle(now, Event::DialFailed { key, attempt, why });
+                let reason = format!("{from} shows a certificate that names no gateway of {}", config.domain);
+                self.links.handle(now, Event::DialFailed { key, attempt, reason });
             }
             return;
         };
@@ -693,8 +693,8 @@ impl ControlLoop {
             }
             conn.close(CloseCode::Removed);
             if let Some((key, attempt)) = dialled {
-                let why = format!("{datacenter} was removed from the federation");
-                self.links.handle(now, Event::DialFailed { key, attempt, why });
+                let reason = format!("{datacenter} was removed from the federation");
+                self.links.handle(now, Event::DialFailed { key, attempt, reason });
             }
             return;
         }
@@ -708,10 +708,10 @@ impl ControlLoop {
             }
             if let Some((key, attempt)) = dialled {
                 // Without a failed attempt it would be dialled again at once.
-                let why = "this gateway has as many links as it may have".to_owned();
+                let reason = "this gateway has as many links as it may have".to_owned();
                 match conn.via() {
-                    Some(via) => self.relays.refused(now, &datacenter, via, why),
-                    None => self.links.handle(now, Event::DialFailed { key, attempt, why }),
+                    Some(via) => self.relays.refused(now, &datacenter, via, reason),
+                    None => self.links.handle(now, Event::DialFailed { key, attempt, reason }),
                 }
             }
             return self.limit_exceeded(now, &datacenter, Bound::Links);
@@ -821,8 +821,8 @@ impl ControlLoop {
         let (link, datacenter) = (Arc::clone(&held.link), held.link.datacenter.clone());
         self.examining.retain(|_, asked| now.saturating_duration_since(*asked) < EXAMINE_EVERY);
         if self.examining.contains_key(&datacenter) {
-            let why = "a gateway of your datacenter asked within the last minute; ask again in a minute";
-            self.parts.tasks.spawn(links::send_report(link, Report::refused(question.nonce, why)));
+            let reason = "a gateway of your datacenter asked within the last minute; ask again in a minute";
+            self.parts.tasks.spawn(links::send_report(link, Report::refused(question.nonce, reason)));
             if let Some(budget) = self.budgets.get(&datacenter) {
                 budget.charge_refused_check(now);
             }
@@ -975,8 +975,8 @@ impl ControlLoop {
                         };
                         if let Some(gateway) = self.links.gateway(id).filter(|_| !left.is_empty()) {
                             let kind = held.link.conn.kind();
-                            let why = format!("{}: {left}", kind.as_str());
-                            self.transports.ended(&held.link.datacenter, gateway, kind, why);
+                            let reason = format!("{}: {left}", kind.as_str());
+                            self.transports.ended(&held.link.datacenter, gateway, kind, reason);
                         }
                         held.link.set_shares_address(self.links.may_be_forwarded(id));
                         // Calls are told of the end only when the table of routes no longer has the link.

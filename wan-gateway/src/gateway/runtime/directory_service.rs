@@ -87,10 +87,10 @@ impl Examiner {
             Err(_) => return Vec::new(),
         };
         let own = &self.config.datacenter;
-        let why = match report {
+        let reason = match report {
             Ok(Ok(report)) => match report.findings(datacenter) {
                 Ok(found) => return found,
-                Err(why) => why,
+                Err(reason) => reason,
             },
             Ok(Err(_)) => "no link to ask it over".to_owned(),
             Err(_) => format!(
@@ -104,7 +104,7 @@ impl Examiner {
             verdict: CheckResult::Skip,
             check: "far end",
             subject: own.clone(),
-            found: why,
+            found: reason,
             advice,
         }]
     }

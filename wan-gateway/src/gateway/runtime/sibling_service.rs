@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use causeway_proto::door::{Request, Response};
+use causeway_proto::channel::{Request, Response};
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::door::{Door, MAX_MESSAGE, Request};
+use causeway_proto::channel::{Channel, MAX_MESSAGE, Request};
 use causeway_proto::federation::v1::SitesRequest;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::member::Members;
@@ -89,10 +89,10 @@ impl SiblingWatcher {
 
     async fn follow(&self, name: String, address: SocketAddr) {
         let sibling = Sibling::new(&name, &self.config.datacenter, || self.dialer.separate(address, Role::Gateway));
-        let door = self.dialer.separate(address, Role::Gateway);
+        let channel = self.dialer.separate(address, Role::Gateway);
         let (mut known, mut failures) = (Known::default(), 0_u32);
         loop {
-            let answer = tokio::time::timeout(TIMEOUT, Box::pin(query(&door, known))).await;
+            let answer = tokio::time::timeout(TIMEOUT, Box::pin(query(&channel, known))).await;
             let command = match answer.unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out"))) {
                 Ok((index, report)) => {
                     (known, failures) = (Known { index, digest: report.digest }, 0);
@@ -123,7 +123,7 @@ impl SiblingWatcher {
 }
 
 /// Returns the next report of a sibling, with its index.
-async fn query(door: &Door, known: Known) -> Result<(u64, SiblingReport), Status> {
+async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), Status> {
     let meta = Meta { min_index: known.index, wait: Some(WAIT), ..Meta::default() };
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::POST;
@@ -131,9 +131,9 @@ async fn query(door: &Door, known: Known) -> Result<(u64, SiblingReport), Status
     meta.write(request.headers_mut());
     request.headers_mut().insert(KNOWN_DIGEST, HeaderValue::from(known.digest));
 
-    let response = door.call(request).await.map_err(|error| Reason::Unreachable.status(error.text))?;
+    let response = channel.call(request).await.map_err(|error| Reason::Unreachable.status(error.text))?;
     match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() == Code::Unimplemented => return query_earlier_release(door, &meta).await,
+        Some(status) if status.code() == Code::Unimplemented => return query_earlier_release(channel, &meta).await,
         Some(status) => return Err(status),
         None => {}
     }
@@ -146,8 +146,8 @@ async fn query(door: &Door, known: Known) -> Result<(u64, SiblingReport), Status
 }
 
 /// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers is all its own.
-async fn query_earlier_release(door: &Door, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
-    let mut client = DirectoryClient::new(door.clone()).max_decoding_message_size(MAX_MESSAGE);
+async fn query_earlier_release(channel: &Channel, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
+    let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
     let reply = client.sites(meta.request(SitesRequest { links: true, ..SitesRequest::default() })).await?;
     let index = AnswerMeta::of(&reply).index;
     Ok((index, SiblingReport { sites: reply.into_inner().sites, ..SiblingReport::default() }))

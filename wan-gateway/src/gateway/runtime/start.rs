@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use causeway_certs::authority::CurrentAuthority;
 use causeway_certs::material::Material;
-use causeway_proto::door::Door;
+use causeway_proto::channel::Channel;
 use causeway_proto::federation::v1::{NameClaim, SiteStatus};
 use causeway_proto::member::Members;
 use causeway_util::tasks::Tasks;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Acceptor;
 use super::packet_forwarding::Tunnels;
-use super::{Gateway, Listeners, remote_door};
+use super::{Gateway, Listeners, remote_channel};
 use crate::calls::credentials::{self, Releases};
 use crate::calls::routes::Routes;
 use crate::calls::tunnel::connections::{Flows, Parts as FlowsParts};
@@ -314,7 +314,7 @@ struct Common {
     material: Arc<Material>,
     authority: Option<CurrentAuthority>,
     tls: Tls,
-    servers: Door,
+    servers: Channel,
     members: watch::Receiver<Members>,
     endpoint: Endpoint,
     local_addr: SocketAddr,
@@ -353,7 +353,7 @@ impl Common {
         Some(Arc::new(JoinService::open(parts)))
     }
 
-    fn flows(&self, services: Option<Door>, udp: &Arc<Socket>) -> Flows {
+    fn flows(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Flows {
         Flows::new(FlowsParts {
             config: Arc::clone(&self.config),
             settings: Arc::clone(&self.context.settings),
@@ -385,7 +385,7 @@ impl Common {
         let limits = &self.config.limits;
         let bounds = Bounds { topics: limits.views, subscribers: limits.view_subscribers, bytes: limits.view_bytes };
         let removed = self.removals.removed();
-        let remote = remote_door(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(secrets), removed);
+        let remote = remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(secrets), removed);
         let servers = self.config.access.is_some().then(|| self.servers.clone());
         ViewMultiplexer::new(remote, servers, bounds, self.context.tasks.clone(), self.context.stop.clone())
     }

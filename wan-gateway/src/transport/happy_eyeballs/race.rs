@@ -112,7 +112,7 @@ pub(crate) struct Dialler {
 pub(crate) struct DialledTransport {
     pub(crate) transport: Transport,
     /// How it won the race, for operators.
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 /// State of a race.
@@ -138,8 +138,8 @@ impl Dialler {
             let proxy = self.context.settings.proxy.is_some();
             let ways: Vec<DelayedTransport> =
                 aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy || proxy).copied().collect();
-            let why = super::origin(transport.kind(), &ways, begun.elapsed(), &errors, "");
-            return Ok(DialledTransport { transport, why });
+            let reason = super::origin(transport.kind(), &ways, begun.elapsed(), &errors, "");
+            return Ok(DialledTransport { transport, reason });
         }
         for way in aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy || self.context.settings.proxy.is_some()) {
             failed.entry(way.kind.as_str()).or_insert_with(|| {
@@ -191,13 +191,13 @@ impl Dialler {
         }
         tries.push(Box::pin(async move {
             let direct = Box::pin(self.direct(aim, name, progress)).await;
-            direct.map_or_else(|(kind, why)| (kind, Err(why)), |transport| (transport.kind(), Ok(transport)))
+            direct.map_or_else(|(kind, reason)| (kind, Err(reason)), |transport| (transport.kind(), Ok(transport)))
         }));
         while let Some((kind, result)) = tries.next().await {
             match result {
                 Ok(transport) => return Some(transport),
-                Err(why) => {
-                    failed.insert(kind.as_str(), why);
+                Err(reason) => {
+                    failed.insert(kind.as_str(), reason);
                 }
             }
         }
@@ -257,9 +257,9 @@ impl Dialler {
         while let Some((kind, result)) = tries.next().await {
             match result {
                 Ok(transport) => return Ok(transport),
-                Err(why) => {
-                    progress.errors.lock().unwrap_or_else(PoisonError::into_inner).insert(kind, why.clone());
-                    errors.insert(kind, why);
+                Err(reason) => {
+                    progress.errors.lock().unwrap_or_else(PoisonError::into_inner).insert(kind, reason.clone());
+                    errors.insert(kind, reason);
                 }
             }
         }
@@ -331,7 +331,7 @@ impl Dialler {
         Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop)
             .await
             .map(|tcp| Transport::Tcp(Box::new(tcp)))
-            .map_err(|why| DialError::new(Fault::Other, why))
+            .map_err(|reason| DialError::new(Fault::Other, reason))
     }
 }
 

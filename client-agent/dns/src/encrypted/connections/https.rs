@@ -80,11 +80,11 @@ async fn answer(
             Ok(Err(_)) => Err(QueryError(StatusCode::BAD_REQUEST, "the body could not be read")),
             Err(_) => Err(QueryError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
         },
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     };
     let bytes = match found {
         Ok(bytes) => bytes,
-        Err(why) => return refused(&why),
+        Err(reason) => return refused(&reason),
     };
     let _in_flight = traffic.begin();
     match shared.over_stream(&bytes, client, true).await {

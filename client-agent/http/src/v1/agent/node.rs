@@ -49,7 +49,7 @@ struct SelfJson<'a, D> {
 
 /// Statistics of a server, and the leader's address; empty if none answers in time.
 async fn server_stats(call: &Call<'_>, meta: &Meta) -> (StatsReply, String) {
-    let (mut stats, mut leader) = (StatusClient::new(call.door()), StatusClient::new(call.door()));
+    let (mut stats, mut leader) = (StatusClient::new(call.channel()), StatusClient::new(call.channel()));
     let both = futures::future::join(
         stats.stats(meta.request(StatsRequest {})),
         leader.leader(meta.request(LeaderRequest {})),
@@ -82,7 +82,7 @@ async fn known_sites(call: &Call<'_>, meta: &Meta, gateways: bool) -> usize {
     if !gateways {
         return 1;
     }
-    let mut catalog = CatalogClient::new(call.door());
+    let mut catalog = CatalogClient::new(call.channel());
     match tokio::time::timeout(STATS, catalog.datacenters(meta.request(DatacentersRequest {}))).await {
         Ok(Ok(reply)) => reply.into_inner().datacenters.len().max(1),
         _ => 1,

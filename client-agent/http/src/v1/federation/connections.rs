@@ -22,7 +22,7 @@ pub(super) fn findings(own: &str, listed: &[ListenerStatus], wanted: Option<&str
     };
     let mut findings = Vec::new();
     for (datacenter, of) in datacenters {
-        let failed = of.iter().flat_map(|of| &of.failed).map(|(_, why)| why.as_str()).collect::<Vec<_>>();
+        let failed = of.iter().flat_map(|of| &of.failed).map(|(_, reason)| reason.as_str()).collect::<Vec<_>>();
         findings.push(if failed.is_empty() {
             let open: u64 = of.iter().map(|of| of.counts.open).sum();
             let found = format!("programs of this machine use {} names of it, with {open} connections now", of.len());
@@ -46,7 +46,7 @@ mod tests {
     fn a_port_that_cannot_be_had_is_found() {
         let listed = |datacenter: &str, failed: &[(u16, &str)]| {
             let host = Host::new(datacenter, Kind::Service, "db");
-            let failed = failed.iter().map(|(port, why)| (*port, (*why).to_owned())).collect();
+            let failed = failed.iter().map(|(port, reason)| (*port, (*reason).to_owned())).collect();
             let counts = Counts { open: 2, ..Counts::default() };
             ListenerStatus { address: address::of(&host), host, ports: vec![5432], udp_ports: vec![], failed, counts }
         };

@@ -50,7 +50,7 @@ pub(super) async fn finding(call: &Call<'_>, known: &[SiteStatus]) -> Finding {
 /// Requests the renewal of no certificate. Gateways of every release refuse that request for its content only if they have the CA key.
 async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
     let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
-    let mut client = DirectoryClient::new(call.door());
+    let mut client = DirectoryClient::new(call.channel());
     match tokio::time::timeout(SERVERS_TIMEOUT, client.renew(meta.request(RenewRequest::default()))).await {
         Ok(Err(status)) => match Reason::of(&status) {
             Reason::Denied => CaKey::Present,

@@ -225,9 +225,9 @@ pub(crate) async fn ask(call: &Call<'_>, changes: u32) -> Result<(SitesReply, An
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
     let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());
-    let door = gateway.unwrap_or_else(|| call.door());
+    let channel = gateway.unwrap_or_else(|| call.channel());
     let asked = current(&mut options, |meta| {
-        let mut client = DirectoryClient::new(door.clone()).max_decoding_message_size(MAX_RESPONSE);
+        let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE);
         let request = meta.request(SitesRequest { links: true, changes });
         async move { client.sites(request).await }
     });

@@ -51,7 +51,7 @@ impl From<ListenerStatus> for HostJson {
             address: listed.address,
             ports: listed.ports,
             udp_ports: listed.udp_ports,
-            failed: listed.failed.into_iter().map(|(_, why)| why).collect(),
+            failed: listed.failed.into_iter().map(|(_, reason)| reason).collect(),
             open: counts.open,
             total: counts.total,
             refused: counts.refused,

@@ -49,7 +49,7 @@ fn authority(body: &[u8]) -> Option<AuthorityChange> {
 
 /// The error, with a line for each member that failed.
 fn failed(reply: &OperateReply) -> Failure {
-    let each: String = reply.messages.iter().map(|(node, why)| format!("\n  {node}: {why}")).collect();
+    let each: String = reply.messages.iter().map(|(node, reason)| format!("\n  {node}: {reason}")).collect();
     let code = if reply.by_hand { StatusCode::CONFLICT } else { StatusCode::INTERNAL_SERVER_ERROR };
     Failure::new(code, format!("{}{each}", reply.error))
 }
@@ -57,7 +57,7 @@ fn failed(reply: &OperateReply) -> Failure {
 /// `/v1/operator/rotate/`.
 pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let mut client = KeyringsClient::new(call.door()).max_decoding_message_size(MAX_RESPONSE);
+    let mut client = KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
     let mut is_earlier = false;
     let mut heard = |reply: Result<Response<OperateReply>, Status>| {
         is_earlier = reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);

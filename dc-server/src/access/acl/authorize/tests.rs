@@ -483,7 +483,7 @@ fn a_hidden_token_counts_as_left_out() {
 #[tokio::test]
 async fn what_is_copied_is_whole_or_nothing() {
     for hidden in [false, true] {
-        let source = causeway_proto::door::Door::from_fn(move |_| async move {
+        let source = causeway_proto::channel::Channel::from_fn(move |_| async move {
             let mut response = crate::access::acl::resolver::filter::answer(bytes::Bytes::new());
             if hidden {
                 response.headers_mut().insert(causeway_proto::meta::FILTERED, http::HeaderValue::from_static("true"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use causeway_proto::access::Authorizer;
-use causeway_proto::door::Response;
+use causeway_proto::channel::Response;
 use causeway_proto::meta::FILTERED;
 use causeway_proto::rejection::Reason;
 use http::{HeaderMap, HeaderValue};

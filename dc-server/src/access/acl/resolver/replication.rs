@@ -126,7 +126,7 @@ impl Acls {
             };
             match error.as_str() {
                 "" => job.ran(Instant::now()),
-                why => job.failed(Instant::now(), why),
+                reason => job.failed(Instant::now(), reason),
             }
             {
                 let mut copied = lock(&inner.copied);

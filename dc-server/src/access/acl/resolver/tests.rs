@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use causeway_proto::access::{DefaultPolicy, Tokens};
 use causeway_proto::acl::{Item, ItemsReply, ListRequest, TemplatedPolicy};
+use causeway_proto::channel::{Channel, Request};
 use causeway_proto::command::{Command, command};
-use causeway_proto::door::{Door, Request};
 use causeway_proto::member::{Member, MemberStatus, tag, take_derived};
 use causeway_proto::query::{ApplyRequest, PreparedQuery, Verb};
 use http_body_util::BodyExt;
@@ -36,12 +36,12 @@ fn settings() -> Settings {
 }
 
 /// Gateways to a primary datacenter; a server here supports feature level 2.
-fn gateways(primary: Door) -> Gateways {
+fn gateways(primary: Channel) -> Gateways {
     gateways_of("2", primary)
 }
 
 /// Gateways to a primary datacenter; a server here supports this feature level.
-fn gateways_of(level: &str, primary: Door) -> Gateways {
+fn gateways_of(level: &str, primary: Channel) -> Gateways {
     let server = Member {
         name: "s1".into(),
         addr: "127.0.0.1:1".parse().unwrap(),
@@ -51,7 +51,7 @@ fn gateways_of(level: &str, primary: Door) -> Gateways {
     assert!(take_derived(std::slice::from_ref(&server)));
     Gateways {
         members: tokio::sync::watch::Sender::new(Arc::new(vec![server])).subscribe(),
-        dial: Arc::new(|_| Door::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+        dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
         local: Some(primary),
     }
 }
@@ -61,7 +61,7 @@ fn gateways_of(level: &str, primary: Door) -> Gateways {
 async fn copies_keep_their_secrets_until_that_is_ended() {
     let gives_secrets = Arc::new(AtomicBool::new(true));
     let gives = Arc::clone(&gives_secrets);
-    let primary = Door::from_fn(move |request: Request| {
+    let primary = Channel::from_fn(move |request: Request| {
         let gives = gives.load(Ordering::SeqCst);
         async move {
             let body = request.into_body().collect().await.unwrap().to_bytes();
@@ -109,7 +109,7 @@ fn copying(gateways: &Gateways) -> (Arc<Store>, Acls, impl Fn(Command) -> std::f
 /// changes nothing.
 #[tokio::test]
 async fn an_earlier_release_among_the_members_takes_no_policies_away() {
-    let gateways = gateways(Door::from_fn(|_: Request| async {
+    let gateways = gateways(Channel::from_fn(|_: Request| async {
         let templated = TemplatedPolicy { template: "builtin/dns".into(), ..TemplatedPolicy::default() };
         let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
         let token = Token { templated_policies: vec![templated], ..token };
@@ -133,7 +133,7 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
     let level = feature::KNOWN.to_string();
     let gateways = gateways_of(
         &level,
-        Door::from_fn(move |request: Request| async move {
+        Channel::from_fn(move |request: Request| async move {
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let asked: ListRequest = frame::message(&body).unwrap();
             let token = Token { name: "deploy".into(), ..token() };
@@ -170,7 +170,7 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
 async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
     const LOCAL: &str = "9f2b7c1e-0000-4000-8000-000000000002";
     for (primary, unknown_may_leave) in [(Reason::Denied, true), (Reason::Unreachable, false)] {
-        let gateways = gateways(Door::from_fn(move |_: Request| async move { Ok(primary.status("").into_http()) }));
+        let gateways = gateways(Channel::from_fn(move |_: Request| async move { Ok(primary.status("").into_http()) }));
         let (_, acls, propose) = copying(&gateways);
         let derived = DerivedToken::new(SECRET, "dc2").as_bytes().to_vec();
         let copy = Token { accessor_id: "a".into(), derived, origin: "dc1".into(), ..Token::default() };
@@ -208,7 +208,7 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
     let level = feature::KNOWN.to_string();
     let gateways = gateways_of(
         &level,
-        Door::from_fn(move |request: Request| {
+        Channel::from_fn(move |request: Request| {
             let count = Arc::clone(&count);
             async move {
                 let body = request.into_body().collect().await.unwrap().to_bytes();
@@ -251,7 +251,7 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
 async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
     let gateways = Gateways {
         members: tokio::sync::watch::Sender::new(Arc::default()).subscribe(),
-        dial: Arc::new(|_| Door::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+        dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
         local: None,
     };
     let store = Arc::new(Store::of("dc3"));
@@ -277,7 +277,7 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
 /// The leader creates it at the first start. Nobody is told to bootstrap access control meanwhile.
 #[tokio::test(start_paused = true)]
 async fn calls_wait_for_the_first_token_of_the_configuration() {
-    let gateways = gateways(Door::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
+    let gateways = gateways(Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
     let store = Arc::new(Store::of("dc1"));
     let settings = settings();
     settings.initial_management.set(Some(SECRET.to_owned()));
@@ -304,7 +304,8 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
 async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
     let store = Arc::new(Store::of("dc1"));
     let server = |first: Option<&str>| {
-        let gateways = gateways(Door::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
+        let gateways =
+            gateways(Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
         let settings = settings();
         settings.initial_management.set(first.map(str::to_owned));
         Acls::new(settings, "dc1".into(), None, Arc::clone(&store), gateways)
@@ -329,7 +330,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
     use causeway_proto::jobs;
     for (reason, refused) in [(Reason::Denied, true), (Reason::Unreachable, false)] {
         let gateways =
-            gateways(Door::from_fn(move |_: Request| async move { Ok(reason.status("ACL not found").into_http()) }));
+            gateways(Channel::from_fn(move |_: Request| async move { Ok(reason.status("ACL not found").into_http()) }));
         let store = Arc::new(Store::of("dc2"));
         let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), store, gateways.clone());
         let job = jobs::job(reason.as_str(), "tested", 0);

@@ -57,8 +57,8 @@ impl Reader {
             if let Some(before) = self.segments.last()
                 && before.sequence + 1 != sequence
             {
-                let why = format!("segment {:016x} before it is missing", sequence - 1);
-                return Err(self.damaged(&path, 0, &why));
+                let reason = format!("segment {:016x} before it is missing", sequence - 1);
+                return Err(self.damaged(&path, 0, &reason));
             }
             if begun.is_some() && i + 1 == count && tail.is_some() {
                 leftovers.push(path);
@@ -69,8 +69,8 @@ impl Reader {
         if tail.is_none()
             && let Some(newest) = self.segments.last()
         {
-            let why = format!("it is full and segment {:016x} after it is missing", newest.sequence + 1);
-            return Err(self.damaged(&newest.path, 0, &why));
+            let reason = format!("it is full and segment {:016x} after it is missing", newest.sequence + 1);
+            return Err(self.damaged(&newest.path, 0, &reason));
         }
         self.memory.check().map_err(|e| {
             let path = self.segments.first().map_or_else(|| self.dir.clone(), |s| s.path.clone());
@@ -171,9 +171,9 @@ impl Reader {
         Ok((last && !sealed).then(|| Tail { sequence, file, at: at as u64, size: length }))
     }
 
-    fn damaged(&self, path: &Path, offset: usize, why: &str) -> LogError {
+    fn damaged(&self, path: &Path, offset: usize, reason: &str) -> LogError {
         let dir = self.dir.parent().unwrap_or(&self.dir).to_owned();
-        LogError::Damaged { path: path.to_owned(), offset: offset as u64, why: why.to_owned(), dir }
+        LogError::Damaged { path: path.to_owned(), offset: offset as u64, reason: reason.to_owned(), dir }
     }
 }
 

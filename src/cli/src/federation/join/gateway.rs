@@ -35,7 +35,7 @@ impl Neighbour {
         let mut settings = Settings::default();
         settings.read(path, None).map_err(|e| FederationError::Usage(format!("-settings: {e}")))?;
         Self::of(&settings, name, machine.servers)
-            .map_err(|why| FederationError::Usage(format!("-settings {}: {why}", path.display())))
+            .map_err(|reason| FederationError::Usage(format!("-settings {}: {reason}", path.display())))
     }
 
     /// `servers`: value of the flag.

@@ -30,8 +30,8 @@ struct Succession {
     file: PathBuf,
 }
 
-fn settings(what: &Path, why: impl std::fmt::Display) -> ApiError {
-    ApiError::Settings(format!("{}: {why}", what.display()))
+fn settings(what: &Path, reason: impl std::fmt::Display) -> ApiError {
+    ApiError::Settings(format!("{}: {reason}", what.display()))
 }
 
 /// Paths of the CA file and of the authority's key.
@@ -143,15 +143,15 @@ fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], both: &Successio
         api.reload_certificates();
         match ask(api, "authority", datacenter, both.step(step, datacenter)?) {
             Err(RotationError::ByHand(text)) if !asks_for_its_own(all, datacenter, &text) => {
-                let why = "its nodes ask for more than certificates of their own: make none before you know whether somebody broke in there";
-                Err(RotationError::Refused(why.to_owned()))
+                let reason = "its nodes ask for more than certificates of their own: make none before you know whether somebody broke in there";
+                Err(RotationError::Refused(reason.to_owned()))
             }
             outcome => outcome.map(|members| format!("{members} members {done}")),
         }
     });
     match failed.as_slice() {
         [] => Outcome::Done,
-        some if some.iter().all(|(_, why)| matches!(why, RotationError::ByHand(_))) => Outcome::ByHand,
+        some if some.iter().all(|(_, reason)| matches!(reason, RotationError::ByHand(_))) => Outcome::ByHand,
         _ => Outcome::Failed,
     }
 }

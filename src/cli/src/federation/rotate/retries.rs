@@ -36,21 +36,21 @@ impl<'a> Retries<'a> {
     }
 
     /// Report for operators, unless it would repeat the last one; `left`: remaining time.
-    fn news(&self, what: &str, why: &dyn Display, left: Duration) -> Option<String> {
+    fn news(&self, what: &str, reason: &dyn Display, left: Duration) -> Option<String> {
         if self.time.saturating_sub(left) < QUIET {
             return None;
         }
-        let gist: String = why.to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
+        let gist: String = reason.to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
         let mut said = self.said.borrow_mut();
         if said.get(what) == Some(&gist) {
             return None;
         }
         said.insert(what.to_owned(), gist);
-        Some(format!("{what}: not yet: {why}\n  Trying again for up to {} s", left.as_secs().max(1)))
+        Some(format!("{what}: not yet: {reason}\n  Trying again for up to {} s", left.as_secs().max(1)))
     }
 
-    fn say(&self, what: &str, why: &dyn Display, left: Duration) {
-        if let Some(news) = self.news(what, why, left) {
+    fn say(&self, what: &str, reason: &dyn Display, left: Duration) {
+        if let Some(news) = self.news(what, reason, left) {
             eprintln!("{news}");
         }
     }
@@ -91,13 +91,13 @@ impl<'a> Retries<'a> {
             for datacenter in waiting {
                 let left = end.saturating_duration_since(Instant::now());
                 match part(&datacenter) {
-                    Err(RotationError::Failed(why)) if !left.is_zero() => {
-                        self.say(&datacenter, &why, left);
+                    Err(RotationError::Failed(reason)) if !left.is_zero() => {
+                        self.say(&datacenter, &reason, left);
                         later.push(datacenter);
                     }
                     outcome => {
                         tell(&datacenter, outcome.as_ref());
-                        failed.extend(outcome.err().map(|why| (datacenter, why)));
+                        failed.extend(outcome.err().map(|reason| (datacenter, reason)));
                     }
                 }
             }
@@ -130,7 +130,7 @@ mod tests {
         let api = Api::new(&Input::default()).unwrap();
         let (time, second) = (Duration::from_secs(300), Duration::from_secs(1));
         let retries = Retries::new(&api, time);
-        let news = |why: &str, after: u32| retries.news("dc2", &why, time - second * after);
+        let news = |reason: &str, after: u32| retries.news("dc2", &reason, time - second * after);
         assert_eq!(news("its certificate is not renewed yet", 2), None);
         let told = news("no link for 11 s", 11).unwrap();
         assert_eq!(told, "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s");

@@ -61,11 +61,11 @@ fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
     if uuid::is_valid(&secret) {
         return Ok(secret);
     }
-    let why = format!(
+    let reason = format!(
         "the secret of {:?} cannot be read here: ask an agent of the primary datacenter, with the token of its operators",
         text(token, "Description")
     );
-    Err(ApiError::Settings(why))
+    Err(ApiError::Settings(reason))
 }
 
 /// A new token with the same permissions.
@@ -188,17 +188,17 @@ fn replace(
         return Ok("has no token that `federation create` or `join` made".to_owned());
     }
     let body = json!({ "Secrets": found.secrets }).to_string();
-    let valid = |why: RotationError| why.with(|why| format!("{why}\n  Its old tokens stay valid"));
+    let valid = |reason: RotationError| reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"));
     let servers = ask(api, "secrets", datacenter, body.clone()).map_err(valid)?;
     // The configuration of the primary datacenter contains all tokens (`acl.initial_tokens`).
     if datacenter != primary {
-        let there = |why: RotationError| valid(why.with(|why| format!("{primary} keeps them, too: {why}")));
+        let there = |reason: RotationError| valid(reason.with(|reason| format!("{primary} keeps them, too: {reason}")));
         ask(api, "secrets", primary, body).map_err(there)?;
     } else {
         keep(input, &found)?;
     }
     let deleted = delete(api, retries, own, &found).map_err(RotationError::from);
-    deleted.map_err(|why| why.with(|why| format!("the old tokens are still valid: {why}")))?;
+    deleted.map_err(|reason| reason.with(|reason| format!("the old tokens are still valid: {reason}")))?;
     Ok(format!("{servers} servers and gateways use new tokens; the old ones are deleted"))
 }
 

@@ -150,7 +150,7 @@ pub async fn redeem_through(
         first = false;
         tokio::time::sleep(PAUSE).await;
     }
-    let all: Vec<String> = failed.into_iter().map(|(what, why)| format!("{what}: {why}")).collect();
+    let all: Vec<String> = failed.into_iter().map(|(what, reason)| format!("{what}: {reason}")).collect();
     Err(JoinError::Unreachable(all.join("; ")))
 }
 
@@ -196,13 +196,13 @@ async fn round(
         match result {
             Ok(done) => return Ok(Some(done)),
             Err(failure) => {
-                let (why, final_word) = match failure {
+                let (reason, final_word) = match failure {
                     RedeemError::Final(error) => return Err(error),
-                    RedeemError::Unreachable(why) => (why, false),
-                    RedeemError::Hopeless(why) => (why, true),
+                    RedeemError::Unreachable(reason) => (reason, false),
+                    RedeemError::Hopeless(reason) => (reason, true),
                 };
                 *hopeless |= final_word;
-                failed.insert(format!("{address} by {}", path.as_str()), why);
+                failed.insert(format!("{address} by {}", path.as_str()), reason);
             }
         }
     }
@@ -308,5 +308,5 @@ fn closed(error: &ConnectionError) -> RedeemError {
         ConnectionError::ApplicationClosed(close) => Throttled::from_code(close.error_code.into_inner()),
         _ => None,
     };
-    RedeemError::Unreachable(throttled.map_or_else(|| error.to_string(), |why| why.text().to_owned()))
+    RedeemError::Unreachable(throttled.map_or_else(|| error.to_string(), |reason| reason.text().to_owned()))
 }

@@ -75,8 +75,8 @@ impl ControlLoop {
     }
 
     /// Stops using a sibling until its next report.
-    pub(super) fn sibling_failed(&mut self, name: &str, why: &str) {
-        self.sibling_reports.failed(name, why);
+    pub(super) fn sibling_failed(&mut self, name: &str, reason: &str) {
+        self.sibling_reports.failed(name, reason);
         self.changed |= self.siblings.remove(name).is_some();
     }
 

@@ -121,8 +121,8 @@ impl ControlLoop {
 
     /// Why we refuse the certificate with which a datacenter dials us; `None`: we accept it.
     pub(super) fn refuses_certificate(&self, datacenter: &str) -> Option<String> {
-        let why = self.parts.tls.material().refused_caller(datacenter, SystemTime::now())?;
-        Some(DialError::from(std::io::Error::other(why)).text)
+        let reason = self.parts.tls.material().refused_caller(datacenter, SystemTime::now())?;
+        Some(DialError::from(std::io::Error::other(reason)).text)
     }
 
     /// Closes links whose peer would no longer be accepted: TLS checks certificates during the handshake only.
@@ -131,16 +131,16 @@ impl ControlLoop {
         let now = certificate_time();
         for (id, held) in &self.held {
             let chain = held.link.conn.chain();
-            if let Err(why) = still_gateway(self.parts.tls.material(), &chain, &held.link.datacenter, now) {
+            if let Err(reason) = still_gateway(self.parts.tls.material(), &chain, &held.link.datacenter, now) {
                 let datacenter = &held.link.datacenter;
                 if self.links.state(*id) == State::Draining {
                     // Expected: a link with a renewed certificate replaced it.
-                    tracing::debug!(datacenter, link = id, why, "closed a link that was replaced");
+                    tracing::debug!(datacenter, link = id, why = reason, "closed a link that was replaced");
                 } else {
                     tracing::warn!(
                         datacenter,
                         link = id,
-                        why,
+                        why = reason,
                         "closed a link: the peer's certificate is no longer valid"
                     );
                 }

@@ -20,7 +20,7 @@ impl Pair {
     fn new() -> Self {
         let (primary, copy) = (Arc::new(Store::of("dc1")), Arc::new(Store::of("dc2")));
         let source = Arc::clone(&primary);
-        let door = Door::from_fn(move |_: Request| {
+        let channel = Channel::from_fn(move |_: Request| {
             let mut items = shown(&source);
             for item in &mut items {
                 if let Some(Of::Token(token)) = &mut item.item {
@@ -30,7 +30,7 @@ impl Pair {
             let response = answer(frame::body(&ItemsReply { items, ..ItemsReply::default() }));
             async move { Ok(response) }
         });
-        let gateways = gateways(door);
+        let gateways = gateways(channel);
         let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), Arc::clone(&copy), gateways.clone());
         Self { primary, copy, acls, gateways, index: AtomicU64::new(5) }
     }
