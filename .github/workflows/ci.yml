@@ -1,0 +1,33 @@
+# The scripts in .ci have all steps, so that they run the same way on any machine.
+name: ci
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: rust:1-bookworm
+      # The tests create network namespaces.
+      options: --privileged
+    env:
+      # The checkout belongs to another user than the container's.
+      GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run
+
+  minimum-rust:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/nightly minimum_rust

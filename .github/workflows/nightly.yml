@@ -1,0 +1,31 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  part:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [upgrades, consul, clients, timeouts, seeds, mutations, advisories]
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    container:
+      image: rust:1-bookworm
+      # The tests create network namespaces.
+      options: --privileged
+    env:
+      # The checkout belongs to another user than the container's.
+      GIT_CONFIG_PARAMETERS: "'safe.directory=*'"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The earlier releases are built from the history.
+          fetch-depth: 0
+      - run: .ci/nightly ${{ matrix.part }}
