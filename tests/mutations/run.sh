@@ -6,7 +6,8 @@
 #   tests/mutations/run.sh late-answer server   one patch, and all that unit tests of the servers find
 #
 # All patches are in a single build, in a separate worktree; the environment variable BROKEN enables one of them. Only the required tests
-# are built, and the build is kept. The tests in tests/faults take a minute each; some need root (to partition servers) or a C compiler.
+# are built, and the build is kept. After code has moved or was renamed, refresh.py carries the patches over.
+# The tests in tests/faults take a minute each; some need root (to partition servers) or a C compiler.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 here=$PWD
@@ -44,21 +45,15 @@ fi
 cd "$work" || exit 1
 
 # The cargo package and target that contain these tests.
+is_crate() { grep -q "^causeway-$1 = " Cargo.toml; }
 package() {
   case $1 in
-    proto | certs | server | agent | gateway) echo "causeway-$1" ;;
-    links) echo causeway-certs ;;
-    sites) echo causeway-gateway ;;
-    *) echo causeway ;;
+    links | calls | files) echo causeway-certs ;;
+    sites | simulation) echo causeway-gateway ;;
+    *) if is_crate "$1"; then echo "causeway-$1"; else echo causeway; fi ;;
   esac
 }
-target() {
-  case $1 in
-    proto | certs | server | agent | gateway) echo --lib ;;
-    causeway) echo --bins ;;
-    *) echo "--test $1" ;;
-  esac
-}
+target() { if is_crate "$1"; then echo --lib; else echo "--test $1"; fi; }
 # Include the main package, so that dependencies have the same features as in `cargo test` and are not built again.
 selection=(-p causeway)
 for where in $(printf '%s\n' "${asked[@]}" | cut -d' ' -f2 | sort -u); do
