@@ -6,6 +6,8 @@
 mod authorizer;
 mod derived;
 mod permission;
+#[cfg(test)]
+mod property_tests;
 mod resolved;
 mod rules;
 mod template;

@@ -66,3 +66,43 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod property_tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{cases, damaged};
+
+    proptest! {
+        #![proptest_config(cases(2000))]
+
+        #[test]
+        fn encoded_bytes_are_decoded_whatever_the_line_breaks(
+            bytes in prop::collection::vec(any::<u8>(), 0..100),
+            line_len in 1..80_usize,
+            line_end in "\n|\r\n",
+        ) {
+            let text = ENGINE.encode(&bytes);
+            let lines: Vec<&[u8]> = text.as_bytes().chunks(line_len).collect();
+            prop_assert_eq!(decode(lines.join(line_end.as_bytes())), Ok(bytes));
+        }
+
+        #[test]
+        fn a_foreign_character_is_reported_at_its_offset(
+            before in "([A-Za-z0-9+/]{4}\n?){0,5}[A-Za-z0-9+/]{0,3}",
+            foreign in "[ !_-]",
+            after in "[A-Za-z0-9+/\n]{0,12}",
+        ) {
+            let result = decode(format!("{before}{foreign}{after}"));
+            prop_assert_eq!(result, Err(Base64Error { at: before.len() }));
+        }
+
+        #[test]
+        fn errors_point_into_the_text(text in damaged("[A-Za-z0-9+/\r\n]{0,20}={0,2}")) {
+            if let Err(error) = decode(&text) {
+                prop_assert!(error.at <= text.len());
+            }
+        }
+    }
+}

@@ -163,3 +163,42 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod property_tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{cases, noise};
+
+    proptest! {
+        #![proptest_config(cases(2000))]
+
+        #[test]
+        fn formatted_durations_are_parsed_again(nanos in 0..=i64::MAX, shift in 0..63, zeros in 0..12_u32) {
+            // Durations of every magnitude, and round ones.
+            let nanos = (nanos >> shift).unsigned_abs();
+            let duration = Duration::from_nanos(nanos - nanos % 10_u64.pow(zeros));
+            prop_assert_eq!(parse(&format(duration)), Ok(duration));
+        }
+
+        #[test]
+        fn terms_are_added_and_a_sign_applies_to_all(
+            (hours, minutes, millis) in (0..100_000_i64, 0..100_000_i64, 0..100_000_i64),
+        ) {
+            let text = format!("{hours}h{minutes}m{}.{:03}s", millis / 1000, millis % 1000);
+            let nanos = ((hours * 60 + minutes) * 60_000 + millis) * 1_000_000;
+            prop_assert_eq!(parse_nanos(&format!("+{text}")), Ok(nanos));
+            prop_assert_eq!(parse_nanos(&format!("-{text}")), Ok(-nanos));
+        }
+
+        #[test]
+        fn no_text_causes_a_panic(
+            text in noise(&["0", "1", "9223372036854775807", ".", "-", "+", "ns", "µs", "m", "s", "h", "é"], 8),
+        ) {
+            if let Ok(duration) = parse(&text) {
+                prop_assert_eq!(parse(&format(duration)), Ok(duration));
+            }
+        }
+    }
+}

@@ -486,3 +486,6 @@ fn build(path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError>
     };
     Ok(Match { path, op, value, regex })
 }
+
+#[cfg(test)]
+mod property_tests;

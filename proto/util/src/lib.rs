@@ -22,6 +22,8 @@ pub mod rate;
 pub mod redact;
 pub mod response_budget;
 pub mod tasks;
+#[cfg(test)]
+mod testing;
 pub mod text;
 pub mod time;
 pub mod uuid;

@@ -48,3 +48,30 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod property_tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{cases, noise};
+
+    proptest! {
+        #![proptest_config(cases(2000))]
+
+        #[test]
+        fn encoded_text_is_decoded_again(text in "(?s).{0,30}", is_path: bool, is_query: bool) {
+            let encoded = encode(&text, is_path);
+            let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~%".contains(&byte);
+            prop_assert!(encoded.bytes().all(|byte| is_safe(byte) || (is_path && byte == b'/')));
+            prop_assert_eq!(decode(&encoded, is_query), Some(text.into_bytes()));
+        }
+
+        #[test]
+        fn each_escape_becomes_one_byte(text in noise(&["%", "4", "f", "F", "g", "+", "/", "é"], 10), is_query: bool) {
+            if let Some(bytes) = decode(&text, is_query) {
+                prop_assert_eq!(bytes.len(), text.len() - 2 * text.matches('%').count());
+            }
+        }
+    }
+}

@@ -85,7 +85,7 @@ pub fn format(ns: u64) -> String {
     TimeText::of(ns).as_str().to_owned()
 }
 
-/// Parses a time into nanoseconds of Unix time; `None`: malformed, or before 1970.
+/// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262 (63 bits).
 pub fn parse(text: &str) -> Option<u64> {
     let number = |digits: Option<&str>, most: i64| -> Option<i64> {
         let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()))?;
@@ -153,6 +153,40 @@ mod tests {
             "1969-01-01T00:00:00Z",
         ] {
             assert_eq!(parse(bad), None, "{bad}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod property_tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{cases, damaged};
+
+    proptest! {
+        #![proptest_config(cases(4000))]
+
+        #[test]
+        fn formatted_times_are_parsed_again(nanos in 1..=i64::MAX.unsigned_abs(), zeros in 0..12_u32) {
+            let nanos = (nanos - nanos % 10_u64.pow(zeros)).max(1);
+            prop_assert_eq!(parse(&format(nanos)), Some(nanos));
+        }
+
+        #[test]
+        fn an_offset_from_utc_is_subtracted(seconds in 86_400..9_000_000_000_u64, minutes in 0..24 * 60_u64) {
+            let nanos = seconds * 1_000_000_000;
+            let offset = minutes * 60_000_000_000;
+            let zoned = |sign| format(nanos).replace('Z', &format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60));
+            prop_assert_eq!(parse(&zoned('+')), Some(nanos - offset));
+            prop_assert_eq!(parse(&zoned('-')), Some(nanos + offset));
+        }
+
+        #[test]
+        fn no_text_causes_a_panic(text in damaged(any::<u64>().prop_map(format))) {
+            if let Some(nanos) = parse(&text).filter(|nanos| *nanos > 0) {
+                prop_assert_eq!(parse(&format(nanos)), Some(nanos));
+            }
         }
     }
 }

@@ -41,3 +41,34 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod property_tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{cases, damaged};
+
+    proptest! {
+        #![proptest_config(cases(2000))]
+
+        #[test]
+        fn formatted_uuids_are_parsed_again(id: u128) {
+            prop_assert_eq!(parse(&format(id)), Some(id));
+            prop_assert_eq!(parse(&format(id).to_uppercase()), Some(id));
+        }
+
+        #[test]
+        fn random_uuids_have_version_4_and_the_standard_variant(bits: u128) {
+            let text = random(bits);
+            prop_assert!(is_valid(&text));
+            prop_assert_eq!(&text[14..15], "4");
+            prop_assert!("89ab".contains(&text[19..20]));
+        }
+
+        #[test]
+        fn only_the_standard_form_is_accepted(text in damaged(any::<u128>().prop_map(format))) {
+            prop_assert_eq!(parse(&text).map(format), is_valid(&text).then(|| text.to_lowercase()));
+        }
+    }
+}

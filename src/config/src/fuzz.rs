@@ -19,7 +19,9 @@ pub fn hcl(data: &[u8]) {
         // Files that begin with a brace are JSON, where a successful parse gives an object.
         Ok(other) => panic!("a file is an object, not {other}"),
         Err(error) => {
-            assert!(error.line >= 1 && error.line <= text.matches('\n').count() + 1, "line {}", error.line);
+            // A carriage return alone ends a line, too.
+            let lines = text.replace("\r\n", "\n").split(['\r', '\n']).count();
+            assert!((1..=lines).contains(&error.line), "line {}", error.line);
             assert!(error.to_string().len() <= 300 + 12 * text.len(), "{} bytes of error", error.to_string().len());
         }
     }
@@ -56,4 +58,10 @@ fn interfaces() -> [Interface; 3] {
 #[test]
 fn corpus() {
     causeway_testkit::corpus::run("hcl", 10, hcl);
+}
+
+#[cfg(test)]
+#[test]
+fn errors_after_a_carriage_return_are_within_the_text() {
+    hcl(b"\r}");
 }

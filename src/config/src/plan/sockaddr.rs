@@ -489,6 +489,9 @@ fn is_of(rfc: &str, ip: IpAddr) -> Option<bool> {
 }
 
 #[cfg(test)]
+mod property_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
