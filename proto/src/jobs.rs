@@ -4,8 +4,10 @@
 //! uncontended lock once; requests never do.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Maximum length of a stored error, in characters.
 const MAX_ERROR: usize = 500;
@@ -65,7 +67,7 @@ pub struct JobStatus {
 
 /// Returns the job of this name, registering it if needed. `about` says what it does, `bound` is the maximum queue length (0: no queue).
 pub fn job(name: &'static str, about: &'static str, bound: u64) -> Job {
-    let mut all = lock(&ALL);
+    let mut all = ALL.lock();
     if let Some(cell) = all.iter().find(|cell| cell.name == name) {
         return Job(Arc::clone(cell));
     }
@@ -83,7 +85,7 @@ pub fn job(name: &'static str, about: &'static str, bound: u64) -> Job {
 
 /// All jobs, sorted by name.
 pub fn list(now: Instant) -> Vec<JobStatus> {
-    let all: Vec<_> = lock(&ALL).clone();
+    let all: Vec<_> = ALL.lock().clone();
     let mut shown: Vec<_> = all.iter().map(|cell| cell.show(now)).collect();
     shown.sort_by_key(|job| job.name);
     shown
@@ -91,7 +93,7 @@ pub fn list(now: Instant) -> Vec<JobStatus> {
 
 impl Cell {
     fn show(&self, now: Instant) -> JobStatus {
-        let past = lock(&self.past);
+        let past = self.past.lock();
         let ago = |at: Instant| now.saturating_duration_since(at);
         JobStatus {
             name: self.name,
@@ -123,14 +125,14 @@ impl Job {
 
     /// Records a successful run.
     pub fn ran(&self, now: Instant) {
-        let mut past = lock(&self.0.past);
+        let mut past = self.0.past.lock();
         past.runs = past.runs.saturating_add(1);
         past.last_run = Some(now);
     }
 
     /// Records a failed run. `reason` must hold no secret.
     pub fn failed(&self, now: Instant, reason: &str) {
-        let mut past = lock(&self.0.past);
+        let mut past = self.0.past.lock();
         past.failures = past.failures.saturating_add(1);
         past.last_error = Some((now, reason.chars().take(MAX_ERROR).collect()));
     }
@@ -145,11 +147,6 @@ impl Drop for RunGuard {
     fn drop(&mut self) {
         self.0.0.turns.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics in the middle of a change under these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -6,13 +6,14 @@ mod pool;
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::material::Material;
 use causeway_certs::tls_config;
 use causeway_proto::channel::Channel;
 use causeway_proto::peer::{Identity, Role};
+use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsConnector;
@@ -80,7 +81,7 @@ impl Dialer {
     /// A call with `grpc-timeout` fails with [`causeway_proto::rejection::Reason::Deadline`] if no response starts within it. A
     /// connection lives until its last channel and last response are dropped.
     pub fn channel(&self, addr: SocketAddr, role: Role) -> Channel {
-        let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.0.channels.lock();
         channels.entry((addr, role)).or_insert_with(|| self.make(addr, role)).clone()
     }
 
@@ -91,7 +92,7 @@ impl Dialer {
 
     /// Drops the channels to all other addresses.
     pub fn retain(&self, addrs: &[SocketAddr]) {
-        self.0.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(addr, _), _| addrs.contains(addr));
+        self.0.channels.lock().retain(|(addr, _), _| addrs.contains(addr));
     }
 
     /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.

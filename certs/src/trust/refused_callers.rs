@@ -2,9 +2,9 @@
 //! the problem. Pure.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::{CertificateError, Error};
 use rustls_pki_types::UnixTime;
 
@@ -33,17 +33,12 @@ pub(crate) fn would_be_ours(reason: &Error, now: UnixTime) -> Option<UnixTime> {
 }
 
 impl RefusedCallers {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Duration, Error)>> {
-        // No code panics while it holds the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.0.lock().is_empty()
     }
 
     pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if all.len() >= MAX && !all.contains_key(&datacenter) {
             let oldest = all.iter().min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
             oldest.and_then(|name| all.remove(&name));
@@ -52,12 +47,12 @@ impl RefusedCallers {
     }
 
     pub(crate) fn accepted(&self, datacenter: &str) {
-        self.lock().remove(datacenter);
+        self.0.lock().remove(datacenter);
     }
 
     /// Reason of the last refusal, if it was recent.
     pub(crate) fn reason(&self, datacenter: &str, now: Duration) -> Option<Error> {
-        let all = self.lock();
+        let all = self.0.lock();
         all.get(datacenter).filter(|(at, _)| now.saturating_sub(*at) < REMEMBERED).map(|(_, reason)| reason.clone())
     }
 }
@@ -79,6 +74,6 @@ mod tests {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
         assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");
-        assert_eq!(all.lock().len(), MAX);
+        assert_eq!(all.0.lock().len(), MAX);
     }
 }

@@ -1,6 +1,8 @@
 //! Tokens that an agent or server uses for its own requests, and for callers without one.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 /// Secret of a token; empty: none. `Debug` hides it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -98,7 +100,7 @@ impl std::fmt::Debug for Tokens {
 
 impl Tokens {
     fn known(&self, of: TokenKind) -> TokenEntry {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(of.place()).cloned().flatten()
+        self.0.read().get(of.place()).cloned().flatten()
     }
 
     /// The token; `None`: not configured.
@@ -132,7 +134,7 @@ impl Tokens {
     }
 
     fn put(&self, of: TokenKind, secret: &str, told: bool) -> bool {
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.write();
         let Some(place) = all.get_mut(of.place()) else { return false };
         let other = place.as_ref().map_or("", |(old, _)| old) != secret;
         *place = (!secret.is_empty()).then(|| (secret.into(), told));

@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Usage of a shared resource by each holder.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
 
     /// Reserves any amount for a holder that has nothing yet, whatever the limits; `None` for others.
     pub fn first(self: &Arc<Self>, who: K, amount: usize) -> Option<QuotaGuard<K>> {
-        let mut sums = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sums = self.0.lock();
         if sums.each.contains_key(&who) {
             return None;
         }
@@ -48,7 +50,7 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
 
     /// Usage of all holders.
     pub fn taken(&self) -> usize {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).all
+        self.0.lock().all
     }
 }
 
@@ -60,7 +62,7 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
 
     /// Reserves more; `false`, without a change, if that would exceed a limit.
     pub fn more(&mut self, amount: usize, each: usize, all: usize) -> bool {
-        let mut sums = self.shares.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sums = self.shares.0.lock();
         let own = sums.each.get(&self.who).copied().unwrap_or(0).saturating_add(amount);
         let sum = sums.all.saturating_add(amount);
         if own > each || sum > all {
@@ -75,7 +77,7 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
 
 impl<K: Eq + Hash> Drop for QuotaGuard<K> {
     fn drop(&mut self) {
-        let mut sums = self.shares.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sums = self.shares.0.lock();
         sums.all = sums.all.saturating_sub(self.amount);
         if let Some(own) = sums.each.get_mut(&self.who) {
             *own = own.saturating_sub(self.amount);
@@ -155,6 +157,6 @@ mod tests {
         assert!(other.more(1, 2, 3) && !other.more(1, 2, 3));
         assert!(shares.take("a", 1, 2, 3).is_some() && shares.taken() == 2);
         drop(other);
-        assert!(shares.taken() == 0 && shares.0.lock().unwrap().each.is_empty(), "who left is forgotten");
+        assert!(shares.taken() == 0 && shares.0.lock().each.is_empty(), "who left is forgotten");
     }
 }

@@ -1,6 +1,6 @@
 //! Certificates of this process: one set for each purpose, loaded at startup and on reload.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::material::{Files, LoadError, Material, StagedMaterial};
@@ -10,6 +10,7 @@ use causeway_config::plan::{CertificateRequest, Plan};
 use causeway_proto::peer::Role;
 use causeway_rpc::serve::ClientAuth;
 use causeway_util::tasks::Tasks;
+use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 /// How often certificate files are checked for changes.
@@ -147,7 +148,7 @@ impl TlsRules {
     pub(super) fn set(&self, plan: &Plan, https: Option<(bool, Https)>) {
         self.rpc.set(plan.verify_incoming_rpc);
         if let (Some(in_force), Some(https)) = (&self.https, https) {
-            *in_force.write().unwrap_or_else(PoisonError::into_inner) = https;
+            *in_force.write() = https;
         }
     }
 }

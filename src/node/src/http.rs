@@ -6,7 +6,7 @@ pub(super) mod info;
 pub(super) mod unix;
 pub(super) mod web_ui;
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use ::http::header::ACCESS_CONTROL_ALLOW_ORIGIN;
 use causeway_agent::metrics::Metrics;
@@ -178,7 +178,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
         for addr in &plan.https {
             let (shown, in_force) = (material.clone(), in_force.clone());
             let current = Arc::new(move || {
-                let (verify, rules) = &*in_force.read().unwrap_or_else(PoisonError::into_inner);
+                let (verify, rules) = &*in_force.read();
                 causeway_certs::tls_config::https_server_by(&shown, *verify, rules)
             });
             let tls = api::Tls { current, material: material.clone() };

@@ -1,7 +1,7 @@
 //! Rate limits for calls and connections (`limits`); reloadable.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_agent::servers::Servers;
@@ -12,6 +12,7 @@ use causeway_proto::method::{self, Kind};
 use causeway_proto::rejection::Reason;
 use causeway_util::bound::Bound;
 use causeway_util::rate::{Bucket, Rate};
+use parking_lot::Mutex;
 
 /// Consul's error for calls over a server's rate limit.
 const ELSEWHERE: &str = "rate limit exceeded, try again later or against a different server";
@@ -127,7 +128,7 @@ impl RateLimits {
         self.rpc_connections.set(unbounded_at_zero(wanted.rpc_connections));
         self.requests.mode.store(wanted.mode as u8, Ordering::Release);
         for (bucket, rate) in [(&self.requests.reads, wanted.reads), (&self.requests.writes, wanted.writes)] {
-            bucket.lock().unwrap_or_else(PoisonError::into_inner).set(rate);
+            bucket.lock().set(rate);
         }
         if let Some(servers) = servers {
             servers.set_rate(wanted.calls);
@@ -179,7 +180,7 @@ impl Requests {
             // Raft, streams and local calls are not limited.
             _ => return false,
         };
-        if bucket.lock().unwrap_or_else(PoisonError::into_inner).take(std::time::Instant::now()) {
+        if bucket.lock().take(std::time::Instant::now()) {
             return false;
         }
         metrics::counter!("causeway_requests_over_rate_total", "kind" => what).increment(1);

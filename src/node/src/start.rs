@@ -1,6 +1,6 @@
 //! Starts a node: validates everything first, then starts the components in order.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use causeway_agent::servers::Servers;
 use causeway_config::options::table as t;
@@ -161,7 +161,7 @@ pub(super) async fn start(
         meta: info.meta.clone(),
         watches: OnceLock::new(),
         turn: tokio::sync::Mutex::default(),
-        waiting: Mutex::default(),
+        waiting: Default::default(),
         reloaded: watch::Sender::new(()),
     });
     let (ended, ends) = mpsc::channel(4);

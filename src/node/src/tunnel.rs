@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use causeway_agent::registry::Registry;
 use causeway_agent::tunnel::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
@@ -12,6 +12,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::member::{Members, tag};
 use causeway_proto::peer::Role;
 use causeway_rpc::dial::Dialer;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::acl::Acl;
@@ -38,7 +39,7 @@ pub(super) fn gateways(
         let turn = turn.fetch_add(1, Ordering::Relaxed);
         let first = turn % addrs.len().max(1);
         addrs.rotate_left(first);
-        let mut lanes = lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = lanes.lock();
         lanes.retain(|(addr, _), _| addrs.contains(addr));
         let lane = turn / addrs.len().max(1) % LANES;
         let channel = |addr| lanes.entry((addr, lane)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone();
@@ -68,7 +69,7 @@ pub(super) fn others(members: watch::Receiver<Members>, dialer: Dialer, own: &st
     Arc::new(move || {
         let members = members.borrow().clone();
         let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
-        let mut channels = channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = channels.lock();
         let mut channel = |addr| channels.entry(addr).or_insert_with(|| spread(&dialer, addr)).clone();
         alive.filter_map(|m| Some((m.name.clone(), channel(m.gateway_addr()?)))).collect()
     })

@@ -10,8 +10,8 @@
 
 use std::net::Shutdown;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
@@ -22,6 +22,7 @@ use http::uri::{Authority, Scheme};
 use http_body_util::BodyExt;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -204,7 +205,7 @@ impl Link {
     /// Waits for the connect attempt in progress, or starts one. It continues when a caller gives up, since others wait for it.
     async fn connected(self: &Arc<Self>) -> Outcome {
         let mut outcome = {
-            let mut attempt = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut attempt = self.attempt.lock();
             if let Some(live) = self.live.load_full().filter(|live| !live.sender.is_closed()) {
                 return Ok(live);
             }
@@ -242,7 +243,7 @@ impl Link {
 
     /// Releases the connection, which closes after its last call.
     fn leave(&self) {
-        let mut attempt = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attempt = self.attempt.lock();
         if attempt.as_ref().is_some_and(|a| a.borrow().is_some()) {
             *attempt = None;
         }

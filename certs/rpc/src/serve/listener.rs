@@ -8,8 +8,8 @@ use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -286,7 +287,7 @@ impl Shared {
 
     /// Whether to log a warning about this peer: at most one a minute.
     fn may_log(&self, ip: IpAddr) -> bool {
-        self.complaints.lock().unwrap_or_else(PoisonError::into_inner).allow(Instant::now(), ip)
+        self.complaints.lock().allow(Instant::now(), ip)
     }
 }
 

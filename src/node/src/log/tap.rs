@@ -2,10 +2,11 @@
 //! never waits. Without followers there is no cost.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use tokio::sync::mpsc;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -73,7 +74,7 @@ impl Tap {
     pub fn follow(&self, level: Level, json: bool) -> Option<mpsc::Receiver<Bytes>> {
         let (lines, follower) = mpsc::channel(BEHIND);
         {
-            let mut all = self.0.all.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.all.write();
             all.retain(|follower| !follower.lines.is_closed());
             if all.len() >= MAX {
                 return None;
@@ -87,7 +88,7 @@ impl Tap {
     /// Removes followers that left.
     fn settle(&self) {
         let most = {
-            let mut all = self.0.all.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.all.write();
             all.retain(|follower| !follower.lines.is_closed());
             all.iter().map(|follower| rank(follower.level)).max().unwrap_or(0)
         };
@@ -134,7 +135,7 @@ impl<S> Filter<S> for Tap {
 impl<S: Subscriber> Layer<S> for Tap {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let (mut text, mut json) = (None, None);
-        let all = self.0.all.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.all.read();
         for follower in all.iter().filter(|follower| wants(rank(follower.level), event.metadata())) {
             let line = if follower.json {
                 json.get_or_insert_with(|| Line::of(event).json())

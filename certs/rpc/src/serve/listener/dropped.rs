@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use crate::serve::Throttle;
 
@@ -19,7 +20,7 @@ pub fn dropped_at_limit(listener: &'static str, limit: &'static str, client: Opt
     metrics::counter!("causeway_connections_dropped_total", "listener" => listener, "limit" => limit).increment(1);
 
     let now = Instant::now();
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut logged = LOGGED.lock();
     if logged.get(&(listener, limit)).is_some_and(|last| now.saturating_duration_since(*last) < Throttle::EVERY) {
         return;
     }
