@@ -16,9 +16,10 @@ use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
 use causeway_rpc::dial::{Dialer, Timeouts};
 use causeway_rpc::serve::{Limits, Tls, serve};
-use common::{Dir, PATIENCE, authority, files, material, subject, until, who};
+use common::{PATIENCE, authority, files, material, subject, temp_dir, until, who, write};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -78,7 +79,7 @@ async fn in_clear() {
 
 #[tokio::test]
 async fn with_tls_the_peer_is_known() {
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     let server = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), true)).await;
     for (kind, name) in [(Kind::Client, "agent.dc1.consul"), (Kind::Gateway, "gateway.dc1.consul")] {
         let dialer = dialer(Some(material(&dir, &ours, kind, "dc1")));
@@ -90,7 +91,7 @@ async fn with_tls_the_peer_is_known() {
 /// Each error names the address and the reason, and comes at once.
 #[tokio::test]
 async fn whom_we_do_not_want_we_do_not_call() {
-    let (dir, ours, elsewhere, other) = (Dir::new(), authority(), Dir::new(), authority());
+    let (dir, ours, elsewhere, other) = (temp_dir(), authority(), temp_dir(), authority());
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     for (listener, needle) in [
         (material(&dir, &ours, Kind::Client, "dc1"), "server.dc1.consul is required"),
@@ -126,7 +127,7 @@ fn frames(bytes: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 /// `TransportError::sent` decides whether a write may be retried elsewhere.
 #[tokio::test]
 async fn a_door_knows_whether_anything_was_sent() {
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     // Bound without listening: connections are refused, and no other process gets the port.
     let refuses = tokio::net::TcpSocket::new_v4().unwrap();
     refuses.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -157,12 +158,13 @@ async fn a_door_knows_whether_anything_was_sent() {
 
 #[tokio::test]
 async fn whom_we_do_not_want_cannot_call_us() {
-    let (dir, ours, elsewhere, other) = (Dir::new(), authority(), Dir::new(), authority());
+    let (dir, ours, elsewhere, other) = (temp_dir(), authority(), temp_dir(), authority());
     let server = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), true)).await;
     let stranger = files(&elsewhere, &other, &subject(Kind::Server, "dc1"), SystemTime::now());
-    let both = dir.write("both.pem", format!("{}{}", ours.cert_pem(), other.cert_pem()));
+    let both = write(&dir, "both.pem", format!("{}{}", ours.cert_pem(), other.cert_pem()));
     let stranger = Material::load(Files { ca: vec![both], ..stranger }, "consul").unwrap();
-    let nameless = Material::load(Files { ca: vec![dir.0.join("ca.pem")], cert: None, key: None }, "consul").unwrap();
+    let nameless =
+        Material::load(Files { ca: vec![dir.path().join("ca.pem")], cert: None, key: None }, "consul").unwrap();
     for client in [stranger, nameless] {
         let channel = dialer(Some(client)).channel(server.addr, Role::Server);
         let text = leader(&channel).await.unwrap_err().to_string();
@@ -173,7 +175,7 @@ async fn whom_we_do_not_want_cannot_call_us() {
 
 #[tokio::test]
 async fn clear_text_and_tls_do_not_mix() {
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     let with_tls = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), false)).await;
     let text = leader(&dialer(None).channel(with_tls.addr, Role::Server)).await.unwrap_err().to_string();
     assert!(text.contains("the peer may require TLS") && text.contains(&with_tls.addr.to_string()), "{text}");
@@ -188,7 +190,7 @@ async fn clear_text_and_tls_do_not_mix() {
 
 #[tokio::test]
 async fn a_server_that_restarts_is_found_again() {
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     let one = material(&dir, &ours, Kind::Server, "dc1");
     for tls in [None, tls(&one, true)] {
         let channel = dialer(tls.as_ref().map(|t| t.material.clone()));
@@ -209,7 +211,7 @@ async fn a_server_that_restarts_is_found_again() {
 
 #[tokio::test]
 async fn renewed_files_count_without_a_restart() {
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     let one = material(&dir, &ours, Kind::Server, "dc1");
     let server = Server::start(tls(&one, true)).await;
     let stop = CancellationToken::new();
@@ -227,11 +229,11 @@ async fn renewed_files_count_without_a_restart() {
     let before = serial().await;
     assert_eq!(before, serial().await);
     // Invalid files change nothing.
-    let good = std::fs::read(dir.0.join("dc1-server.pem")).unwrap();
-    dir.write("dc1-server.pem", "rubbish");
+    let good = std::fs::read(dir.path().join("dc1-server.pem")).unwrap();
+    write(&dir, "dc1-server.pem", "rubbish");
     assert!(one.reload().unwrap_err().0.contains("dc1-server.pem"));
     assert_eq!(before, serial().await);
-    dir.write("dc1-server.pem", &good);
+    write(&dir, "dc1-server.pem", &good);
     assert!(!one.reload().unwrap());
     files(&dir, &ours, &subject(Kind::Server, "dc1"), SystemTime::now());
     until("the new certificate is shown", async || serial().await != before).await;
@@ -244,15 +246,15 @@ async fn renewed_files_count_without_a_restart() {
 #[tokio::test]
 async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     let ours = authority();
-    let dirs = [Dir::new(), Dir::new(), Dir::new()];
-    let revoke = |at: &Dir, whose: &Dir, name: &str| {
-        let cert = CertificateDer::from_pem_file(whose.0.join(name)).unwrap();
-        let file = std::fs::read_to_string(at.0.join("ca.pem")).unwrap();
-        at.write("ca.pem", ours.revoke(&[cert], &file, SystemTime::now()).unwrap());
+    let dirs = [temp_dir(), temp_dir(), temp_dir()];
+    let revoke = |at: &TempDir, whose: &TempDir, name: &str| {
+        let cert = CertificateDer::from_pem_file(whose.path().join(name)).unwrap();
+        let file = std::fs::read_to_string(at.path().join("ca.pem")).unwrap();
+        write(at, "ca.pem", ours.revoke(&[cert], &file, SystemTime::now()).unwrap());
     };
     let shown = material(&dirs[0], &ours, Kind::Server, "dc1");
     let server = Server::start(tls(&shown, true)).await;
-    let of = |dir: &Dir| {
+    let of = |dir: &TempDir| {
         let material = material(dir, &ours, Kind::Client, "dc1");
         (dialer(Some(material.clone())).channel(server.addr, Role::Server), material)
     };
@@ -378,7 +380,7 @@ async fn stopping_ends_open_calls_after_a_while_and_idle_connections_at_once() {
 #[tokio::test]
 async fn who_says_nothing_loses_its_place() {
     let limits = Limits { handshake_timeout: Duration::from_millis(200), ..Limits::default() };
-    let (dir, ours) = (Dir::new(), authority());
+    let (dir, ours) = (temp_dir(), authority());
     for tls in [None, tls(&material(&dir, &ours, Kind::Server, "dc1"), false)] {
         let server = Server::at("127.0.0.1:0".parse().unwrap(), tls, limits.clone()).await;
         for word in [&b""[..], b"PRI * HTTP", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n"] {

@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::{Identity, Role, tls_config};
-use common::{Dir, PATIENCE, authority, data, files, material, subject};
+use common::{PATIENCE, authority, data, files, material, subject, temp_dir, write};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
+use tempfile::TempDir;
 
 /// Runs a handshake; `Err`: the error of the side that refused.
 fn shake(
@@ -50,14 +51,14 @@ fn identity(role: Role, datacenter: &str) -> Identity {
     Identity { role, datacenter: datacenter.to_owned(), domain: "consul".to_owned() }
 }
 
-fn nameless(dir: &Dir, ca: &str) -> Arc<Material> {
-    Material::load(Files { ca: vec![dir.0.join(ca)], cert: None, key: None }, "consul").unwrap()
+fn nameless(dir: &TempDir, ca: &str) -> Arc<Material> {
+    Material::load(Files { ca: vec![dir.path().join(ca)], cert: None, key: None }, "consul").unwrap()
 }
 
 #[test]
 fn rpc_proves_role_and_datacenter() {
     let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (Dir::new(), Dir::new());
+    let (dir, elsewhere) = (temp_dir(), temp_dir());
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     let expect = tls_config::rpc_client(&agent, &identity(Role::Server, "dc1"));
     // (kind of the server, issued by our authority, accepted)
@@ -84,13 +85,13 @@ fn rpc_proves_role_and_datacenter() {
 #[test]
 fn rpc_listeners_verify_those_who_call() {
     let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (Dir::new(), Dir::new());
+    let (dir, elsewhere) = (temp_dir(), temp_dir());
     let server = material(&dir, &ours, Kind::Server, "dc1");
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     let stranger_files = files(&elsewhere, &other, &subject(Kind::Server, "dc1"), SystemTime::now());
     // The peer of another authority trusts us; we must refuse it.
     let stranger = Material::load(Files { ca: vec![], ..stranger_files.clone() }, "consul").unwrap();
-    let both = dir.write("both.pem", format!("{}{}", ours.cert_pem(), other.cert_pem()));
+    let both = write(&dir, "both.pem", format!("{}{}", ours.cert_pem(), other.cert_pem()));
     let stranger_trusting = Material::load(Files { ca: vec![both], ..stranger_files }, "consul").unwrap();
     let none = nameless(&dir, "ca.pem");
     let expect = identity(Role::Server, "dc1");
@@ -122,7 +123,7 @@ fn rpc_listeners_verify_those_who_call() {
 #[test]
 fn only_gateways_link_sites() {
     let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (Dir::new(), Dir::new());
+    let (dir, elsewhere) = (temp_dir(), temp_dir());
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     let two = material(&dir, &ours, Kind::Gateway, "dc2");
     let server = material(&dir, &ours, Kind::Server, "dc2");
@@ -152,7 +153,7 @@ fn only_gateways_link_sites() {
 fn who_is_on_a_revocation_list_is_refused_by_every_link() {
     let (ours, other) = (authority(), authority());
     // The verifying and the revoked party.
-    let (looks, shows) = (Dir::new(), Dir::new());
+    let (looks, shows) = (temp_dir(), temp_dir());
     let now = SystemTime::now();
     for kind in [Kind::Server, Kind::Client, Kind::Gateway] {
         let (one, two) = (material(&looks, &ours, kind, "dc1"), material(&shows, &ours, kind, "dc1"));
@@ -168,16 +169,16 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
         };
         meet(&one, &two).unwrap();
         meet(&two, &one).unwrap();
-        let cert = CertificateDer::from_pem_file(shows.0.join(format!("dc1-{}.pem", kind.as_str()))).unwrap();
-        let file = std::fs::read_to_string(looks.0.join("ca.pem")).unwrap();
-        looks.write("ca.pem", ours.revoke(&[cert], &file, now).unwrap());
+        let cert = CertificateDer::from_pem_file(shows.path().join(format!("dc1-{}.pem", kind.as_str()))).unwrap();
+        let file = std::fs::read_to_string(looks.path().join("ca.pem")).unwrap();
+        write(&looks, "ca.pem", ours.revoke(&[cert], &file, now).unwrap());
         assert!(one.reload().unwrap());
         for refused in [meet(&one, &two), meet(&two, &one)] {
             assert!(refused.err().unwrap().contains("Revoked"), "{kind:?}");
         }
     }
     // A list has all revocations of its authority, and applies to no other.
-    let file = std::fs::read_to_string(looks.0.join("ca.pem")).unwrap();
+    let file = std::fs::read_to_string(looks.path().join("ca.pem")).unwrap();
     let one = files(&looks, &ours, &subject(Kind::Server, "dc1"), now);
     let own = [CertificateDer::from_pem_file(one.cert.as_ref().unwrap()).unwrap()];
     let file = ours.revoke(&own, &ours.revoke(&own, &file, now).unwrap(), now).unwrap();
@@ -187,18 +188,18 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
     assert_eq!(list.iter_revoked_certificates().count(), 2);
     assert!(other.revoke(&own, "", now).unwrap_err().0.contains("another authority"));
     // Lists in separate files; one with a flipped bit is refused.
-    let lists = Dir::new();
-    lists.write("ca.pem", ours.cert_pem());
-    let apart = Files { ca: vec![lists.0.clone()], ..one };
-    lists.write("list.pem", other.revoke(&[], "", now).unwrap());
+    let lists = temp_dir();
+    write(&lists, "ca.pem", ours.cert_pem());
+    let apart = Files { ca: vec![lists.path().to_owned()], ..one };
+    write(&lists, "list.pem", other.revoke(&[], "", now).unwrap());
     Material::load(apart.clone(), "consul").unwrap();
     let mut list = ours.revoke(&own, "", now).unwrap();
-    lists.write("list.pem", &list);
+    write(&lists, "list.pem", &list);
     assert!(Material::load(apart.clone(), "consul").unwrap_err().0.contains("was revoked by its authority"));
     let at = list.find("\n-----END").unwrap() - 8;
     let other = if &list[at..=at] == "A" { "B" } else { "A" };
     list.replace_range(at..=at, other);
-    lists.write("list.pem", &list);
+    write(&lists, "list.pem", &list);
     assert!(Material::load(apart, "consul").unwrap_err().0.contains("did not sign"));
 }
 
@@ -206,7 +207,7 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
 #[test]
 fn certificates_from_before_a_readmission_are_refused_by_every_link() {
     let ours = authority();
-    let (dir, elsewhere) = (Dir::new(), Dir::new());
+    let (dir, elsewhere) = (temp_dir(), temp_dir());
     let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
     let readmitted = now - hour;
     let unix = readmitted.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
@@ -261,7 +262,7 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
 #[test]
 fn another_domain_makes_no_role() {
     let ours = authority();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let wrong = causeway_certs::certificates::Subject { domain: "evil".to_owned(), ..subject(Kind::Gateway, "dc2") };
     let wrong = Material::load(files(&dir, &ours, &wrong, SystemTime::now()), "consul").unwrap();
     assert_eq!(wrong.identities(), []);
@@ -273,7 +274,7 @@ fn another_domain_makes_no_role() {
 #[test]
 fn a_wildcard_is_no_server() {
     let ours = authority();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let wild = causeway_certs::certificates::Subject {
         additional_dns: vec!["*.dc1.consul".to_owned()],
         ..subject(Kind::Client, "dc1")
@@ -306,7 +307,7 @@ fn certificates_of_consuls_own_cli_are_accepted() {
 #[test]
 fn listeners_refuse_certificates_of_other_datacenters() {
     let ours = authority();
-    let (dir, callers) = (Dir::new(), Dir::new());
+    let (dir, callers) = (temp_dir(), temp_dir());
     let server = material(&dir, &ours, Kind::Server, "dc1");
     server.serve_in("dc1");
     let load = |subject: &causeway_certs::certificates::Subject| {
@@ -345,7 +346,7 @@ fn listeners_refuse_certificates_of_other_datacenters() {
 #[test]
 fn no_session_is_resumed() {
     let ours = authority();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let server = material(&dir, &ours, Kind::Server, "dc1");
     let client = tls_config::rpc_client(&server, &identity(Role::Server, "dc1"));
     let listener = tls_config::rpc_server(&server, true);
@@ -358,7 +359,7 @@ fn no_session_is_resumed() {
 #[test]
 fn https_verifies_the_host_and_takes_tls_12() {
     let ours = authority();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let server = material(&dir, &ours, Kind::Server, "dc1");
     let listener = tls_config::https_server(&server, false);
     let browser = nameless(&dir, "ca.pem");
@@ -382,7 +383,7 @@ fn https_verifies_the_host_and_takes_tls_12() {
     );
 
     let mut roots = rustls::RootCertStore::empty();
-    let pem = std::fs::read(dir.0.join("ca.pem")).unwrap();
+    let pem = std::fs::read(dir.path().join("ca.pem")).unwrap();
     roots.add(rustls_pki_types::pem::PemObject::from_pem_slice(&pem).unwrap()).unwrap();
     let old = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS12])
@@ -420,7 +421,7 @@ fn clocks_half_an_hour_apart_link_and_days_do_not() {
     let day = Duration::from_secs(24 * 3600);
     // The authority is older than all of the certificates.
     let ours = causeway_certs::authority::Authority::create(30, &[], now - 3 * day).unwrap();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     // (issue time, state, accepted)
     for (at, what, accepted) in [
@@ -449,7 +450,7 @@ fn an_expired_peer_is_refused() {
     let now = SystemTime::now();
     let day = Duration::from_secs(24 * 3600);
     let ours = causeway_certs::authority::Authority::create(30, &[], now - 3 * day).unwrap();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     let old = files(&dir, &ours, &subject(Kind::Gateway, "dc2"), now - day - Duration::from_secs(7200));
     let pem = |path: &Option<std::path::PathBuf>| std::fs::read(path.as_ref().unwrap()).unwrap();
@@ -472,7 +473,7 @@ fn an_expired_caller_is_told_apart_and_remembered() {
     let now = SystemTime::now();
     let day = Duration::from_secs(24 * 3600);
     let [ours, other] = [(); 2].map(|()| causeway_certs::authority::Authority::create(30, &[], now - 3 * day).unwrap());
-    let dir = Dir::new();
+    let dir = temp_dir();
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     for (authority, datacenter) in [(&ours, "dc2"), (&other, "dc3")] {
         let old = files(&dir, authority, &subject(Kind::Gateway, datacenter), now - day - Duration::from_secs(7200));
@@ -499,7 +500,7 @@ fn an_expired_caller_is_told_apart_and_remembered() {
 async fn quic_takes_the_configurations() {
     use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
     let ours = authority();
-    let dir = Dir::new();
+    let dir = temp_dir();
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     let two = material(&dir, &ours, Kind::Gateway, "dc2");
     let agent = material(&dir, &ours, Kind::Client, "dc1");

@@ -115,10 +115,10 @@ mod tests {
     fn only_a_trusted_authority_is_believed_and_only_for_what_it_signed() {
         let authority = Authority::create(30, &[], SystemTime::now()).unwrap();
         let stranger = Authority::create(30, &[], SystemTime::now()).unwrap();
-        let path = std::env::temp_dir().join(format!("causeway-notice-{}.pem", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("ca.pem");
         std::fs::write(&path, authority.cert_pem()).unwrap();
-        let material = Material::load(Files { ca: vec![path.clone()], cert: None, key: None }, "consul").unwrap();
-        std::fs::remove_file(path).unwrap();
+        let material = Material::load(Files { ca: vec![path], cert: None, key: None }, "consul").unwrap();
         let signature = sign(&authority, "removal", b"dc3").unwrap();
         assert!(verify(&material, "removal", b"dc3", &signature));
         assert!(!verify(&material, "removal", b"dc2", &signature));

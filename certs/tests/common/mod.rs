@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::authority::Authority;
@@ -18,30 +17,17 @@ use causeway_proto::status::{
     ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest, RaftConfigurationReply,
     RaftConfigurationRequest, ReplicationReply, ReplicationRequest, StatsReply, StatsRequest,
 };
+use tempfile::TempDir;
 
-/// A directory of one test.
-pub struct Dir(pub PathBuf);
-
-impl Dir {
-    pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("causeway-certs-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-
-    pub fn write(&self, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
-        let path = self.0.join(name);
-        std::fs::write(&path, text).unwrap();
-        path
-    }
+/// Writes a file in a temporary directory, and returns its path.
+pub fn write(dir: &TempDir, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
+    let path = dir.path().join(name);
+    std::fs::write(&path, text).unwrap();
+    path
 }
 
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+pub fn temp_dir() -> TempDir {
+    tempfile::tempdir().unwrap()
 }
 
 pub fn authority() -> Authority {
@@ -60,17 +46,17 @@ pub fn subject(kind: Kind, datacenter: &str) -> Subject {
 }
 
 /// Files of a certificate issued as if it were `at`.
-pub fn files(dir: &Dir, authority: &Authority, subject: &Subject, at: SystemTime) -> Files {
+pub fn files(dir: &TempDir, authority: &Authority, subject: &Subject, at: SystemTime) -> Files {
     let name = format!("{}-{}", subject.datacenter, subject.kind.as_str());
     let issued = authority.issue(subject, 1, at).unwrap();
     Files {
-        ca: vec![dir.write("ca.pem", authority.cert_pem())],
-        cert: Some(dir.write(&format!("{name}.pem"), issued.cert_pem)),
-        key: Some(dir.write(&format!("{name}-key.pem"), issued.key_pem)),
+        ca: vec![write(dir, "ca.pem", authority.cert_pem())],
+        cert: Some(write(dir, &format!("{name}.pem"), issued.cert_pem)),
+        key: Some(write(dir, &format!("{name}-key.pem"), issued.key_pem)),
     }
 }
 
-pub fn material(dir: &Dir, authority: &Authority, kind: Kind, datacenter: &str) -> Arc<Material> {
+pub fn material(dir: &TempDir, authority: &Authority, kind: Kind, datacenter: &str) -> Arc<Material> {
     Material::load(files(dir, authority, &subject(kind, datacenter), SystemTime::now()), "consul").unwrap()
 }
 

@@ -250,8 +250,8 @@ mod tests {
     #[test]
     fn tokens_are_kept_for_this_user_alone() {
         use std::os::unix::fs::PermissionsExt;
-        let dir = std::env::temp_dir().join(format!("causeway-kept-tokens-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
         let file = dir.join(KEPT);
         assert_eq!(kept(&file), Ok(Vec::new()));
         let tokens = Tokens::default();
@@ -263,6 +263,5 @@ mod tests {
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&file, "{").unwrap();
         assert!(kept(&file).is_err());
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -231,15 +231,10 @@ mod tests {
         causeway_config::plan::plan(&settings).ok().unwrap()
     }
 
-    fn temp(name: &str) -> PathBuf {
-        let dir = std::env::temp_dir().join(format!("causeway-datadir-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&dir);
-        dir
-    }
-
     #[test]
     fn a_directory_stays_its_nodes() {
-        let dir = temp("owner");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
         let mut first = inspect(&plan(&dir, r#","node_name":"a""#)).unwrap();
         assert!(!dir.exists(), "looking writes nothing");
         first.claim().unwrap();
@@ -252,17 +247,16 @@ mod tests {
         let id =
             inspect(&plan(&dir, r#","node_name":"a","node_id":"00000000-0000-4000-8000-000000000000""#)).err().unwrap();
         assert!(matches!(id, DataDirError::OtherId { .. }), "{id}");
-        fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn damage_is_named() {
-        let dir = temp("damage");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
         fs::create_dir_all(dir.join("raft")).unwrap();
         fs::write(dir.join("node-id"), "xx").unwrap();
         assert!(matches!(inspect(&plan(&dir, "")), Err(DataDirError::Damaged { .. })));
         fs::write(dir.join("raft/raft.db"), "").unwrap();
         assert!(matches!(inspect(&plan(&dir, "")), Err(DataDirError::Consul { .. })));
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -273,8 +273,8 @@ mod tests {
 
     #[test]
     fn syslog_gets_each_line_with_its_severity_and_the_daemon_may_restart() {
-        let dir = std::env::temp_dir().join(format!("causeway-syslog-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
         let path = dir.join("log");
         let at = path.to_str().unwrap();
         assert!(Syslog::open("LOCAL3", &[at]).unwrap().is_none(), "nobody listens yet");
@@ -297,13 +297,12 @@ mod tests {
             let line = received(&second);
             assert!(line.starts_with(&head(19 * 8 + 3)) && line.ends_with("again"), "{line}");
         });
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn what_others_name_things_makes_no_line_of_its_own() {
-        let mut path = std::env::temp_dir();
-        path.push(format!("causeway-lines-{}", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("log");
         let file = std::fs::File::create(&path).unwrap();
         let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(OneLine(Mutex::new(file)));
         tracing::subscriber::with_default(Registry::default().with(layer), || {
@@ -311,7 +310,6 @@ mod tests {
             tracing::warn!("as ever");
         });
         let log = std::fs::read_to_string(&path).unwrap();
-        std::fs::remove_file(&path).unwrap();
         assert!(log.lines().count() == 2 && log.ends_with("as ever\n") && !log.contains('\r'), "{log}");
     }
 

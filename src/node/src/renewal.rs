@@ -279,9 +279,9 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn a_renewed_file_keeps_its_group() {
-        let dir = std::env::temp_dir().join(format!("causeway-renewal-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        let made = causeway_certs::tls_command::issue_for_dev(&dir, "consul", &["dc1"]).unwrap().remove(0).agent;
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let made = causeway_certs::tls_command::issue_for_dev(dir, "consul", &["dc1"]).unwrap().remove(0).agent;
         let cert = made.cert.clone().unwrap();
         let group = 12_345;
         std::os::unix::fs::chown(&cert, None, Some(group)).expect("only root can give a file to any group");
@@ -290,6 +290,5 @@ mod tests {
         take(&material, &made, &cert, &renewed).unwrap();
         assert_eq!(std::fs::read_to_string(&cert).unwrap(), renewed);
         assert_eq!(std::fs::metadata(&cert).unwrap().gid(), group);
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -395,7 +395,8 @@ mod tests {
 
     #[test]
     fn secrets_are_replaced_wherever_settings_have_them() {
-        let dir = std::env::temp_dir().join(format!("causeway-rotation-{}", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
         let write = |name: &str, text: &str, mode| files::replace(&dir.join(name), text, mode).unwrap();
         write("server.json", r#"{"data_dir": "DIR/data", "encrypt": "old="}"#, 0o600);
         write("token", "old=\n", 0o640);
@@ -406,7 +407,7 @@ mod tests {
         let text = format!(r#"{{"data_dir": "{}", "bind_addr": "127.0.0.1"}}"#, dir.join("data").display());
         settings.read_text("t", &text, false).unwrap();
         let plan = causeway_config::plan::plan(&settings).unwrap();
-        let sources = Sources { paths: vec![dir.clone()], ..Sources::default() };
+        let sources = Sources { paths: vec![dir.to_owned()], ..Sources::default() };
         let secrets = [(Secret("old=".into()), Secret("new=".into()))];
         rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
@@ -419,6 +420,5 @@ mod tests {
         std::os::unix::fs::symlink(dir.join("data/kept"), dir.join("linked.json")).unwrap();
         let error = rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err();
         assert!(error.contains("linked.json") && error.contains("symbolic link"), "{error}");
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

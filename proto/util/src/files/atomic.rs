@@ -93,8 +93,8 @@ mod tests {
 
     #[test]
     fn a_file_is_replaced_whole_or_not_at_all() {
-        let folder = std::env::temp_dir().join(format!("causeway-replace-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&folder);
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
         let path = folder.join("below/key.pem");
         for contents in ["first", "second"] {
             replace(&path, contents, PRIVATE).unwrap();
@@ -110,7 +110,6 @@ mod tests {
         assert!(replace(&folder.join("below"), "third", PRIVATE).is_err());
         assert!(replace(Path::new("/"), "", PRIVATE).is_err());
         let left = |folder: &Path| fs::read_dir(folder).unwrap().map(|e| e.unwrap().file_name()).collect::<Vec<_>>();
-        assert_eq!((left(&folder), left(&folder.join("below"))), (vec!["below".into()], vec!["key.pem".into()]));
-        fs::remove_dir_all(&folder).unwrap();
+        assert_eq!((left(folder), left(&folder.join("below"))), (vec!["below".into()], vec!["key.pem".into()]));
     }
 }

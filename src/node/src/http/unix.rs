@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn only_stale_sockets_are_removed() {
-        let path = std::env::temp_dir().join(format!("causeway-stale-{}.sock", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("http.sock");
         std::fs::write(&path, "not a socket").unwrap();
         remove_stale(&path);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "not a socket");
@@ -90,12 +90,11 @@ mod tests {
 
     #[test]
     fn a_socket_has_the_mode() {
-        let path = std::env::temp_dir().join(format!("causeway-unix-{}.sock", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("http.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         admit(&path, &UnixPlan { mode: Some(0o702), ..UnixPlan::default() }).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o702);
         drop(listener);
-        std::fs::remove_file(&path).unwrap();
     }
 }
