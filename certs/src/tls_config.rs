@@ -138,9 +138,14 @@ impl HttpsRules {
     }
 }
 
+/// A name that no cipher suite has. The text continues the name of an option.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("names {0:?}, which is no cipher suite")]
+pub struct UnknownCipherSuite(pub String);
+
 /// Parses a comma-separated list of Go's names of cipher suites. Returns the supported ones, and the names of Go's CBC suites, which are
-/// not supported. `Err`: an unknown name.
-pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), String> {
+/// not supported.
+pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), UnknownCipherSuite> {
     let (mut found, mut without) = (Vec::new(), Vec::new());
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         let provider = verify::provider();
@@ -154,7 +159,7 @@ pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), String> {
             None if name.starts_with("TLS_") && (name.contains("_CBC_SHA") || name.starts_with("TLS_RSA_WITH_")) => {
                 without.push(name.to_owned());
             }
-            None => return Err(name.to_owned()),
+            None => return Err(UnknownCipherSuite(name.to_owned())),
         }
     }
     Ok((found, without))

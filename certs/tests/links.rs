@@ -410,7 +410,7 @@ fn https_verifies_the_host_and_takes_tls_12() {
     let one = tls_config::HttpsRules { suites, ..tls_config::HttpsRules::default() };
     let (version, suite) = agreed(&one, &old).unwrap();
     assert!(version == rustls::ProtocolVersion::TLSv1_2 && format!("{suite:?}").contains("CHACHA20"), "{suite:?}");
-    assert_eq!(tls_config::suites("TLS_FOO"), Err("TLS_FOO".to_owned()));
+    assert_eq!(tls_config::suites("TLS_FOO"), Err(tls_config::UnknownCipherSuite("TLS_FOO".to_owned())));
 }
 
 #[test]

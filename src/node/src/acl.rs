@@ -52,7 +52,7 @@ impl AgentTokens {
             }
             files.insert(of, secret);
         }
-        let kept = file.map_or_else(|| Ok(Vec::new()), kept);
+        let kept = file.map_or_else(|| Ok(Vec::new()), load_tokens);
         let kept: BTreeMap<_, _> =
             kept.map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?.into_iter().collect();
         for of in kept.keys().filter(|of| files.contains_key(of)) {
@@ -226,17 +226,28 @@ impl Acl {
     }
 }
 
-fn kept(file: &Path) -> Result<Vec<(TokenKind, String)>, String> {
+/// Reason why persisted tokens cannot be loaded. The text continues the name of the option.
+#[derive(Debug, thiserror::Error)]
+enum TokenFileError {
+    #[error("needs {0}, which cannot be read: {1}")]
+    Unreadable(PathBuf, std::io::Error),
+    #[error("needs {0}, which is damaged: mend it, or take it away")]
+    Damaged(PathBuf),
+}
+
+/// Reads the persisted tokens; a missing file has none.
+fn load_tokens(file: &Path) -> Result<Vec<(TokenKind, String)>, TokenFileError> {
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(format!("needs {}, which cannot be read: {e}", file.display())),
+        Err(e) => return Err(TokenFileError::Unreadable(file.to_owned(), e)),
     };
-    let all: BTreeMap<String, String> = serde_json::from_str(&text)
-        .map_err(|_| format!("needs {}, which is damaged: mend it, or take it away", file.display()))?;
+    let all: BTreeMap<String, String> =
+        serde_json::from_str(&text).map_err(|_| TokenFileError::Damaged(file.to_owned()))?;
     Ok(all.into_iter().filter_map(|(name, secret)| Some((TokenKind::parse(&name)?, secret))).collect())
 }
 
+/// Persists the tokens that were set over HTTP.
 fn keep(tokens: &Tokens, file: &Path) -> std::io::Result<()> {
     let all = TokenKind::ALL.into_iter().filter_map(|of| Some((of.names()[0], tokens.told(of)?.to_string())));
     let text = serde_json::to_string(&all.collect::<BTreeMap<_, _>>()).map_err(std::io::Error::other)?;
@@ -253,15 +264,15 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
         let file = dir.join(KEPT);
-        assert_eq!(kept(&file), Ok(Vec::new()));
+        assert_eq!(load_tokens(&file).unwrap(), Vec::new());
         let tokens = Tokens::default();
         tokens.tell(TokenKind::Agent, "secret");
         tokens.set(TokenKind::Default, "of a file");
         keep(&tokens, &file).unwrap();
         keep(&tokens, &file).unwrap();
-        assert_eq!(kept(&file), Ok(vec![(TokenKind::Agent, "secret".to_owned())]));
+        assert_eq!(load_tokens(&file).unwrap(), vec![(TokenKind::Agent, "secret".to_owned())]);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&file, "{").unwrap();
-        assert!(kept(&file).is_err());
+        assert!(load_tokens(&file).is_err());
     }
 }

@@ -4,13 +4,16 @@
 //! clients without a certificate can reach only the signing service ([`causeway_certs::agents`]). All users of the certificate read it at
 //! each handshake, so renewal interrupts nothing.
 
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::AntiEntropy;
 use causeway_certs::agents::{AgentRoots, renewal};
-use causeway_certs::material::Material;
+use causeway_certs::authority::IssueError;
+use causeway_certs::material::{LoadError, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_config::plan::CertificateRequest;
 use causeway_gossip::Gossip;
@@ -38,6 +41,26 @@ const TIME: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_secs(20);
 /// Backoff between attempts: first and longest pause.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+
+/// Reason why a request for a certificate failed.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("no server is known")]
+    NoServer,
+    /// The error of the last server that was tried.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}: no answer within {seconds} s", seconds = TIME.as_secs())]
+    Timeout(SocketAddr),
+    #[error("{0} cannot be written: {1}")]
+    Write(PathBuf, std::io::Error),
+    #[error(transparent)]
+    Key(#[from] IssueError),
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// Keeps this agent's certificate valid until the node stops, if the servers issue it.
 pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &Gossip) {
@@ -106,7 +129,8 @@ impl CertificateKeeper {
             }
             match self.ask().await {
                 Ok(()) => (failures, refused, told) = (0, false, String::new()),
-                Err(reason) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     // Logs each error once, and not the first failure.
                     if reason != told && failures > 0 {
                         tracing::warn!(error = %reason, "cannot get a certificate from the servers (auto_encrypt.tls); retrying");
@@ -133,8 +157,8 @@ impl CertificateKeeper {
     }
 
     /// Requests a certificate from the servers, and puts it into use.
-    async fn ask(&self) -> Result<(), String> {
-        let request = KeyRequest::new(None).map_err(|e| e.to_string())?;
+    async fn ask(&self) -> Result<(), RequestError> {
+        let request = KeyRequest::new(None)?;
         let ask = SignRequest {
             node: self.node.clone(),
             proof: self.gossip.proof(&request.csr),
@@ -147,16 +171,14 @@ impl CertificateKeeper {
     }
 
     /// Stores the certificate and puts it into use.
-    async fn take(&self, reply: SignReply, key: &str) -> Result<(), String> {
+    async fn take(&self, reply: SignReply, key: &str) -> Result<(), RequestError> {
         let text = format!("{}{}{key}", reply.certificate, reply.authority);
         let file = self.asks.file.clone();
-        let written = tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE))
-            .await
-            .map_err(|e| e.to_string())?;
-        written.map_err(|e| format!("{} cannot be written: {e}", self.asks.file.display()))?;
+        let written = tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE)).await?;
+        written.map_err(|e| RequestError::Write(self.asks.file.clone(), e))?;
         for material in &self.materials {
-            let staged = material.stage(issued(material.files(), &self.asks)).map_err(|e| e.to_string())?;
-            staged.require(Role::Agent, &self.datacenter).map_err(|e| e.to_string())?;
+            let staged = material.stage(issued(material.files(), &self.asks))?;
+            staged.require(Role::Agent, &self.datacenter)?;
             material.adopt(staged);
         }
         tracing::info!(file = %self.asks.file.display(), "received a certificate from the servers");
@@ -168,16 +190,21 @@ impl CertificateKeeper {
 }
 
 /// Requests a certificate from the servers, one after the other.
-async fn sign(servers: &Servers, dialer: &Dialer, token: Option<&str>, ask: &SignRequest) -> Result<SignReply, String> {
-    let mut reason = "no server is known".to_owned();
+async fn sign(
+    servers: &Servers,
+    dialer: &Dialer,
+    token: Option<&str>,
+    ask: &SignRequest,
+) -> Result<SignReply, RequestError> {
+    let mut reason = RequestError::NoServer;
     for addr in servers.addresses() {
         let Some(channel) = dialer.signing_channel(addr) else { continue };
         let mut client = SigningClient::new(channel);
         let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
         match timeout(TIME, client.sign(meta.request(ask.clone()))).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
-            Ok(Err(status)) => reason = status.message().to_owned(),
-            Err(_) => reason = format!("{addr}: no answer within {} s", TIME.as_secs()),
+            Ok(Err(status)) => reason = RequestError::Refused(status.message().to_owned()),
+            Err(_) => reason = RequestError::Timeout(addr),
         }
     }
     Err(reason)
@@ -209,7 +236,8 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
                     // Any caller with an unknown certificate causes a request.
                     tokio::time::sleep(jittered(RETRY.1)).await;
                 }
-                Err(reason) => {
+                Err(error) => {
+let reason = error.to_string();
                     // Logged once for each reason.
                     if reason != told && failures > 0 {
                         tracing::warn!(error = %reason, "cannot verify certificates of agents (auto_encrypt.tls); retrying");
@@ -224,11 +252,16 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
 }
 
 /// Gets the authority of agents' certificates from the servers.
-async fn authority(servers: &Servers, dialer: &Dialer, gossip: &Gossip, node: &str) -> Result<AgentRoots, String> {
-    let csr = KeyRequest::new(None).map_err(|e| e.to_string())?.csr;
+async fn authority(
+    servers: &Servers,
+    dialer: &Dialer,
+    gossip: &Gossip,
+    node: &str,
+) -> Result<AgentRoots, RequestError> {
+    let csr = KeyRequest::new(None)?.csr;
     let ask = SignRequest { node: node.to_owned(), proof: gossip.proof(&csr), csr, ..SignRequest::default() };
     let reply = sign(servers, dialer, None, &ask).await?;
-    AgentRoots::from_pem(&reply.authority).map_err(|e| e.to_string())
+    Ok(AgentRoots::from_pem(&reply.authority)?)
 }
 
 /// Jitter, so that agents that start together spread their requests.

@@ -165,6 +165,11 @@ impl<W: Write> Write for OneLine<W> {
 /// Sockets of syslog daemons: Linux, macOS, FreeBSD.
 const SYSLOG_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
+/// A name that no syslog facility has. The text continues the name of the option.
+#[derive(Debug, thiserror::Error)]
+#[error("is {0:?}; it must be one of LOCAL0 to LOCAL7, DAEMON, USER, ...")]
+struct UnknownFacility(String);
+
 /// Sends lines to the local syslog daemon (RFC 3164, one datagram a line). Never blocks: without a daemon lines are lost. The path is
 /// resolved for each line, so a restarted daemon gets the next one.
 struct Syslog {
@@ -175,7 +180,7 @@ struct Syslog {
 
 impl Syslog {
     /// Connects to the first of `sockets` with a listener; `None`: there is none.
-    fn open(facility: &str, sockets: &[&str]) -> Result<Option<Self>, String> {
+    fn open(facility: &str, sockets: &[&str]) -> Result<Option<Self>, UnknownFacility> {
         let names = [
             "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON", "AUTHPRIV", "FTP", "",
             "", "", "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4", "LOCAL5", "LOCAL6", "LOCAL7",
@@ -184,7 +189,7 @@ impl Syslog {
         let facility = names
             .iter()
             .position(|n| !n.is_empty() && *n == wanted)
-            .ok_or_else(|| format!("is {facility:?}; it must be one of LOCAL0 to LOCAL7, DAEMON, USER, ..."))?;
+            .ok_or_else(|| UnknownFacility(facility.to_owned()))?;
         let Ok(socket) = UnixDatagram::unbound() else { return Ok(None) };
         let listens = |path: &&&str| UnixDatagram::unbound().is_ok_and(|probe| probe.connect(path).is_ok());
         let Some(path) = sockets.iter().find(listens) else { return Ok(None) };
@@ -194,9 +199,7 @@ impl Syslog {
         let facility = u8::try_from(facility).unwrap_or(16);
         Ok(Some(Self { socket: Arc::new(socket), path: Path::new(path).into(), facility }))
     }
-}
 
-impl Syslog {
     fn line(&self, severity: u8) -> SyslogLine {
         SyslogLine {
             socket: self.socket.clone(),
@@ -315,7 +318,7 @@ mod tests {
 
     #[test]
     fn a_facility_nobody_knows_is_refused() {
-        let refused = Syslog::open("LOCAL9", &SYSLOG_SOCKETS).err().unwrap();
+        let refused = Syslog::open("LOCAL9", &SYSLOG_SOCKETS).err().unwrap().to_string();
         assert!(refused.contains("LOCAL9") && refused.contains("LOCAL0 to LOCAL7"), "{refused}");
     }
 }

@@ -4,12 +4,13 @@
 //! log warns before the expiry ([`causeway_certs::material::Material::watch`]).
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use causeway_certs::agents::renewal;
-use causeway_certs::material::{Files, Material};
+use causeway_certs::authority::IssueError;
+use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::requests::KeyRequest;
 use causeway_certs::succession;
 use causeway_http::call::backend::Notice;
@@ -167,15 +168,21 @@ pub(super) enum RenewError {
     /// No gateway has the authority's key, or none renews such a certificate: an operator must do it.
     #[error("{0}")]
     NoKey(String),
-    /// A temporary error.
+    /// No datacenter renewed the certificate, but one that is unreachable may have the key.
     #[error("{0}")]
-    Failed(String),
-}
-
-impl From<String> for RenewError {
-    fn from(reason: String) -> Self {
-        Self::Failed(reason)
-    }
+    Unavailable(String),
+    #[error("no certificate is configured")]
+    NoCertificate,
+    #[error("{0}: {1}")]
+    File(PathBuf, std::io::Error),
+    #[error("{0}: {1}")]
+    Key(PathBuf, IssueError),
+    #[error("{0} is a symbolic link: the program that created it renews the certificate")]
+    SymbolicLink(PathBuf),
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 /// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see [`succession`].
@@ -186,20 +193,18 @@ pub(super) async fn renew(
 ) -> Result<(), RenewError> {
     let files = material.files();
     let (Some(cert), Some(key)) = (files.cert.clone(), files.key.clone()) else {
-        return Err("no certificate is configured".to_owned().into());
+        return Err(RenewError::NoCertificate);
     };
     let certificate = material.shown();
-    let pem = tokio::fs::read_to_string(&key).await.map_err(|e| format!("{}: {e}", key.display()))?;
-    let request = KeyRequest::new(Some(&pem)).map_err(|e| format!("{}: {e}", key.display()))?;
+    let pem = tokio::fs::read_to_string(&key).await.map_err(|e| RenewError::File(key.clone(), e))?;
+    let request = KeyRequest::new(Some(&pem)).map_err(|e| RenewError::Key(key.clone(), e))?;
     let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
     let mut renewed = ask(channel, &RenewRequest { certificate, csr: request.csr, proof }).await?;
     if cert == key {
         renewed.push_str(&request.key_pem);
     }
     let material = Arc::clone(material);
-    let taken = tokio::task::spawn_blocking(move || take(&material, &files, &cert, &renewed)).await;
-    taken.map_err(|e| e.to_string())??;
-    Ok(())
+    tokio::task::spawn_blocking(move || take(&material, &files, &cert, &renewed)).await?
 }
 
 /// Sends the request to one datacenter after the other, starting with the own one.
@@ -232,27 +237,25 @@ async fn ask(channel: &Channel, request: &RenewRequest) -> Result<String, RenewE
         }
     }
     let refused = refused.join("; ");
-    Err(if nobody { RenewError::NoKey(refused) } else { RenewError::Failed(refused) })
+    Err(if nobody { RenewError::NoKey(refused) } else { RenewError::Unavailable(refused) })
 }
 
 /// Validates the new certificate, and replaces the file.
-fn take(material: &Material, of: &Files, cert: &Path, renewed: &str) -> Result<(), String> {
-    let fail = |e: std::io::Error| format!("{}: {e}", cert.display());
+fn take(material: &Material, of: &Files, cert: &Path, renewed: &str) -> Result<(), RenewError> {
+    let fail = |e: std::io::Error| RenewError::File(cert.to_owned(), e);
     if std::fs::symlink_metadata(cert).map_err(fail)?.is_symlink() {
-        return Err(format!(
-            "{} is a symbolic link: the program that created it renews the certificate",
-            cert.display()
-        ));
+        return Err(RenewError::SymbolicLink(cert.to_owned()));
     }
     let beside = cert.with_extension(format!("{}.new", std::process::id()));
     files::replace(&beside, renewed, files::PRIVATE).map_err(fail)?;
     let key = if of.key.as_deref() == Some(cert) { Some(beside.clone()) } else { of.key.clone() };
     let good = material.stage(Files { ca: of.ca.clone(), cert: Some(beside.clone()), key });
     // Keeps the owner and group, by which other programs may read the file.
-    let taken = good.map_err(|e| e.to_string()).and_then(|_| files::update(cert, renewed).map_err(fail));
+    let taken = good.map_err(RenewError::from).and_then(|_| files::update(cert, renewed).map_err(fail));
     let _ = std::fs::remove_file(&beside);
     taken?;
-    material.reload().map(drop).map_err(|e| e.to_string())
+    material.reload()?;
+    Ok(())
 }
 
 #[cfg(test)]

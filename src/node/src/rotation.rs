@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use causeway_certs::material::{Files, Material};
+use causeway_certs::material::{Files, LoadError, Material};
 use causeway_certs::signed_statement::Signature;
 use causeway_certs::succession;
-use causeway_config::options::table as t;
+use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use causeway_gossip::keyring::KeyringError;
@@ -36,6 +36,20 @@ const LOOK: Duration = Duration::from_secs(60);
 /// Maximum size of files that are searched for secrets.
 const MAX_FILE: u64 = 1 << 20;
 
+/// Reason why a step of a rotation failed at this node.
+#[derive(Debug, thiserror::Error)]
+enum RotationError {
+    /// One message for each file that could not be changed.
+    #[error("{}", .0.join("; "))]
+    Rewrite(Vec<String>),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// Rotates secrets of a running node.
 pub(super) struct Rotation {
     reloader: Arc<Reloader>,
@@ -54,7 +68,7 @@ impl Rotation {
     }
 
     /// Edits the configuration files, on a blocking thread.
-    async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), String> {
+    async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), RotationError> {
         let (sources, plan) = (self.reloader.sources.clone(), self.reloader.shared.plan.clone());
         let all = move || {
             // This node does not use them, and the unit lets it write only to its own folder.
@@ -63,8 +77,7 @@ impl Rotation {
             }
             rewrite(&holders(&sources, &plan), &change)
         };
-        let done = tokio::task::spawn_blocking(all).await;
-        done.map_err(|e| e.to_string())?
+        tokio::task::spawn_blocking(all).await?
     }
 
     /// Names and channels of the other live members that have such an address.
@@ -98,13 +111,12 @@ impl Rotation {
     }
 
     /// Reloads changed files of authorities.
-    async fn reload_authorities(&self) -> Result<(), String> {
+    async fn reload_authorities(&self) -> Result<(), RotationError> {
         let materials = self.materials();
         let reload = move || materials.iter().try_for_each(|material| material.reload().map(drop));
-        let reloaded = tokio::task::spawn_blocking(reload).await.map_err(|e| e.to_string())?;
-        reloaded.map_err(|e| e.to_string())?;
+        tokio::task::spawn_blocking(reload).await??;
         if let (Some(running), Some(plan)) = (&self.reloader.gateway, &self.reloader.shared.plan.gateway)
-            && let Some(authority) = gateway::authority(plan).map_err(|e| e.to_string())?
+            && let Some(authority) = gateway::authority(plan)?
         {
             running.set_authority(authority);
         }
@@ -241,7 +253,7 @@ impl Rotation {
 
 /// Whether a node's gateway signs with this authority, or would after a restart. Reads the configuration, on a blocking thread. The error
 /// is for operators.
-async fn signs_with(reloader: &Reloader, authority: &CertificateDer<'static>) -> Result<bool, String> {
+async fn signs_with(reloader: &Reloader, authority: &CertificateDer<'static>) -> Result<bool, RotationError> {
     if reloader.gateway.as_ref().is_some_and(|running| running.signs_with(authority)) {
         return Ok(true);
     }
@@ -250,14 +262,14 @@ async fn signs_with(reloader: &Reloader, authority: &CertificateDer<'static>) ->
         let plan = sources.read()?;
         plan.gateway.as_ref().map(gateway::authority).transpose()
     };
-    let own = tokio::task::spawn_blocking(read).await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+    let own = tokio::task::spawn_blocking(read).await??;
     Ok(own.flatten().is_some_and(|own| own.der() == authority.as_ref()))
 }
 
 impl SettingsBackend for Rotation {
     fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            self.rewrite(move |text| replaced(text, &secrets)).await?;
+            self.rewrite(move |text| replaced(text, &secrets)).await.map_err(|e| e.to_string())?;
             self.reloader.reload().await
         })
     }
@@ -268,7 +280,7 @@ impl SettingsBackend for Rotation {
             let settings = self.reloader.sources.read().map_err(|e| e.to_string())?.settings;
             let written = settings.some_text(&t::ENCRYPT).map(|text| (Secret(text), new.clone()));
             let secrets: Vec<_> = std::iter::once((old, new)).chain(written).collect();
-            self.rewrite(move |text| replaced(text, &secrets)).await
+            self.rewrite(move |text| replaced(text, &secrets)).await.map_err(|e| e.to_string())
         })
     }
 
@@ -364,7 +376,7 @@ fn other_roles(sources: &Sources, datacenter: &str) -> BTreeSet<PathBuf> {
 
 /// Edits files as text, and continues after errors. Owner and mode are kept; symbolic links are reported and left to the tool that
 /// manages them.
-fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -> Result<(), String> {
+fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -> Result<(), RotationError> {
     let mut failed = Vec::new();
     for path in files {
         let Some(new) = text(path).and_then(|text| change(&text)) else { continue };
@@ -372,7 +384,7 @@ fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -
             failed.push(format!("{} cannot be changed: {error}", path.display()));
         }
     }
-    if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
+    if failed.is_empty() { Ok(()) } else { Err(RotationError::Rewrite(failed)) }
 }
 
 #[cfg(test)]
@@ -418,7 +430,7 @@ mod tests {
         assert_eq!(mode & 0o777, 0o640);
         // The tool that manages a link would restore the old secret.
         std::os::unix::fs::symlink(dir.join("data/kept"), dir.join("linked.json")).unwrap();
-        let error = rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err();
+        let error = rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err().to_string();
         assert!(error.contains("linked.json") && error.contains("symbolic link"), "{error}");
     }
 }

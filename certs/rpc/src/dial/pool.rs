@@ -258,7 +258,7 @@ impl Link {
         }
         let within = self.target.timeouts.connect;
         match tokio::time::timeout(within, self.handshakes()).await {
-            Ok(result) => result.map(Arc::new).map_err(TransportError::unsent),
+            Ok(result) => result.map(Arc::new),
             Err(e) => {
                 let hint = format!("no answer within {} s", within.as_secs());
                 Err(TransportError::unsent(self.target.explain("connecting to", &e, &hint)))
@@ -266,8 +266,8 @@ impl Link {
         }
     }
 
-    async fn handshakes(&self) -> Result<Live, String> {
-        let failed = |e: std::io::Error| self.target.explain("connecting to", &e, "");
+    async fn handshakes(&self) -> Result<Live, TransportError> {
+        let failed = |e: std::io::Error| TransportError::unsent(self.target.explain("connecting to", &e, ""));
         let tcp = TcpStream::connect(self.target.addr).await.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
         match &self.target.tls {
@@ -276,8 +276,9 @@ impl Link {
                 // A second descriptor, to shut the socket down while the TLS stream is owned elsewhere.
                 let socket = tcp.as_fd().try_clone_to_owned().map(std::net::TcpStream::from).map_err(failed)?;
                 let stream = tls.connector.connect(tls.name.clone(), tcp).await;
-                let stream =
-                    stream.map_err(|e| self.target.explain("connecting with TLS to", &e, handshake_hint(&e)))?;
+                let stream = stream.map_err(|e| {
+                    TransportError::unsent(self.target.explain("connecting with TLS to", &e, handshake_hint(&e)))
+                })?;
                 let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 let cut = async move {
                     revoked.await;
@@ -293,7 +294,7 @@ impl Link {
         &self,
         stream: AnyStream,
         revoked: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<Live, String> {
+    ) -> Result<Live, TransportError> {
         let built = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
@@ -308,7 +309,8 @@ impl Link {
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
             .await;
-        let (sender, connection) = built.map_err(|e| self.target.explain("connecting to", &e, ""))?;
+        let (sender, connection) =
+            built.map_err(|e| TransportError::unsent(self.target.explain("connecting to", &e, "")))?;
         let (peer, name) = (self.target.addr.to_string(), self.target.name.to_string());
         // Ends when the connection fails, or when no channel holds the sender and all responses are complete.
         tokio::spawn(async move {

@@ -197,8 +197,8 @@ impl Shared {
         }
     }
 
-    async fn handshake(&self, mut stream: TcpStream, addr: SocketAddr) -> Result<Handshake, String> {
-        stream.set_nodelay(true).map_err(|e| e.to_string())?;
+    async fn handshake(&self, mut stream: TcpStream, addr: SocketAddr) -> Result<Handshake, HandshakeError> {
+        stream.set_nodelay(true)?;
         let mut peer = Peer { addr: Some(addr), identities: Vec::new(), verified: false };
         let Some((acceptor, tls)) = &self.tls else {
             return match preface(&mut stream, false).await? {
@@ -207,14 +207,14 @@ impl Shared {
             };
         };
         let mut first = [0; 4];
-        let seen = stream.peek(&mut first).await.map_err(|e| e.to_string())?;
+        let seen = stream.peek(&mut first).await?;
         match first.get(..seen) {
             // Closed without data: most likely a health check of the port.
             None | Some([]) => return Ok(Handshake::Closed),
-            Some(first) if !is_tls(first) => return Err(mismatch(first, true).to_owned()),
+            Some(first) if !is_tls(first) => return Err(HandshakeError::Protocol(mismatch(first, true))),
             Some(_) => {}
         }
-        let mut stream = acceptor.accept(stream).await.map_err(|e| format!("the TLS handshake failed: {e}"))?;
+        let mut stream = acceptor.accept(stream).await.map_err(HandshakeError::Tls)?;
         let signs = stream.get_ref().1.alpn_protocol() == Some(SIGN_ALPN);
         let signing = tls.signing.clone().filter(|_| signs);
         match stream.get_ref().1.peer_certificates() {
@@ -223,7 +223,7 @@ impl Shared {
                 peer.verified = true;
             }
             None if signing.is_none() && tls.verify_incoming.is_on() => {
-                return Err("the client has no certificate; verify_incoming requires one".to_owned());
+                return Err(HandshakeError::NoCertificate);
             }
             None => {}
         }
@@ -291,6 +291,22 @@ impl Shared {
     }
 }
 
+/// Reason why a connection was refused.
+#[derive(Debug, thiserror::Error)]
+enum HandshakeError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the TLS handshake failed: {0}")]
+    Tls(io::Error),
+    /// The client speaks another protocol; the text says which, and what to change.
+    #[error("{0}")]
+    Protocol(&'static str),
+    #[error("the client has no certificate; verify_incoming requires one")]
+    NoCertificate,
+    #[error("the client closed the connection during the handshake")]
+    Closed,
+}
+
 /// Outcome of a handshake.
 enum Handshake {
     Clear(TcpStream, Peer),
@@ -303,21 +319,21 @@ enum Handshake {
 
 /// Reads the HTTP/2 preface within the handshake timeout, so that silent peers cannot hold a connection; `false`: closed without data.
 /// Reports a wrong protocol at the first differing byte, since the peer may be waiting for a response.
-async fn preface<S: AsyncRead + Unpin>(stream: &mut S, tls: bool) -> Result<bool, String> {
+async fn preface<S: AsyncRead + Unpin>(stream: &mut S, tls: bool) -> Result<bool, HandshakeError> {
     let mut first = [0; PREFACE.len()];
     let mut have = 0;
     while let Some(rest) = first.get_mut(have..).filter(|rest| !rest.is_empty()) {
         match stream.read(rest).await {
             Ok(0) if have == 0 => return Ok(false),
-            Ok(0) => return Err("the client closed the connection during the handshake".to_owned()),
+            Ok(0) => return Err(HandshakeError::Closed),
             Ok(n) => have += n,
             // After a TLS 1.3 handshake a client reports a rejected server certificate this way.
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => return Err(format!("the TLS handshake failed: {e}")),
-            Err(e) => return Err(e.to_string()),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => return Err(HandshakeError::Tls(e)),
+            Err(e) => return Err(e.into()),
         }
         let seen = first.get(..have).unwrap_or_default();
         if !PREFACE.starts_with(seen) {
-            return Err(mismatch(seen, tls).to_owned());
+            return Err(HandshakeError::Protocol(mismatch(seen, tls)));
         }
     }
     Ok(true)

@@ -262,7 +262,7 @@ impl Settings {
     /// Sets an option from a flag.
     pub fn flag(&mut self, def: &'static Def, text: &str) -> Result<(), ConfigError> {
         let origin = format!("flag -{}", def.flag.unwrap_or(def.key));
-        let checked = value::from_text(def.kind, text).map_err(|e| ConfigError::new(&origin, e))?;
+        let checked = value::from_text(def.kind, text).map_err(|e| ConfigError::new(&origin, e.to_string()))?;
         self.merge(def, checked, &origin);
         Ok(())
     }

@@ -7,26 +7,50 @@ use serde_json::{Number, Value};
 
 use super::def::Kind;
 
+/// Reason why a value does not fit its option. The text continues the name of the key or flag.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the texts describe the cases")]
+pub enum ValueError {
+    #[error("must be {}, not {found}", expected.as_str())]
+    Type { expected: Kind, found: String },
+    #[error("must be true or false, not {0:?}")]
+    Boolean(String),
+    #[error("must be a whole number, not {0:?}")]
+    Integer(String),
+    #[error("{0} is not a whole number")]
+    Fraction(Number),
+    #[error("{0:?} is not a duration; write it as \"10s\", \"500ms\" or \"1h30m\"")]
+    Duration(String),
+    #[error("is {0} without a unit; write \"{0}s\" for seconds")]
+    NoUnit(Number),
+    #[error("is one text, and a list is wanted: write {0}")]
+    SeveralInOne(Value),
+    #[error("the value of {0:?} must be text")]
+    MapValue(String),
+    #[error("must be key:value, not {0:?}")]
+    Pair(String),
+    #[error("cannot be given as a flag")]
+    NotAFlag,
+}
+
 /// Checks the type of a value from a file, and normalises it (durations to nanoseconds, lists to arrays).
-pub fn check(kind: Kind, value: &Value) -> Result<Value, String> {
+pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
     match (kind, value) {
         (Kind::Raw, v) => Ok(v.clone()),
         (Kind::Text, Value::String(_)) | (Kind::Flag, Value::Bool(_)) => Ok(value.clone()),
         (Kind::Text, Value::Number(n)) => Ok(Value::String(n.to_string())),
         (Kind::Flag, Value::String(s)) => from_text(Kind::Flag, s),
-        (Kind::Number, Value::Number(n)) => {
-            whole(n).map(Value::from).ok_or_else(|| format!("{n} is not a whole number"))
-        }
+        (Kind::Number, Value::Number(n)) => whole(n).map(Value::from).ok_or_else(|| ValueError::Fraction(n.clone())),
         (Kind::Number, Value::String(s)) => from_text(Kind::Number, s),
         (Kind::Duration, Value::Number(n)) => match whole(n) {
             Some(ns) if ns == 0 || ns >= LEAST_NANOS => Ok(Value::from(ns)),
-            _ => Err(format!("is {n} without a unit; write \"{n}s\" for seconds")),
+            _ => Err(ValueError::NoUnit(n.clone())),
         },
         (Kind::Duration, Value::String(s)) => from_text(Kind::Duration, s),
         (Kind::List, Value::String(text)) if !holds_several(text) => Ok(Value::Array(vec![value.clone()])),
         (Kind::List, Value::String(text)) => {
             let items: Vec<&str> = text.split([',', ' ', '\t', '\n']).filter(|item| !item.is_empty()).collect();
-            Err(format!("is one text, and a list is wanted: write {}", Value::from(items)))
+            Err(ValueError::SeveralInOne(Value::from(items)))
         }
         (Kind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(value.clone()),
         (Kind::Map, Value::Object(map)) => {
@@ -37,7 +61,7 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, String> {
                     Value::String(s) => s.clone(),
                     Value::Number(n) => n.to_string(),
                     Value::Bool(b) => b.to_string(),
-                    _ => return Err(format!("the value of {k:?} must be text")),
+                    _ => return Err(ValueError::MapValue(k.clone())),
                 };
                 out.insert(k.clone(), Value::String(text));
             }
@@ -45,7 +69,7 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, String> {
         }
         // A single HCL block is parsed as a list of one object.
         (Kind::Map, Value::Array(items)) if items.len() == 1 => check(Kind::Map, &items[0]),
-        (kind, v) => Err(format!("must be {}, not {}", kind.as_str(), describe(v))),
+        (kind, v) => Err(ValueError::Type { expected: kind, found: describe(v) }),
     }
 }
 
@@ -81,28 +105,24 @@ fn describe(v: &Value) -> String {
 }
 
 /// Parses the text of a flag or default.
-pub fn from_text(kind: Kind, text: &str) -> Result<Value, String> {
+pub fn from_text(kind: Kind, text: &str) -> Result<Value, ValueError> {
     match kind {
         Kind::Text => Ok(Value::String(text.to_owned())),
-        Kind::Flag => {
-            boolean::parse(text).map(Value::Bool).ok_or_else(|| format!("must be true or false, not {text:?}"))
-        }
-        Kind::Number => {
-            text.trim().parse::<i64>().map(Value::from).map_err(|_| format!("must be a whole number, not {text:?}"))
-        }
+        Kind::Flag => boolean::parse(text).map(Value::Bool).ok_or_else(|| ValueError::Boolean(text.to_owned())),
+        Kind::Number => text.trim().parse::<i64>().map(Value::from).map_err(|_| ValueError::Integer(text.to_owned())),
         Kind::Duration => duration(text).map(|d| Value::from(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX))),
         Kind::List => Ok(Value::Array(vec![Value::String(text.to_owned())])),
         Kind::Map => match text.split_once(':') {
             Some((k, v)) => Ok(serde_json::json!({ k: v })),
-            None => Err(format!("must be key:value, not {text:?}")),
+            None => Err(ValueError::Pair(text.to_owned())),
         },
-        Kind::Raw => Err("cannot be given as a flag".to_owned()),
+        Kind::Raw => Err(ValueError::NotAFlag),
     }
 }
 
 /// Parses a duration in Go's notation: `"300ms"`, `"1.5h"`, `"2h45m"`; `"0"`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    go::parse(text).map_err(|_| format!("{text:?} is not a duration; write it as \"10s\", \"500ms\" or \"1h30m\""))
+pub fn duration(text: &str) -> Result<Duration, ValueError> {
+    go::parse(text).map_err(|_| ValueError::Duration(text.to_owned()))
 }
 
 #[cfg(test)]
@@ -143,7 +163,7 @@ mod tests {
             (serde_json::json!(-5), Err("is -5 without a unit; write \"-5s\" for seconds")),
         ] {
             let wanted = wanted.map(Value::from).map_err(str::to_owned);
-            assert_eq!(check(Kind::Duration, &number), wanted, "{number}");
+            assert_eq!(check(Kind::Duration, &number).map_err(|e| e.to_string()), wanted, "{number}");
         }
     }
 
@@ -161,7 +181,7 @@ mod tests {
                 None => Ok(serde_json::json!([text])),
                 Some(list) => Err(format!("is one text, and a list is wanted: write {list}")),
             };
-            assert_eq!(check(Kind::List, &Value::from(text)), wanted, "{text}");
+            assert_eq!(check(Kind::List, &Value::from(text)).map_err(|e| e.to_string()), wanted, "{text}");
         }
     }
 }

@@ -65,8 +65,7 @@ pub(crate) fn https_rules(s: &mut Settings) -> Result<HttpsRules, ConfigError> {
     }
     let suites = [&t::TLS_HTTPS_TLS_CIPHER_SUITES, &t::TLS_DEFAULTS_TLS_CIPHER_SUITES, &t::TLS_CIPHER_SUITES];
     if let Some(def) = first(suites) {
-        let (found, without) = tls_config::suites(&s.text(def))
-            .map_err(|name| s.error(def, format!("names {name:?}, which is no cipher suite")))?;
+        let (found, without) = tls_config::suites(&s.text(def)).map_err(|e| s.error(def, e))?;
         if found.is_empty() && !rules.only_13 {
             return Err(s.error(def, "names only suites that Causeway does not have: use those with GCM or CHACHA20"));
         }
