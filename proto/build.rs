@@ -36,14 +36,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 fn unary(text: &str) -> Option<String> {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
     let calls = text.matches("self.inner.unary(").count();
-    let asked = "self.inner.unary(req, path, codec)";
-    let served = "grpc.unary(method, req)";
-    if [asked, served].iter().any(|of| text.matches(of).count() != calls) {
+    let client_call = "self.inner.unary(req, path, codec)";
+    let server_call = "grpc.unary(method, req)";
+    if [client_call, server_call].iter().any(|of| text.matches(of).count() != calls) {
         return None;
     }
-    let text = text.replace(asked, "crate::call::unary::ask(&mut self.inner, req, path, codec)");
+    let text = text.replace(client_call, "crate::call::unary::client_call(&mut self.inner, req, path, codec)");
     let (mut out, mut rest) = (String::new(), text.as_str());
-    while let Some((before, after)) = rest.split_once(served) {
+    while let Some((before, after)) = rest.split_once(server_call) {
         // The codec of a call is the last one before it.
         let (before, between) = before.rsplit_once(CODEC)?;
         out += before;

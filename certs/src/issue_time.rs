@@ -1,6 +1,6 @@
 //! Issue time of certificates, and the rule for datacenters that were removed and readmitted.
 //!
-//! `notBefore` is earlier ([`crate::authority::SET_BACK`]), so certificates carry the issue time in an extension: the start of the
+//! `notBefore` is earlier ([`crate::authority::BACKDATE_DURATION`]), so certificates carry the issue time in an extension: the start of the
 //! private key usage period (X.509, 2.5.29.16), which other TLS libraries ignore. Without the extension `notBefore` is used.
 
 use std::collections::BTreeMap;
@@ -80,6 +80,7 @@ pub(crate) fn verify(
 }
 
 /// Issue time for a certificate of a datacenter: at least `readmitted`, which another machine's clock set and may be in the future.
+// rename-later: after_readmission
 pub fn not_earlier(now: SystemTime, readmitted: Option<u64>) -> SystemTime {
     readmitted.map_or(now, |seconds| now.max(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)))
 }

@@ -19,7 +19,7 @@ use rustls_pki_types::ServerName;
 use self::verifier::{ClientAuth, ClientVerifier, ServerVerifier};
 use crate::trust::agents::SIGN_ALPN;
 use crate::trust::material::{LoadError, Material};
-use crate::trust::tls_builders::{ONLY_13, WITH_12, client_of, no_suites};
+use crate::trust::tls_builders::{TLS13_AND_TLS12, TLS13_ONLY, client_builder, no_suites};
 pub use crate::verify::peer_identities;
 use crate::verify::{self, Rule};
 
@@ -39,10 +39,11 @@ pub fn rpc_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<Server
 }
 
 /// As [`rpc_server`], with a setting that may change. `sign`: agents may request certificates ([`SIGN_ALPN`]) without having one. TLS
-/// cannot require certificates for one protocol only, so the handshake then requires none, and the caller must enforce `demand` for other
+/// cannot require certificates for one protocol only, so the handshake then requires none, and the caller must enforce `client_auth` for other
 /// protocols before it reads anything.
-pub fn rpc_server_by(material: &Arc<Material>, demand: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
-    let mandatory = if sign { ClientAuth::default() } else { demand.clone() };
+// rename-later: rpc_server_with
+pub fn rpc_server_by(material: &Arc<Material>, client_auth: &ClientAuth, sign: bool) -> Arc<ServerConfig> {
+    let mandatory = if sign { ClientAuth::default() } else { client_auth.clone() };
     let builder = material.builders().server_13.clone();
     let mut config = server_config(material, Rule::Authority, mandatory, builder, RPC_ALPN);
     if sign {
@@ -52,6 +53,7 @@ pub fn rpc_server_by(material: &Arc<Material>, demand: &ClientAuth, sign: bool) 
 }
 
 /// For an agent that requests its certificate: the peer must prove `expect`; no certificate is presented.
+// rename-later: signing_client
 pub fn sign_client(material: &Arc<Material>, expect: &Identity) -> Arc<ClientConfig> {
     let verifier = Arc::new(ServerVerifier { material: material.clone(), rule: Rule::Identity(expect.clone()) });
     let builder = material.builders().client_13.clone();
@@ -84,6 +86,7 @@ pub fn https_server(material: &Arc<Material>, verify_incoming: bool) -> Arc<Serv
 }
 
 /// As [`https_server`], with configured versions and cipher suites.
+// rename-later: https_server_with
 pub fn https_server_by(material: &Arc<Material>, verify_incoming: bool, rules: &Https) -> Arc<ServerConfig> {
     let builder = rules.builder.clone();
     let mut config = server_config(material, Rule::Authority, verify_incoming.into(), builder, HTTPS_ALPN);
@@ -110,7 +113,7 @@ pub fn dns_client(material: &Arc<Material>, name: ServerName<'static>, protocol:
 pub struct HttpsRules {
     /// Accept only TLS 1.3.
     pub only_13: bool,
-    /// Cipher suites of TLS 1.2; empty: all supported ones. Those of TLS 1.3 are always on. See [`suites`].
+    /// Cipher suites of TLS 1.2; empty: all supported ones. Those of TLS 1.3 are always on. See [`parse_cipher_suites`].
     pub suites: Vec<CipherSuite>,
     /// Whether the server's order of suites takes precedence over the client's.
     pub prefer_server: bool,
@@ -125,13 +128,15 @@ pub struct Https {
 
 impl HttpsRules {
     /// Validates the settings, once for all connections. Fails if no supported cipher suite remains.
+    // rename-later: validate
     pub fn settle(&self) -> Result<Https, LoadError> {
         let mut provider = verify::provider();
         if !self.suites.is_empty() {
-            let wanted = |suite: &SupportedCipherSuite| suite.tls13().is_some() || self.suites.contains(&suite.suite());
-            Arc::make_mut(&mut provider).cipher_suites.retain(wanted);
+            let is_enabled =
+                |suite: &SupportedCipherSuite| suite.tls13().is_some() || self.suites.contains(&suite.suite());
+            Arc::make_mut(&mut provider).cipher_suites.retain(is_enabled);
         }
-        let versions = if self.only_13 { ONLY_13 } else { WITH_12 };
+        let versions = if self.only_13 { TLS13_ONLY } else { TLS13_AND_TLS12 };
         let builder =
             ServerConfig::builder_with_provider(provider).with_protocol_versions(versions).map_err(no_suites)?;
         Ok(Https { builder, prefer_server: self.prefer_server })
@@ -145,24 +150,25 @@ pub struct UnknownCipherSuite(pub String);
 
 /// Parses a comma-separated list of Go's names of cipher suites. Returns the supported ones, and the names of Go's CBC suites, which are
 /// not supported.
+// rename-later: parse_cipher_suites
 pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), UnknownCipherSuite> {
-    let (mut found, mut without) = (Vec::new(), Vec::new());
+    let (mut found, mut unsupported) = (Vec::new(), Vec::new());
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         let provider = verify::provider();
         // Go's names of the ChaCha20 suites lack the hash.
-        let alike = |suite: &SupportedCipherSuite| {
+        let has_name = |suite: &SupportedCipherSuite| {
             let ours = format!("{:?}", suite.suite());
             ours == name || ours.strip_suffix("_SHA256") == Some(name)
         };
-        match provider.cipher_suites.iter().find(|suite| alike(suite)) {
+        match provider.cipher_suites.iter().find(|suite| has_name(suite)) {
             Some(suite) => found.push(suite.suite()),
             None if name.starts_with("TLS_") && (name.contains("_CBC_SHA") || name.starts_with("TLS_RSA_WITH_")) => {
-                without.push(name.to_owned());
+                unsupported.push(name.to_owned());
             }
             None => return Err(UnknownCipherSuite(name.to_owned())),
         }
     }
-    Ok((found, without))
+    Ok((found, unsupported))
 }
 
 /// For HTTPS clients: API calls and health checks. `server_name`: the name to verify in place of the dialled one
@@ -180,7 +186,7 @@ pub fn https_client(material: &Arc<Material>, server_name: Option<&str>) -> Arc<
 /// For health checks with `tls_skip_verify`, and `CONSUL_HTTP_SSL_VERIFY=false`: encrypted, without authenticating the peer. Presents no
 /// certificate.
 pub fn https_client_unverified() -> Result<Arc<ClientConfig>, LoadError> {
-    let mut config = client_of(WITH_12)?
+    let mut config = client_builder(TLS13_AND_TLS12)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier::NoVerification))
         .with_no_client_auth();

@@ -11,10 +11,11 @@ use rustls::{CertificateError, Error, OtherError};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 /// Tolerance for the validity of certificates: datacenters whose clocks differ by half an hour must stay connected.
+// rename-later: CLOCK_SKEW_TOLERANCE
 pub const TOLERANCE: Duration = Duration::from_secs(3600);
 
 /// Methods of a rustls verifier that verify handshake signatures.
-macro_rules! signatures {
+macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -41,7 +42,7 @@ macro_rules! signatures {
         }
     };
 }
-pub(crate) use signatures;
+pub(crate) use signature_methods;
 
 /// The cryptography provider.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
@@ -98,7 +99,7 @@ fn dns_names(leaf: &CertificateDer<'_>) -> Vec<String> {
     }
 }
 
-/// Repeats a verification that failed only for the time, an hour ([`TOLERANCE`]) earlier or later.
+/// Repeats a verification that failed only for the time, an hour ([`CLOCK_SKEW_TOLERANCE`]) earlier or later.
 pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<(), Error>) -> Result<(), Error> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let first = match verify(now) {
@@ -113,12 +114,12 @@ pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<
         _ => return Err(first),
     };
     verify(UnixTime::since_unix_epoch(Duration::from_secs(seconds))).map_err(|_| match InvalidTime::of(&first, now) {
-        Some(wrong) => Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(wrong)))),
+        Some(error) => Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))),
         None => first,
     })
 }
 
-/// The certificate is outside its validity by more than [`TOLERANCE`].
+/// The certificate is outside its validity by more than [`CLOCK_SKEW_TOLERANCE`].
 #[derive(Clone, PartialEq, thiserror::Error)]
 #[error(
     "the certificate is {}valid {when}, and the clock of this machine says {now}; clocks may be {} minutes apart: set both machines' clocks (NTP), or have the certificate renewed",
@@ -168,6 +169,7 @@ impl InvalidTime {
 }
 
 /// Formats a time for messages, in UTC.
+// rename-later: format_time
 pub fn written(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     x509_parser::time::ASN1Time::from_timestamp(seconds)
@@ -175,7 +177,7 @@ pub fn written(time: UnixTime) -> String {
 }
 
 /// Checks the names of a verified certificate against the rule. `dialled`: the host name that the client dialled.
-pub(crate) fn satisfies(
+pub(crate) fn verify_names(
     rule: &Rule,
     leaf: &CertificateDer<'_>,
     domain: &str,
@@ -189,23 +191,23 @@ pub(crate) fn satisfies(
             return rustls::client::verify_server_name(&parsed, name);
         }
         Rule::Identity(expect) => {
-            if identities_of(leaf, &expect.domain).iter().any(|i| same(i, expect)) {
+            if identities_of(leaf, &expect.domain).iter().any(|i| is_same_identity(i, expect)) {
                 return Ok(());
             }
             expect.dns_name()
         }
         Rule::Gateway(datacenter) => {
-            let fits = |i: &Identity| {
+            let is_match = |i: &Identity| {
                 i.role == Role::Gateway && datacenter.as_ref().is_none_or(|dc| i.datacenter.eq_ignore_ascii_case(dc))
             };
-            if identities_of(leaf, domain).iter().any(fits) {
+            if identities_of(leaf, domain).iter().any(is_match) {
                 return Ok(());
             }
             format!("gateway.{}.{domain}", datacenter.as_deref().unwrap_or("<datacenter>"))
         }
     };
-    let wrong = NameMismatch { has: dns_names(leaf).join(", "), needed };
-    Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(wrong)))))
+    let error = NameMismatch { has: dns_names(leaf).join(", "), needed };
+    Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
 }
 
 /// The certificate is valid, but names only other datacenters.
@@ -229,7 +231,7 @@ impl std::fmt::Debug for DatacenterMismatch {
 
 /// Refuses a certificate that has roles only in other datacenters than `own`. Certificates without such names, as of an operator's own
 /// PKI, are accepted.
-pub(crate) fn of_datacenter(leaf: &CertificateDer<'_>, domain: &str, own: &str) -> Result<(), DatacenterMismatch> {
+pub(crate) fn verify_datacenter(leaf: &CertificateDer<'_>, domain: &str, own: &str) -> Result<(), DatacenterMismatch> {
     let has = datacenters_of(leaf, domain);
     if has.is_empty() || has.iter().any(|dc| dc.eq_ignore_ascii_case(own)) {
         return Ok(());
@@ -257,6 +259,6 @@ fn datacenter_of<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
 }
 
 /// DNS names are case-insensitive.
-fn same(a: &Identity, b: &Identity) -> bool {
+fn is_same_identity(a: &Identity, b: &Identity) -> bool {
     a.role == b.role && a.datacenter.eq_ignore_ascii_case(&b.datacenter) && a.domain.eq_ignore_ascii_case(&b.domain)
 }

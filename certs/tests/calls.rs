@@ -16,7 +16,7 @@ use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
 use causeway_rpc::dial::{Dialer, Timeouts};
 use causeway_rpc::serve::{Limits, Tls, serve};
-use common::{PATIENCE, authority, files, material, subject, temp_dir, until, who, write};
+use common::{TEST_TIMEOUT, authority, files, identity_service, material, subject, temp_dir, wait_until, write};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tempfile::TempDir;
@@ -38,7 +38,7 @@ impl Server {
         let listener = TcpListener::bind(addr).await.unwrap();
         let addr = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let task = tokio::spawn(serve(listener, tls, who(), limits, stop.clone().cancelled_owned()));
+        let task = tokio::spawn(serve(listener, tls, identity_service(), limits, stop.clone().cancelled_owned()));
         Self { addr, stop, task }
     }
 
@@ -48,7 +48,7 @@ impl Server {
 
     async fn end(self) {
         self.stop.cancel();
-        tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, self.task).await.unwrap().unwrap();
     }
 }
 
@@ -58,12 +58,12 @@ fn tls(material: &Arc<Material>, verify_incoming: bool) -> Option<Tls> {
 
 /// A dialer with long timeouts for busy machines; other tests cover the timeouts.
 fn dialer(tls: Option<Arc<Material>>) -> Dialer {
-    Dialer::with_timeouts(tls, "dc1", "consul", Timeouts { connect: PATIENCE, ping: PATIENCE })
+    Dialer::with_timeouts(tls, "dc1", "consul", Timeouts { connect: TEST_TIMEOUT, ping: TEST_TIMEOUT })
 }
 
 async fn leader(channel: &Channel) -> Result<String, tonic::Status> {
     let mut client = StatusClient::new(channel.clone());
-    let reply = tokio::time::timeout(PATIENCE, client.leader(LeaderRequest {}));
+    let reply = tokio::time::timeout(TEST_TIMEOUT, client.leader(LeaderRequest {}));
     reply.await.expect("an answer within the time").map(|r| r.into_inner().address)
 }
 
@@ -137,12 +137,12 @@ async fn a_door_knows_whether_anything_was_sent() {
     let deaf = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let mut heard = Vec::new();
-            let asked = |heard: &[u8]| {
-                let in_tls = heard.first() == Some(&0x16);
-                in_tls || frames(heard.get(PREFACE..).unwrap_or_default()).any(|(kind, _)| kind == HEADERS)
+            let mut received = Vec::new();
+            let has_request = |received: &[u8]| {
+                let in_tls = received.first() == Some(&0x16);
+                in_tls || frames(received.get(PREFACE..).unwrap_or_default()).any(|(kind, _)| kind == HEADERS)
             };
-            while !asked(&heard) && stream.read_buf(&mut heard).await.is_ok_and(|n| n > 0) {}
+            while !has_request(&received) && stream.read_buf(&mut received).await.is_ok_and(|n| n > 0) {}
         }
     });
     let with_tls = || Some(material(&dir, &ours, Kind::Client, "dc1"));
@@ -236,9 +236,9 @@ async fn renewed_files_count_without_a_restart() {
     write(&dir, "dc1-server.pem", &good);
     assert!(!one.reload().unwrap());
     files(&dir, &ours, &subject(Kind::Server, "dc1"), SystemTime::now());
-    until("the new certificate is shown", async || serial().await != before).await;
+    wait_until("the new certificate is shown", async || serial().await != before).await;
     stop.cancel();
-    tokio::time::timeout(PATIENCE, watcher).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, watcher).await.unwrap().unwrap();
     server.end().await;
 }
 
@@ -268,7 +268,7 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     let (of_one, of_two) = (waits(&one), waits(&two));
     revoke(&dirs[0], &dirs[1], "dc1-client.pem");
     assert!(shown.reload().unwrap());
-    tokio::time::timeout(PATIENCE, of_one).await.unwrap().unwrap().unwrap_err();
+    tokio::time::timeout(TEST_TIMEOUT, of_one).await.unwrap().unwrap().unwrap_err();
     leader(&one).await.unwrap_err();
     leader(&two).await.unwrap();
     assert!(!of_two.is_finished());
@@ -276,7 +276,7 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     // The server's certificate is revoked at an agent.
     revoke(&dirs[2], &dirs[0], "dc1-server.pem");
     assert!(its.reload().unwrap());
-    tokio::time::timeout(PATIENCE, of_two).await.unwrap().unwrap().unwrap_err();
+    tokio::time::timeout(TEST_TIMEOUT, of_two).await.unwrap().unwrap().unwrap_err();
     let refused = leader(&two).await.unwrap_err();
     assert!(refused.message().contains("Revoked"), "{refused}");
     server.end().await;
@@ -305,7 +305,7 @@ async fn one_connection_serves_all_that_ask_for_an_address() {
     // Dropping the channels closes the connection.
     one.retain(&[]);
     let other = dialer(None);
-    until("the place is free", async || leader(&other.channel(server.addr, Role::Server)).await.is_ok()).await;
+    wait_until("the place is free", async || leader(&other.channel(server.addr, Role::Server)).await.is_ok()).await;
     server.end().await;
 }
 
@@ -322,13 +322,13 @@ async fn who_waits_for_long_keeps_nobody_else_waiting() {
         // A connection carries a thousand calls. The first one opens it; the others wait for that, so that the connect timeout does not
         // run while this process is busy with a thousand calls.
         if call % 1000 == 0 {
-            let wanted = call / 1000 + 1;
-            until("one more connection", async || connections(server.addr).await >= wanted).await;
+            let expected = call / 1000 + 1;
+            wait_until("one more connection", async || connections(server.addr).await >= expected).await;
         }
     }
     assert_eq!(leader(&channel).await.unwrap(), "false:");
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    until("the spare ones to end", async || connections(server.addr).await == 1).await;
+    wait_until("the spare ones to end", async || connections(server.addr).await == 1).await;
     assert_eq!(leader(&channel).await.unwrap(), "false:");
     server.end().await;
 }
@@ -373,7 +373,7 @@ async fn stopping_ends_open_calls_after_a_while_and_idle_connections_at_once() {
     let (busy, idle) = (tokio::spawn(busy.end()), tokio::spawn(idle.end()));
     busy.await.unwrap();
     assert!(idle.is_finished(), "an idle connection held up the stop");
-    let ended = tokio::time::timeout(PATIENCE, open).await.unwrap().unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, open).await.unwrap().unwrap();
     assert!(ended.is_err());
 }
 
@@ -387,7 +387,7 @@ async fn who_says_nothing_loses_its_place() {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
             stream.write_all(word).await.unwrap();
             let mut rest = Vec::new();
-            let closed = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+            let closed = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
             assert!(closed.is_ok(), "{word:?}");
         }
         server.end().await;
@@ -411,7 +411,7 @@ async fn a_host_that_is_silent_costs_one_timeout() {
             _ => in_vain += 1,
         }
     }
-    let told = |outcome: Result<String, tonic::Status>| {
+    let check_error = |outcome: Result<String, tonic::Status>| {
         let text = outcome.unwrap_err().to_string();
         assert!(text.contains("no answer within 1 s") && text.contains(&addr.to_string()), "{text}");
     };
@@ -421,11 +421,11 @@ async fn a_host_that_is_silent_costs_one_timeout() {
         let channel = channel.clone();
         calls.spawn(async move { leader(&channel).await });
     }
-    told(calls.join_next().await.unwrap().unwrap());
+    check_error(calls.join_next().await.unwrap().unwrap());
     let another = Dialer::new(None, "dc1", "consul").channel(addr, Role::Server);
     tokio::select! {
         biased;
-        rest = calls.join_all() => rest.into_iter().for_each(told),
+        rest = calls.join_all() => rest.into_iter().for_each(check_error),
         _ = leader(&another) => panic!("some wait for a second timeout"),
     }
 }
@@ -449,12 +449,12 @@ async fn a_connection_that_falls_silent_is_given_up() {
             }
         }
     });
-    let timeouts = Timeouts { connect: PATIENCE, ..Timeouts::default() };
+    let timeouts = Timeouts { connect: TEST_TIMEOUT, ..Timeouts::default() };
     let channel = Dialer::with_timeouts(None, "dc1", "consul", timeouts).channel(addr, Role::Server);
     leader(&channel).await.unwrap();
     let waiting = tokio::spawn(async move { StatusClient::new(channel).stats(StatsRequest {}).await });
     cut.cancel();
-    let ended = tokio::time::timeout(PATIENCE, waiting).await.expect("given up").unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("given up").unwrap();
     assert!(ended.unwrap_err().to_string().contains(&addr.to_string()));
     between.abort();
     server.end().await;
@@ -501,14 +501,14 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         let (target, open, always) = (server.addr, open.subscribe(), always.subscribe());
         async move {
             // Only one connection is accepted.
-            let (mut asks, answered) = listener.accept().await.unwrap().0.into_split();
-            let (answers, mut asked) = TcpStream::connect(target).await.unwrap().into_split();
+            let (mut from_client, to_client) = listener.accept().await.unwrap().0.into_split();
+            let (from_server, mut to_server) = TcpStream::connect(target).await.unwrap().into_split();
             let mut preface = [0; PREFACE];
-            asks.read_exact(&mut preface).await.unwrap();
-            asked.write_all(&preface).await.unwrap();
+            from_client.read_exact(&mut preface).await.unwrap();
+            to_server.write_all(&preface).await.unwrap();
             tokio::join!(
-                pass(answers, answered, (DATA, responses), open),
-                pass(asks, asked, (RST_STREAM, resets), always)
+                pass(from_server, to_client, (DATA, responses), open),
+                pass(from_client, to_server, (RST_STREAM, resets), always)
             );
             std::future::pending::<()>().await;
         }
@@ -523,10 +523,10 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
             tokio::spawn(async move { leader(&channel).await })
         });
         let calls: Vec<_> = calls.take(CALLS).collect();
-        let all = tokio::time::timeout(PATIENCE, responded.wait_for(|n| *n >= round * (CALLS + 1)));
+        let all = tokio::time::timeout(TEST_TIMEOUT, responded.wait_for(|n| *n >= round * (CALLS + 1)));
         all.await.expect("responses that are held back").unwrap();
         calls.iter().for_each(tokio::task::JoinHandle::abort);
-        let all = tokio::time::timeout(PATIENCE, reset.wait_for(|n| *n >= round * CALLS));
+        let all = tokio::time::timeout(TEST_TIMEOUT, reset.wait_for(|n| *n >= round * CALLS));
         all.await.expect("calls that are given up").unwrap();
         open.send_replace(true);
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::{Identity, Role, tls_config};
-use common::{PATIENCE, authority, data, files, material, subject, temp_dir, write};
+use common::{TEST_TIMEOUT, authority, data, files, material, subject, temp_dir, write};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -153,10 +153,10 @@ fn only_gateways_link_sites() {
 fn who_is_on_a_revocation_list_is_refused_by_every_link() {
     let (ours, other) = (authority(), authority());
     // The verifying and the revoked party.
-    let (looks, shows) = (temp_dir(), temp_dir());
+    let (verifier_dir, peer_dir) = (temp_dir(), temp_dir());
     let now = SystemTime::now();
     for kind in [Kind::Server, Kind::Client, Kind::Gateway] {
-        let (one, two) = (material(&looks, &ours, kind, "dc1"), material(&shows, &ours, kind, "dc1"));
+        let (one, two) = (material(&verifier_dir, &ours, kind, "dc1"), material(&peer_dir, &ours, kind, "dc1"));
         let name = format!("{}.dc1.consul", if kind == Kind::Client { "agent" } else { kind.as_str() });
         let meet = |one: &Arc<Material>, two: &Arc<Material>| match kind {
             Kind::Gateway => shake(&tls_config::wan_client(one, None), &tls_config::wan_server(two), &name),
@@ -169,17 +169,17 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
         };
         meet(&one, &two).unwrap();
         meet(&two, &one).unwrap();
-        let cert = CertificateDer::from_pem_file(shows.path().join(format!("dc1-{}.pem", kind.as_str()))).unwrap();
-        let file = std::fs::read_to_string(looks.path().join("ca.pem")).unwrap();
-        write(&looks, "ca.pem", ours.revoke(&[cert], &file, now).unwrap());
+        let cert = CertificateDer::from_pem_file(peer_dir.path().join(format!("dc1-{}.pem", kind.as_str()))).unwrap();
+        let file = std::fs::read_to_string(verifier_dir.path().join("ca.pem")).unwrap();
+        write(&verifier_dir, "ca.pem", ours.revoke(&[cert], &file, now).unwrap());
         assert!(one.reload().unwrap());
         for refused in [meet(&one, &two), meet(&two, &one)] {
             assert!(refused.err().unwrap().contains("Revoked"), "{kind:?}");
         }
     }
     // A list has all revocations of its authority, and applies to no other.
-    let file = std::fs::read_to_string(looks.path().join("ca.pem")).unwrap();
-    let one = files(&looks, &ours, &subject(Kind::Server, "dc1"), now);
+    let file = std::fs::read_to_string(verifier_dir.path().join("ca.pem")).unwrap();
+    let one = files(&verifier_dir, &ours, &subject(Kind::Server, "dc1"), now);
     let own = [CertificateDer::from_pem_file(one.cert.as_ref().unwrap()).unwrap()];
     let file = ours.revoke(&own, &ours.revoke(&own, &file, now).unwrap(), now).unwrap();
     assert_eq!((file.matches("BEGIN X509 CRL").count(), file.matches("BEGIN CERTIFICATE").count()), (1, 1));
@@ -215,8 +215,8 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
         Material::load(files(&elsewhere, &ours, &subject(kind, datacenter), issued), "consul").unwrap()
     };
     for kind in [Kind::Server, Kind::Client, Kind::Gateway] {
-        let looks = material(&dir, &ours, kind, "dc1");
-        looks.set_readmitted([("dc2".to_owned(), unix)].into());
+        let verifier = material(&dir, &ours, kind, "dc1");
+        verifier.set_readmitted([("dc2".to_owned(), unix)].into());
         let name = |dc: &str| format!("{}.{dc}.consul", if kind == Kind::Client { "agent" } else { kind.as_str() });
         let meet = |one: &Arc<Material>, two: &Arc<Material>, dc: &str| match kind {
             Kind::Gateway => shake(&tls_config::wan_client(one, None), &tls_config::wan_server(two), &name(dc)),
@@ -235,14 +235,14 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
             ("dc2", now, true),
             ("dc3", readmitted - hour, true),
         ] {
-            let shows = of(kind, datacenter, issued);
-            for result in [meet(&looks, &shows, datacenter), meet(&shows, &looks, "dc1")] {
+            let peer = of(kind, datacenter, issued);
+            for result in [meet(&verifier, &peer, datacenter), meet(&peer, &verifier, "dc1")] {
                 let error = result.err();
                 assert_eq!(error.is_none(), accepted, "{kind:?} {datacenter} {issued:?}: {error:?}");
                 assert!(error.is_none_or(|text| text.contains("before dc2 was readmitted")));
             }
             // The reason is remembered for datacenters that only dial out.
-            let refused = looks.refused_caller(datacenter, now);
+            let refused = verifier.refused_caller(datacenter, now);
             assert_eq!(refused.is_some(), kind == Kind::Gateway && !accepted, "{kind:?} {datacenter}: {refused:?}");
         }
     }
@@ -251,11 +251,11 @@ fn certificates_from_before_a_readmission_are_refused_by_every_link() {
     let (_, parsed) = x509_parser::parse_x509_certificate(&consul).unwrap();
     let begins = u64::try_from(parsed.validity().not_before.timestamp()).unwrap();
     for (since, accepted) in [(begins, true), (begins + 1, false)] {
-        let looks = Material::load(Files { ca: vec![data("consul-agent-ca.pem")], cert: None, key: None }, "consul");
-        let looks = looks.unwrap();
-        looks.set_readmitted([("dc1".to_owned(), since)].into());
+        let verifier = Material::load(Files { ca: vec![data("consul-agent-ca.pem")], cert: None, key: None }, "consul");
+        let verifier = verifier.unwrap();
+        verifier.set_readmitted([("dc1".to_owned(), since)].into());
         let at = SystemTime::UNIX_EPOCH + Duration::from_secs(begins + 1);
-        assert_eq!(looks.accepts(&consul, at), accepted);
+        assert_eq!(verifier.accepts(&consul, at), accepted);
     }
 }
 
@@ -529,7 +529,7 @@ async fn quic_takes_the_configurations() {
         let config = quinn::ClientConfig::new(Arc::new(config));
         let connection = endpoint.connect_with(config, addr, "gateway.dc2.consul").unwrap().await.unwrap();
         // With TLS 1.3 the client learns of a rejected certificate only after its handshake.
-        let greeted = tokio::time::timeout(PATIENCE, connection.accept_uni()).await.unwrap();
+        let greeted = tokio::time::timeout(TEST_TIMEOUT, connection.accept_uni()).await.unwrap();
         assert_eq!(greeted.is_ok(), accepted, "{material:?}");
         connection.close(0_u32.into(), b"");
         endpoint.wait_idle().await;

@@ -51,12 +51,12 @@ pub fn compile<'a>(
     nodes: impl IntoIterator<Item = &'a NodeIdentity>,
     default: DefaultPolicy,
 ) -> Result<Authorizer, RuleError> {
-    let holds = |list: &[String]| list.is_empty() || list.iter().any(|dc| dc.eq_ignore_ascii_case(datacenter));
+    let applies_here = |list: &[String]| list.is_empty() || list.iter().any(|dc| dc.eq_ignore_ascii_case(datacenter));
     let mut rules = Ruleset::default();
-    for policy in policies.into_iter().filter(|policy| holds(&policy.datacenters)) {
+    for policy in policies.into_iter().filter(|policy| applies_here(&policy.datacenters)) {
         rules.merge(&Ruleset::parse(&policy.rules)?);
     }
-    for identity in services.into_iter().filter(|identity| holds(&identity.datacenters)) {
+    for identity in services.into_iter().filter(|identity| applies_here(&identity.datacenters)) {
         rules.merge(&service_identity(&identity.service_name));
     }
     for identity in nodes.into_iter().filter(|identity| identity.datacenter.eq_ignore_ascii_case(datacenter)) {
@@ -66,6 +66,7 @@ pub fn compile<'a>(
 }
 
 /// Whether an item grants something that earlier releases do not support, and would drop.
+// rename-later: needs_feature_level_3
 pub fn grants_more(item: &Item) -> bool {
     match &item.item {
         Some(item::Item::BindingRule(rule)) => matches!(rule.bind_type.as_str(), "policy" | "templated-policy"),

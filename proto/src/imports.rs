@@ -4,6 +4,7 @@
 use crate::config::Imports;
 
 /// Whether a datacenter may answer for a service. `None`: no rules are configured, and all may.
+// rename-later: is_imported
 pub fn takes(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool {
     let Some(imports) = imports else { return true };
     let from = |from: &str| from == "*" || from.eq_ignore_ascii_case(datacenter);
@@ -11,6 +12,7 @@ pub fn takes(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool
 }
 
 /// Whether a service matches a name, or a prefix that ends in `*`. Case-insensitive.
+// rename-later: matches_any
 pub fn names(patterns: &[String], service: &str) -> bool {
     let service = service.to_lowercase();
     patterns

@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Maximum length of a stored error, in characters.
-const MAX_ERROR: usize = 500;
+const MAX_ERROR_CHARS: usize = 500;
 
-static ALL: LazyLock<Mutex<Vec<Arc<Cell>>>> = LazyLock::new(Mutex::default);
+static REGISTRY: LazyLock<Mutex<Vec<Arc<JobState>>>> = LazyLock::new(Mutex::default);
 
 #[derive(Debug)]
-struct Cell {
+struct JobState {
     name: &'static str,
     about: &'static str,
     /// 0: no queue.
     bound: u64,
     /// Number of runners; more than one where a process has several servers, as in tests.
-    turns: AtomicUsize,
+    runners: AtomicUsize,
     queue: AtomicU64,
-    past: Mutex<JobHistory>,
+    history: Mutex<JobHistory>,
 }
 
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct JobHistory {
 
 /// Handle for the code that runs a job. Clones are the same job.
 #[derive(Debug, Clone)]
-pub struct Job(Arc<Cell>);
+pub struct Job(Arc<JobState>);
 
 /// Marks a job as running until dropped.
 #[derive(Debug)]
@@ -48,6 +48,7 @@ pub struct JobStatus {
     /// Unique name.
     pub name: &'static str,
     /// What it does.
+    // rename-later: description
     pub about: &'static str,
     /// `running`: it works or waits for work; `idle`: it is not started, as a leader's job on a follower.
     pub state: &'static str,
@@ -62,47 +63,48 @@ pub struct JobStatus {
     /// Current queue length.
     pub queue: u64,
     /// Maximum queue length; 0: no queue.
+    // rename-later: max_queue_len
     pub bound: u64,
 }
 
 /// Returns the job of this name, registering it if needed. `about` says what it does, `bound` is the maximum queue length (0: no queue).
 pub fn job(name: &'static str, about: &'static str, bound: u64) -> Job {
-    let mut all = ALL.lock();
-    if let Some(cell) = all.iter().find(|cell| cell.name == name) {
-        return Job(Arc::clone(cell));
+    let mut all = REGISTRY.lock();
+    if let Some(job_state) = all.iter().find(|job_state| job_state.name == name) {
+        return Job(Arc::clone(job_state));
     }
-    let cell = Arc::new(Cell {
+    let job_state = Arc::new(JobState {
         name,
         about,
         bound,
-        turns: AtomicUsize::new(0),
+        runners: AtomicUsize::new(0),
         queue: AtomicU64::new(0),
-        past: Mutex::default(),
+        history: Mutex::default(),
     });
-    all.push(Arc::clone(&cell));
-    Job(cell)
+    all.push(Arc::clone(&job_state));
+    Job(job_state)
 }
 
 /// All jobs, sorted by name.
 pub fn list(now: Instant) -> Vec<JobStatus> {
-    let all: Vec<_> = ALL.lock().clone();
-    let mut shown: Vec<_> = all.iter().map(|cell| cell.show(now)).collect();
-    shown.sort_by_key(|job| job.name);
-    shown
+    let all: Vec<_> = REGISTRY.lock().clone();
+    let mut statuses: Vec<_> = all.iter().map(|job_state| job_state.status(now)).collect();
+    statuses.sort_by_key(|job| job.name);
+    statuses
 }
 
-impl Cell {
-    fn show(&self, now: Instant) -> JobStatus {
-        let past = self.past.lock();
+impl JobState {
+    fn status(&self, now: Instant) -> JobStatus {
+        let history = self.history.lock();
         let ago = |at: Instant| now.saturating_duration_since(at);
         JobStatus {
             name: self.name,
             about: self.about,
-            state: if self.turns.load(Ordering::Relaxed) > 0 { "running" } else { "idle" },
-            runs: past.runs,
-            failures: past.failures,
-            last_run: past.last_run.map(ago),
-            last_error: past.last_error.as_ref().map(|(at, reason)| (ago(*at), reason.clone())),
+            state: if self.runners.load(Ordering::Relaxed) > 0 { "running" } else { "idle" },
+            runs: history.runs,
+            failures: history.failures,
+            last_run: history.last_run.map(ago),
+            last_error: history.last_error.as_ref().map(|(at, reason)| (ago(*at), reason.clone())),
             queue: self.queue.load(Ordering::Relaxed),
             bound: self.bound,
         }
@@ -113,39 +115,43 @@ impl Job {
     /// Marks the job as running until the guard is dropped.
     #[must_use = "the job is idle again when this is dropped"]
     pub fn begin(&self) -> RunGuard {
-        self.0.turns.fetch_add(1, Ordering::Relaxed);
+        self.0.runners.fetch_add(1, Ordering::Relaxed);
         RunGuard(self.clone())
     }
 
     /// Runs `work` and marks the job as running meanwhile.
+    // rename-later: run
     pub async fn during<F: Future>(&self, work: F) -> F::Output {
-        let _turn = self.begin();
+        let _guard = self.begin();
         work.await
     }
 
     /// Records a successful run.
+    // rename-later: record_success
     pub fn ran(&self, now: Instant) {
-        let mut past = self.0.past.lock();
-        past.runs = past.runs.saturating_add(1);
-        past.last_run = Some(now);
+        let mut history = self.0.history.lock();
+        history.runs = history.runs.saturating_add(1);
+        history.last_run = Some(now);
     }
 
     /// Records a failed run. `reason` must hold no secret.
+    // rename-later: record_failure
     pub fn failed(&self, now: Instant, reason: &str) {
-        let mut past = self.0.past.lock();
-        past.failures = past.failures.saturating_add(1);
-        past.last_error = Some((now, reason.chars().take(MAX_ERROR).collect()));
+        let mut history = self.0.history.lock();
+        history.failures = history.failures.saturating_add(1);
+        history.last_error = Some((now, reason.chars().take(MAX_ERROR_CHARS).collect()));
     }
 
     /// Records the queue length.
-    pub fn queued(&self, now: u64) {
-        self.0.queue.store(now, Ordering::Relaxed);
+    // rename-later: set_queue_len
+    pub fn queued(&self, len: u64) {
+        self.0.queue.store(len, Ordering::Relaxed);
     }
 }
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
-        self.0.0.turns.fetch_sub(1, Ordering::Relaxed);
+        self.0.0.runners.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -154,7 +160,7 @@ impl Drop for RunGuard {
 mod tests {
     use super::*;
 
-    fn shown(name: &str, now: Instant) -> JobStatus {
+    fn status_of(name: &str, now: Instant) -> JobStatus {
         list(now).into_iter().find(|job| job.name == name).unwrap()
     }
 
@@ -173,14 +179,14 @@ mod tests {
             queue: 0,
             bound: 7,
         };
-        assert_eq!(shown("test-past", began), new);
-        let turn = one.begin();
+        assert_eq!(status_of("test-past", began), new);
+        let guard = one.begin();
         one.ran(began);
-        one.failed(began + second, &"x".repeat(2 * MAX_ERROR));
+        one.failed(began + second, &"x".repeat(2 * MAX_ERROR_CHARS));
         one.queued(3);
-        let now = shown("test-past", began + 3 * second);
-        let error = Some((2 * second, "x".repeat(MAX_ERROR)));
-        let wanted = JobStatus {
+        let now = status_of("test-past", began + 3 * second);
+        let error = Some((2 * second, "x".repeat(MAX_ERROR_CHARS)));
+        let expected = JobStatus {
             state: "running",
             runs: 1,
             failures: 1,
@@ -189,9 +195,9 @@ mod tests {
             queue: 3,
             ..new
         };
-        assert_eq!(now, wanted);
-        drop(turn);
-        assert_eq!(shown("test-past", began).state, "idle");
+        assert_eq!(now, expected);
+        drop(guard);
+        assert_eq!(status_of("test-past", began).state, "idle");
     }
 
     #[test]
@@ -199,9 +205,9 @@ mod tests {
         let (a, b) = (job("test-one", "", 0), job("test-one", "", 0));
         let (first, second) = (a.begin(), b.begin());
         drop(first);
-        assert_eq!(shown("test-one", Instant::now()).state, "running");
+        assert_eq!(status_of("test-one", Instant::now()).state, "running");
         drop(second);
-        assert_eq!(shown("test-one", Instant::now()).state, "idle");
+        assert_eq!(status_of("test-one", Instant::now()).state, "idle");
         assert_eq!(list(Instant::now()).iter().filter(|job| job.name == "test-one").count(), 1);
     }
 }

@@ -154,8 +154,8 @@ impl Member {
     }
 }
 
-/// The value of [`tag::LISTENERS`] for these sockets. If their addresses take more than `room` bytes, it names only the ports.
-pub fn listeners_tag(sockets: &[SocketAddr], room: usize) -> String {
+/// The value of [`tag::LISTENERS`] for these sockets. If their addresses take more than `max_bytes` bytes, it names only the ports.
+pub fn listeners_tag(sockets: &[SocketAddr], max_bytes: usize) -> String {
     let join = |has_addresses: bool| {
         let text = |at: &SocketAddr| match has_addresses && !at.ip().is_unspecified() {
             true => at.to_string(),
@@ -163,35 +163,39 @@ pub fn listeners_tag(sockets: &[SocketAddr], room: usize) -> String {
         };
         Vec::from_iter(sockets.iter().map(text).collect::<BTreeSet<_>>()).join(",")
     };
-    Some(join(true)).filter(|text| text.len() <= room).unwrap_or_else(|| join(false))
+    Some(join(true)).filter(|text| text.len() <= max_bytes).unwrap_or_else(|| join(false))
 }
 
 /// All members, sorted by name; immutable, and replaced on each change.
 pub type Members = Arc<Vec<Member>>;
 
 /// First feature level with derived tokens ([`crate::access::DerivedToken`]).
-const DERIVED: u32 = 2;
+const DERIVED_TOKENS_LEVEL: u32 = 2;
 
-/// First feature level that stores everything that [`crate::access::grants_more`] recognises.
+/// First feature level that stores everything that [`crate::access::needs_feature_level_3`] recognises.
+// rename-later: TEMPLATED_POLICIES_LEVEL
 pub const TEMPLATED: u32 = 3;
 
 /// Returns a live server without support for a feature level: as the leader it would silently drop new fields.
+// rename-later: server_below_level
 pub fn earlier(members: &[Member], needed: u32) -> Option<&Member> {
-    members.iter().find(|m| m.is_server() && m.is_alive() && !knows_level(m, needed))
+    members.iter().find(|m| m.is_server() && m.is_alive() && !supports_level(m, needed))
 }
 
-fn knows_level(server: &Member, needed: u32) -> bool {
+fn supports_level(server: &Member, needed: u32) -> bool {
     server.tag(tag::FEATURE_LEVEL).parse::<u32>().is_ok_and(|level| level >= needed)
 }
 
 /// Whether all servers of the datacenter support a feature level, including failed ones, which may return unchanged. `false` while no
 /// server is known.
+// rename-later: servers_support_level
 pub fn know_level(members: &[Member], needed: u32) -> bool {
     let mut servers = members.iter().filter(|m| m.is_server() && m.status != MemberStatus::Left).peekable();
-    servers.peek().is_some() && servers.all(|server| knows_level(server, needed))
+    servers.peek().is_some() && servers.all(|server| supports_level(server, needed))
 }
 
-/// Whether all servers of the datacenter accept derived tokens; see [`know_level`].
+/// Whether all servers of the datacenter accept derived tokens; see [`servers_support_level`].
+// rename-later: servers_accept_derived_tokens
 pub fn take_derived(members: &[Member]) -> bool {
-    know_level(members, DERIVED)
+    know_level(members, DERIVED_TOKENS_LEVEL)
 }

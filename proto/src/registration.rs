@@ -4,24 +4,30 @@ use crate::catalog::{Check, Node, RegisterRequest, Service};
 use crate::txn::{Op, TxnRequest, op};
 
 /// First feature level that stores all fields of a registration.
+// rename-later: FEATURE_LEVEL
 pub const LEVEL: u32 = 3;
 
-/// Whether servers below [`LEVEL`] would drop some of its fields.
+/// Whether servers below [`FEATURE_LEVEL`] would drop some of its fields.
+// rename-later: needs_feature_level_3
 pub fn says_more(request: &RegisterRequest) -> bool {
-    request.node.iter().any(of_node) || request.service.iter().any(of_service) || request.checks.iter().any(of_check)
+    request.node.iter().any(node_needs_level_3)
+        || request.service.iter().any(service_needs_level_3)
+        || request.checks.iter().any(check_needs_level_3)
 }
 
-/// [`says_more`] for a transaction.
+/// [`needs_feature_level_3`] for a transaction.
+// rename-later: txn_needs_feature_level_3
 pub fn registers_more(request: &TxnRequest) -> bool {
     request.ops.iter().any(|Op { op }| match op {
-        Some(op::Op::Node(op)) => op.node.iter().any(of_node),
-        Some(op::Op::Service(op)) => op.service.iter().any(of_service),
-        Some(op::Op::Check(op)) => op.check.iter().any(of_check),
+        Some(op::Op::Node(op)) => op.node.iter().any(node_needs_level_3),
+        Some(op::Op::Service(op)) => op.service.iter().any(service_needs_level_3),
+        Some(op::Op::Check(op)) => op.check.iter().any(check_needs_level_3),
         _ => false,
     })
 }
 
 /// The registration without fields that are new since release 0.1.0; `None`: it has none.
+// rename-later: without_level_3_fields
 pub fn as_first(request: &RegisterRequest) -> Option<RegisterRequest> {
     if !says_more(request) {
         return None;
@@ -33,7 +39,8 @@ pub fn as_first(request: &RegisterRequest) -> Option<RegisterRequest> {
     Some(reduced)
 }
 
-/// [`as_first`] for a transaction.
+/// [`without_level_3_fields`] for a transaction.
+// rename-later: txn_without_level_3_fields
 pub fn registers_as_first(request: &TxnRequest) -> Option<TxnRequest> {
     if !registers_more(request) {
         return None;
@@ -68,15 +75,15 @@ fn reduce_check(check: &mut Check) {
     }
 }
 
-fn of_node(node: &Node) -> bool {
+fn node_needs_level_3(node: &Node) -> bool {
     node.locality.is_some()
 }
 
-fn of_service(service: &Service) -> bool {
+fn service_needs_level_3(service: &Service) -> bool {
     !service.ports.is_empty() || service.locality.is_some()
 }
 
-fn of_check(check: &Check) -> bool {
+fn check_needs_level_3(check: &Check) -> bool {
     check.definition.as_ref().is_some_and(|d| {
         let texts = [&d.tls_server_name, &d.os_service, &d.session_name];
         d.tcp_use_tls || d.grpc_use_tls || texts.iter().any(|text| !text.is_empty())

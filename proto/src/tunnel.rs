@@ -1,4 +1,4 @@
-//! Protocol of flows between agents and gateways: connections to services of other datacenters.
+//! Protocol of the tunnel between agents and gateways. The tunnel carries flows: connections to services of other datacenters.
 //!
 //! A request to [`OPEN`] has no message: its body and that of the response are the two directions of a byte stream, which gateways
 //! forward undecoded. The headers are those of any call ([`crate::meta`]): the target datacenter and, added by the receiving gateway, the

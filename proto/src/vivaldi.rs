@@ -13,25 +13,25 @@ use crate::coordinate::Coordinate;
 /// Dimensions of the space, without the height.
 pub const DIMENSIONS: usize = 8;
 /// Maximum relative error, which means an unknown position.
-const ERROR_MAX: f64 = 1.5;
+const MAX_ERROR: f64 = 1.5;
 /// Maximum weight of a measurement in the error.
 const CE: f64 = 0.25;
 /// Maximum weight of a measurement in the coordinate.
 const CC: f64 = 0.25;
 /// Number of measurements in the adjustment.
-const WINDOW: usize = 20;
+const ADJUSTMENT_WINDOW: usize = 20;
 /// Minimum height in seconds.
-const HEIGHT_MIN: f64 = 10e-6;
+const MIN_HEIGHT: f64 = 10e-6;
 /// Number of round trips in the median filter of each node.
-const LATENCIES: usize = 3;
+const LATENCY_FILTER_SIZE: usize = 3;
 /// Gravity constant; larger is weaker.
 const GRAVITY_RHO: f64 = 150.0;
 /// Distances below this count as zero, in seconds.
-const ZERO: f64 = 1e-6;
+const ZERO_THRESHOLD: f64 = 1e-6;
 /// Longer round trips are rejected.
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_RTT: Duration = Duration::from_secs(10);
 /// Maximum number of nodes with a median filter.
-const NODES: usize = 32_768;
+const MAX_FILTERED_NODES: usize = 32_768;
 
 /// Reason of a rejected measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -58,10 +58,10 @@ pub fn check(coord: &Coordinate) -> Result<(), CoordinateError> {
 
 /// The initial coordinate, of unknown position.
 pub fn unknown() -> Coordinate {
-    Coordinate { vec: vec![0.0; DIMENSIONS], error: ERROR_MAX, adjustment: 0.0, height: HEIGHT_MIN }
+    Coordinate { vec: vec![0.0; DIMENSIONS], error: MAX_ERROR, adjustment: 0.0, height: MIN_HEIGHT }
 }
 
-fn straight(a: &Coordinate, b: &Coordinate) -> f64 {
+fn raw_distance(a: &Coordinate, b: &Coordinate) -> f64 {
     a.vec.iter().zip(&b.vec).map(|(a, b)| (a - b) * (a - b)).sum::<f64>().sqrt() + a.height + b.height
 }
 
@@ -70,7 +70,7 @@ pub fn distance(a: &Coordinate, b: &Coordinate) -> Option<f64> {
     if a.vec.len() != b.vec.len() {
         return None;
     }
-    let raw = straight(a, b);
+    let raw = raw_distance(a, b);
     let adjusted = raw + a.adjustment + b.adjustment;
     Some(if adjusted > 0.0 { adjusted } else { raw })
 }
@@ -80,15 +80,21 @@ pub fn distance(a: &Coordinate, b: &Coordinate) -> Option<f64> {
 pub struct Vivaldi {
     coord: Coordinate,
     /// Ring buffer of recent estimation errors, in seconds.
-    off: [f64; WINDOW],
-    at: usize,
+    adjustment_samples: [f64; ADJUSTMENT_WINDOW],
+    next_sample: usize,
     latencies: HashMap<Arc<str>, VecDeque<f64>>,
     resets: u64,
 }
 
 impl Default for Vivaldi {
     fn default() -> Self {
-        Self { coord: unknown(), off: [0.0; WINDOW], at: 0, latencies: HashMap::new(), resets: 0 }
+        Self {
+            coord: unknown(),
+            adjustment_samples: [0.0; ADJUSTMENT_WINDOW],
+            next_sample: 0,
+            latencies: HashMap::new(),
+            resets: 0,
+        }
     }
 }
 
@@ -108,44 +114,44 @@ impl Vivaldi {
         self.latencies.retain(|name, _| keep(name));
     }
 
-    /// Applies a measured round trip to a node with this coordinate. `chance` returns numbers from 0 to 1, for a direction if both are at
+    /// Applies a measured round trip to a node with this coordinate. `random` returns numbers from 0 to 1, for a direction if both are at
     /// the same point.
     pub fn update(
         &mut self,
         node: &Arc<str>,
         other: &Coordinate,
         rtt: Duration,
-        mut chance: impl FnMut() -> f64,
+        mut random: impl FnMut() -> f64,
     ) -> Result<(), CoordinateError> {
         check(other)?;
-        if rtt > LONGEST {
+        if rtt > MAX_RTT {
             return Err(CoordinateError::TooLong);
         }
         let rtt = self.filtered(node, rtt.as_secs_f64());
-        self.pull(other, rtt, &mut chance);
+        self.update_position(other, rtt, &mut random);
         // The adjustment covers the error of the distance without adjustments.
-        self.off[self.at] = rtt - straight(&self.coord, other);
-        self.at = (self.at + 1) % WINDOW;
-        self.coord.adjustment = self.off.iter().sum::<f64>() / (2.0 * WINDOW as f64);
+        self.adjustment_samples[self.next_sample] = rtt - raw_distance(&self.coord, other);
+        self.next_sample = (self.next_sample + 1) % ADJUSTMENT_WINDOW;
+        self.coord.adjustment = self.adjustment_samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
         let origin = unknown();
         let away = distance(&origin, &self.coord).unwrap_or_default();
-        self.push(-(away / GRAVITY_RHO).powi(2), &origin, &mut chance);
+        self.apply_force(-(away / GRAVITY_RHO).powi(2), &origin, &mut random);
         if check(&self.coord).is_err() {
             self.resets += 1;
             self.coord = unknown();
-            self.off = [0.0; WINDOW];
+            self.adjustment_samples = [0.0; ADJUSTMENT_WINDOW];
         }
         Ok(())
     }
 
     /// Median filter over the last round trips to a node.
     fn filtered(&mut self, node: &Arc<str>, rtt: f64) -> f64 {
-        if self.latencies.len() >= NODES && !self.latencies.contains_key(node) {
+        if self.latencies.len() >= MAX_FILTERED_NODES && !self.latencies.contains_key(node) {
             return rtt;
         }
         let last = self.latencies.entry(Arc::clone(node)).or_default();
         last.push_back(rtt);
-        if last.len() > LATENCIES {
+        if last.len() > LATENCY_FILTER_SIZE {
             last.pop_front();
         }
         let mut sorted: Vec<f64> = last.iter().copied().collect();
@@ -153,38 +159,38 @@ impl Vivaldi {
         sorted.get(sorted.len() / 2).copied().unwrap_or(rtt)
     }
 
-    fn pull(&mut self, other: &Coordinate, rtt: f64, chance: &mut impl FnMut() -> f64) {
+    fn update_position(&mut self, other: &Coordinate, rtt: f64, random: &mut impl FnMut() -> f64) {
         let estimate = distance(&self.coord, other).unwrap_or_default();
-        let rtt = rtt.max(ZERO);
-        let wrong = (estimate - rtt).abs() / rtt;
+        let rtt = rtt.max(ZERO_THRESHOLD);
+        let relative_error = (estimate - rtt).abs() / rtt;
         // The node with the smaller error moves less.
-        let weight = self.coord.error / (self.coord.error + other.error.max(0.0)).max(ZERO);
-        let error = CE * weight * wrong + self.coord.error * (1.0 - CE * weight);
-        self.coord.error = error.min(ERROR_MAX);
-        self.push(CC * weight * (rtt - estimate), other, chance);
+        let weight = self.coord.error / (self.coord.error + other.error.max(0.0)).max(ZERO_THRESHOLD);
+        let error = CE * weight * relative_error + self.coord.error * (1.0 - CE * weight);
+        self.coord.error = error.min(MAX_ERROR);
+        self.apply_force(CC * weight * (rtt - estimate), other, random);
     }
 
     /// Moves away from the other node with this force, or towards it if negative.
-    fn push(&mut self, force: f64, other: &Coordinate, chance: &mut impl FnMut() -> f64) {
+    fn apply_force(&mut self, force: f64, other: &Coordinate, random: &mut impl FnMut() -> f64) {
         let mut away: Vec<f64> = self.coord.vec.iter().zip(&other.vec).map(|(a, b)| a - b).collect();
         let length = |v: &[f64]| v.iter().map(|n| n * n).sum::<f64>().sqrt();
         let apart = length(&away);
         let mut size = apart;
-        if apart <= ZERO {
+        if apart <= ZERO_THRESHOLD {
             // At the same point: use a random direction.
-            away = (0..DIMENSIONS).map(|_| chance() - 0.5).collect();
+            away = (0..DIMENSIONS).map(|_| random() - 0.5).collect();
             size = length(&away);
         }
-        if size > ZERO {
+        if size > ZERO_THRESHOLD {
             for (own, unit) in self.coord.vec.iter_mut().zip(&away) {
                 *own += unit / size * force;
             }
         } else if let Some(first) = self.coord.vec.first_mut() {
             *first += force;
         }
-        if apart > ZERO {
+        if apart > ZERO_THRESHOLD {
             let height = (self.coord.height + other.height) * force / apart + self.coord.height;
-            self.coord.height = height.max(HEIGHT_MIN);
+            self.coord.height = height.max(MIN_HEIGHT);
         }
     }
 }
@@ -197,7 +203,7 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
     // A handful of places converges within a few hundred rounds, a hundred places within a few dozen.
     let rounds = (100_000 / rtts.len().max(1)).clamp(20, 400);
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut chance = || {
+    let mut random = || {
         // xorshift64 is random enough for directions.
         seed ^= seed << 13;
         seed ^= seed >> 7;
@@ -210,7 +216,7 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
                 let Some(to) = all.get(other).map(|v| v.coord.clone()) else { continue };
                 let (Some(place), Some(name)) = (all.get_mut(own), names.get(other)) else { continue };
                 // Rejected measurements are ignored.
-                let _ = place.update(name, &to, Duration::try_from_secs_f64(*rtt).unwrap_or_default(), &mut chance);
+                let _ = place.update(name, &to, Duration::try_from_secs_f64(*rtt).unwrap_or_default(), &mut random);
             }
         }
     }
@@ -256,17 +262,18 @@ mod tests {
                     all[own].update(&names[other], &to, rtt, || dice.roll()).unwrap();
                 }
             }
-            let mut wrong = Vec::new();
+            let mut relative_error = Vec::new();
             for a in 0..nodes.len() {
                 for b in 0..a {
                     let estimate = distance(all[a].coordinate(), all[b].coordinate()).unwrap();
-                    wrong.push((estimate - truth(a, b)).abs() / truth(a, b));
+                    relative_error.push((estimate - truth(a, b)).abs() / truth(a, b));
                 }
             }
-            wrong.sort_by(f64::total_cmp);
-            let (median, most) = (wrong[wrong.len() / 2], wrong[wrong.len() * 95 / 100]);
-            println!("seed {seed}: median error {median:.3}, 95 % below {most:.3}");
-            assert!(median < 0.10 && most < 0.35, "seed {seed}: median error {median:.3}, 95 % {most:.3}");
+            relative_error.sort_by(f64::total_cmp);
+            let (median, p95) =
+                (relative_error[relative_error.len() / 2], relative_error[relative_error.len() * 95 / 100]);
+            println!("seed {seed}: median error {median:.3}, 95 % below {p95:.3}");
+            assert!(median < 0.10 && p95 < 0.35, "seed {seed}: median error {median:.3}, 95 % {p95:.3}");
             assert!(all.iter().all(|v| v.resets() == 0 && v.coordinate().error < 0.3), "seed {seed}");
         }
     }
@@ -291,7 +298,7 @@ mod tests {
             let rtt = Duration::from_secs_f64(dice.roll() * 12.0);
             let _ = own.update(&format!("{}", n % 7).into(), &other, rtt, || dice.roll());
             assert_eq!(check(own.coordinate()), Ok(()), "{n}: {other:?}");
-            assert!(own.coordinate().height >= HEIGHT_MIN && own.coordinate().error <= ERROR_MAX);
+            assert!(own.coordinate().height >= MIN_HEIGHT && own.coordinate().error <= MAX_ERROR);
         }
     }
 
@@ -302,9 +309,9 @@ mod tests {
             coord.vec[0] = x;
             coord
         };
-        let close = |a: &Coordinate, b: &Coordinate, wanted: f64| {
+        let close = |a: &Coordinate, b: &Coordinate, expected: f64| {
             let found = distance(a, b).unwrap();
-            assert!((found - wanted).abs() < 1e-12, "{found} {wanted}");
+            assert!((found - expected).abs() < 1e-12, "{found} {expected}");
         };
         close(&at(0.1, 0.0), &at(0.5, 0.0), 0.402);
         close(&at(0.1, 0.0), &at(0.1, 0.0), 0.002);

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 /// Timeout for a connect attempt, TLS included.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle connection is pinged after this time.
-pub const PING_EVERY: Duration = Duration::from_secs(1);
+pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection without a response to a ping for this long is closed, and its calls fail.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -51,7 +51,7 @@ struct Inner {
     domain: String,
     timeouts: Timeouts,
     /// Runtime that runs the connections; `None`: the caller's, since the dialer was created outside of any.
-    home: Option<Handle>,
+    runtime: Option<Handle>,
     channels: Mutex<HashMap<(SocketAddr, Role), Channel>>,
 }
 
@@ -68,7 +68,7 @@ impl Dialer {
             datacenter: datacenter.to_owned(),
             domain: domain.to_owned(),
             timeouts,
-            home: Handle::try_current().ok(),
+            runtime: Handle::try_current().ok(),
             channels: Mutex::default(),
         }))
     }
@@ -76,18 +76,19 @@ impl Dialer {
     /// Returns the channel to this address. It connects on the first call, reconnects after a failure, and shares a connection among all
     /// users of the address and role. Above a thousand calls in flight it opens more connections, at 32,000 it fails with
     /// [`causeway_proto::rejection::Reason::Overloaded`]. A connect attempt times out after 1 s, for all calls that wait for it; a
-    /// connection that is silent for 3 s ([`PING_EVERY`] and [`PING_TIMEOUT`]) is closed.
+    /// connection that is silent for 3 s ([`PING_INTERVAL`] and [`PING_TIMEOUT`]) is closed.
     ///
     /// A call with `grpc-timeout` fails with [`causeway_proto::rejection::Reason::Deadline`] if no response starts within it. A
     /// connection lives until its last channel and last response are dropped.
     pub fn channel(&self, addr: SocketAddr, role: Role) -> Channel {
         let mut channels = self.0.channels.lock();
-        channels.entry((addr, role)).or_insert_with(|| self.make(addr, role)).clone()
+        channels.entry((addr, role)).or_insert_with(|| self.new_channel(addr, role)).clone()
     }
 
     /// As [`Dialer::channel`], on connections that are not shared: for calls that would delay others.
+    // rename-later: dedicated_channel
     pub fn separate(&self, addr: SocketAddr, role: Role) -> Channel {
-        self.make(addr, role)
+        self.new_channel(addr, role)
     }
 
     /// Drops the channels to all other addresses.
@@ -97,18 +98,18 @@ impl Dialer {
 
     /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
     pub fn signing_channel(&self, addr: SocketAddr) -> Option<Channel> {
-        self.0.tls.is_some().then(|| self.make_with(addr, Role::Server, false, tls_config::sign_client))
+        self.0.tls.is_some().then(|| self.new_channel_with(addr, Role::Server, false, tls_config::sign_client))
     }
 
-    fn make(&self, addr: SocketAddr, role: Role) -> Channel {
-        self.make_with(addr, role, true, tls_config::rpc_client)
+    fn new_channel(&self, addr: SocketAddr, role: Role) -> Channel {
+        self.new_channel_with(addr, role, true, tls_config::rpc_client)
     }
 
-    fn make_with(
+    fn new_channel_with(
         &self,
         addr: SocketAddr,
         role: Role,
-        shows_certificate: bool,
+        presents_certificate: bool,
         config: impl Fn(&Arc<Material>, &Identity) -> Arc<rustls::ClientConfig>,
     ) -> Channel {
         let expect = Identity { role, datacenter: self.0.datacenter.clone(), domain: self.0.domain.clone() };
@@ -118,7 +119,7 @@ impl Dialer {
             Some(material) => match ServerName::try_from(name.clone()) {
                 Ok(name) => {
                     let connector = config(material, &expect).into();
-                    Some(Tls { connector, name, material: material.clone(), shows_certificate })
+                    Some(Tls { connector, name, material: material.clone(), presents_certificate })
                 }
                 Err(_) => {
                     let text = format!(
@@ -128,7 +129,7 @@ impl Dialer {
                 }
             },
         };
-        pool::channel(Target { addr, name, tls, timeouts: self.0.timeouts, home: self.0.home.clone() })
+        pool::channel(Target { addr, name, tls, timeouts: self.0.timeouts, runtime: self.0.runtime.clone() })
     }
 }
 
@@ -139,7 +140,7 @@ struct Target {
     name: String,
     tls: Option<Tls>,
     timeouts: Timeouts,
-    home: Option<Handle>,
+    runtime: Option<Handle>,
 }
 
 /// TLS of a dialled connection.
@@ -149,22 +150,22 @@ struct Tls {
     /// Reports a later revocation of the peer's certificate.
     material: Arc<Material>,
     /// Whether to present our certificate; `false` for the signing service.
-    shows_certificate: bool,
+    presents_certificate: bool,
 }
 
 /// Start of the link to rustls' manual, which is cut off its errors: it does not help operators.
-const MANUAL: &str = ": https://docs.rs/rustls/";
+const RUSTLS_MANUAL_LINK: &str = ": https://docs.rs/rustls/";
 
 impl Target {
     /// Error message: the failed operation, the peer, the causes, and a hint.
-    fn explain(&self, doing: &str, error: &(dyn Error + 'static), hint: &str) -> String {
+    fn error_message(&self, operation: &str, error: &(dyn Error + 'static), hint: &str) -> String {
         let how = if self.tls.is_some() { "TLS" } else { "clear text" };
-        let mut text = format!("{doing} {} ({}, {how}) failed", self.addr, self.name);
+        let mut text = format!("{operation} {} ({}, {how}) failed", self.addr, self.name);
         let mut last = String::new();
         let mut next = Some(error);
         while let Some(e) = next {
             let mut part = e.to_string();
-            if let Some(at) = part.find(MANUAL) {
+            if let Some(at) = part.find(RUSTLS_MANUAL_LINK) {
                 part.truncate(at);
             }
             // Libraries often repeat the text of the cause.
@@ -183,7 +184,7 @@ impl Target {
     }
 
     /// Hint for connections that failed before a response.
-    fn never_heard(&self) -> &'static str {
+    fn no_response_hint(&self) -> &'static str {
         if self.tls.is_some() {
             "no response on this connection; the peer may reject our certificate"
         } else {
@@ -220,12 +221,13 @@ mod tests {
             name: "server.dc1.consul".to_owned(),
             tls: None,
             timeouts: Timeouts::default(),
-            home: None,
+            runtime: None,
         };
-        let text = target.explain("connecting to", &std::io::Error::other("refused"), "start it");
+        let text = target.error_message("connecting to", &std::io::Error::other("refused"), "start it");
         assert_eq!(text, "connecting to 10.0.0.1:8300 (server.dc1.consul, clear text) failed: refused: start it");
-        let broken =
-            std::io::Error::other(format!("closed without close_notify{MANUAL}latest/rustls/manual/index.html"));
-        assert!(target.explain("a call to", &broken, "").ends_with("failed: closed without close_notify"));
+        let broken = std::io::Error::other(format!(
+            "closed without close_notify{RUSTLS_MANUAL_LINK}latest/rustls/manual/index.html"
+        ));
+        assert!(target.error_message("a call to", &broken, "").ends_with("failed: closed without close_notify"));
     }
 }

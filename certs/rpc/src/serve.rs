@@ -61,7 +61,7 @@ impl Tls {
 }
 
 /// Time limit for a connection to the signing service.
-const SIGNING: Duration = Duration::from_secs(10);
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Open connections of each client address.
 type ConnectionCounts = Quotas<IpAddr>;
@@ -73,21 +73,21 @@ fn admit(counts: &Arc<ConnectionCounts>, ip: IpAddr, limits: &Limits) -> Option<
 
 /// Limits log messages to one a minute for each peer.
 #[derive(Debug, Default)]
-struct Throttle(HashMap<IpAddr, Instant>);
+struct LogThrottle(HashMap<IpAddr, Instant>);
 
-impl Throttle {
-    const EVERY: Duration = Duration::from_secs(60);
-    const MAX: usize = 1024;
+impl LogThrottle {
+    const INTERVAL: Duration = Duration::from_secs(60);
+    const MAX_PEERS: usize = 1024;
 
     fn allow(&mut self, now: Instant, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
-        if self.0.get(&ip).is_some_and(|last| now.saturating_duration_since(*last) < Self::EVERY) {
+        if self.0.get(&ip).is_some_and(|last| now.saturating_duration_since(*last) < Self::INTERVAL) {
             return false;
         }
-        if self.0.len() >= Self::MAX {
-            self.0.retain(|_, last| now.saturating_duration_since(*last) < Self::EVERY);
+        if self.0.len() >= Self::MAX_PEERS {
+            self.0.retain(|_, last| now.saturating_duration_since(*last) < Self::INTERVAL);
             // Too many different peers within a minute: further messages would not help.
-            if self.0.len() >= Self::MAX {
+            if self.0.len() >= Self::MAX_PEERS {
                 return false;
             }
         }
@@ -105,7 +105,7 @@ fn is_tls(first: &[u8]) -> bool {
 }
 
 /// Error message for a connection with the wrong protocol.
-fn mismatch(first: &[u8], tls: bool) -> &'static str {
+fn protocol_mismatch(first: &[u8], tls: bool) -> &'static str {
     if is_tls(first) {
         "the client speaks TLS, but this port does not: configure certificates here (ca_file, cert_file, key_file), or remove them there"
     } else if tls && first.starts_with(b"PRI") {
@@ -126,12 +126,12 @@ mod tests {
         let counts = Arc::new(ConnectionCounts::default());
         let (a, b): (IpAddr, IpAddr) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
         let two = Limits { max_connections_per_ip: 2.into(), max_connections: 3, ..Limits::default() };
-        let held: Vec<_> = (0..2).map(|_| admit(&counts, a, &two).unwrap()).collect();
+        let slots: Vec<_> = (0..2).map(|_| admit(&counts, a, &two).unwrap()).collect();
         assert!(admit(&counts, a, &two).is_none());
         assert!(admit(&counts, "::ffff:10.0.0.1".parse().unwrap(), &two).is_none(), "the same address in other words");
         let other = admit(&counts, b, &two).unwrap();
         assert!(admit(&counts, "10.0.0.3".parse().unwrap(), &two).is_none(), "all places");
-        drop((held, other));
+        drop((slots, other));
         assert!(admit(&counts, a, &two).is_some());
         assert_eq!(counts.taken(), 0);
     }
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "any instant does")]
     fn one_message_a_minute_and_peer() {
-        let (mut t, now, a) = (Throttle::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
+        let (mut t, now, a) = (LogThrottle::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
         assert!(t.allow(now, a));
         assert!(!t.allow(now + Duration::from_secs(59), a));
         assert!(t.allow(now, IpAddr::from([10, 0, 0, 2])));
@@ -147,15 +147,15 @@ mod tests {
         for i in 0..5000_u32 {
             t.allow(now + Duration::from_secs(61), IpAddr::from(i.to_be_bytes()));
         }
-        assert!(t.0.len() <= Throttle::MAX);
+        assert!(t.0.len() <= LogThrottle::MAX_PEERS);
         assert!(t.allow(now + Duration::from_secs(200), a));
     }
 
     #[test]
     fn who_speaks_what() {
-        assert!(mismatch(&[0x16, 3, 1, 0], false).contains("this port does not"));
-        assert!(mismatch(PREFACE, true).contains("this port requires"));
-        assert!(mismatch(b"GET / HTTP/1.1", false).contains("HTTP port"));
-        assert!(mismatch(b"\0\0\0", true).contains("does not speak"));
+        assert!(protocol_mismatch(&[0x16, 3, 1, 0], false).contains("this port does not"));
+        assert!(protocol_mismatch(PREFACE, true).contains("this port requires"));
+        assert!(protocol_mismatch(b"GET / HTTP/1.1", false).contains("HTTP port"));
+        assert!(protocol_mismatch(b"\0\0\0", true).contains("does not speak"));
     }
 }

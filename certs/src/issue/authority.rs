@@ -15,6 +15,7 @@ use x509_parser::prelude::GeneralName;
 pub use crate::error::IssueError;
 
 /// Certificates are valid from this long before their issue, so that machines with slow clocks accept them at once.
+// rename-later: BACKDATE_DURATION
 pub const SET_BACK: Duration = Duration::from_secs(2 * 24 * 3600);
 /// Maximum lifetime of a certificate, in days.
 pub const MAX_DAYS: u32 = 36_500;
@@ -43,8 +44,8 @@ impl Authority {
     pub fn create(days: u32, permitted: &[String], now: SystemTime) -> Result<Self, IssueError> {
         let key = KeyPair::generate()?;
         // During a rotation the old and the new authority need different names, so that chains are built correctly.
-        let print = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
-        let short: String = print.as_ref().iter().take(8).map(|b| format!("{b:02x}")).collect();
+        let fingerprint = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
+        let short: String = fingerprint.as_ref().iter().take(8).map(|b| format!("{b:02x}")).collect();
         let mut name = DistinguishedName::new();
         name.push(DnType::OrganizationName, "Causeway");
         name.push(DnType::CommonName, format!("Causeway Agent CA {short}"));
@@ -69,13 +70,13 @@ impl Authority {
     /// Loads an authority that was created by this or by Consul's CLI. The key may be PKCS #8 or SEC 1. If the file has several
     /// certificates, the one that matches the key is used.
     pub fn from_pem(cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, IssueError> {
-        let unread = |e| IssueError(format!("the CA file holds no certificate in PEM form: {e}"));
-        let first = Self::of(CertificateDer::from_pem_slice(cert_pem).map_err(unread)?, cert_pem, key_pem);
+        let unreadable = |e| IssueError(format!("the CA file holds no certificate in PEM form: {e}"));
+        let first = Self::from_der(CertificateDer::from_pem_slice(cert_pem).map_err(unreadable)?, cert_pem, key_pem);
         let others = || CertificateDer::pem_slice_iter(cert_pem).skip(1).filter_map(Result::ok);
-        first.or_else(|e| others().find_map(|der| Self::of(der, cert_pem, key_pem).ok()).ok_or(e))
+        first.or_else(|e| others().find_map(|der| Self::from_der(der, cert_pem, key_pem).ok()).ok_or(e))
     }
 
-    fn of(der: CertificateDer<'static>, cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, IssueError> {
+    fn from_der(der: CertificateDer<'static>, cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, IssueError> {
         let key = PrivateKeyDer::from_pem_slice(key_pem)
             .map_err(|e| IssueError(format!("the CA's key file holds no private key in PEM form: {e}")))?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)
@@ -111,6 +112,7 @@ impl Authority {
     }
 
     /// Expiry of the certificate.
+    // rename-later: not_after
     pub fn ends(&self) -> Result<SystemTime, IssueError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&self.der)
             .map_err(|e| IssueError(format!("the CA's certificate cannot be read: {e}")))?;
@@ -119,6 +121,7 @@ impl Authority {
     }
 
     /// DNS domains that it may issue for; empty: any.
+    // rename-later: permitted_domains
     pub fn permitted(&self) -> Result<Vec<String>, IssueError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&self.der)
             .map_err(|e| IssueError(format!("the CA's certificate cannot be read: {e}")))?;
@@ -151,11 +154,11 @@ pub(crate) fn days(days: u32) -> Result<Duration, IssueError> {
     Ok(Duration::from_secs(u64::from(days) * 24 * 3600))
 }
 
-/// Sets the validity: from [`SET_BACK`] before `now` to `life` after it.
-pub(crate) fn set_validity(params: &mut CertificateParams, life: Duration, now: SystemTime) {
+/// Sets the validity: from [`BACKDATE_DURATION`] before `now` to `lifetime` after it.
+pub(crate) fn set_validity(params: &mut CertificateParams, lifetime: Duration, now: SystemTime) {
     let (now, epoch) = (seconds(now), rcgen::date_time_ymd(1970, 1, 1));
     params.not_before = epoch + now.saturating_sub(SET_BACK);
-    params.not_after = epoch + (now + life);
+    params.not_after = epoch + (now + lifetime);
 }
 
 /// Whole seconds since 1970, the resolution of certificates. Capped at the year 2100, to stay within the range of dates if the clock is

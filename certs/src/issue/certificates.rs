@@ -101,7 +101,7 @@ impl std::fmt::Debug for Issued {
 }
 
 impl Authority {
-    /// Issues a certificate with a new key, valid for `days` from `now` (and from [`super::authority::SET_BACK`] before), and checks that
+    /// Issues a certificate with a new key, valid for `days` from `now` (and from [`super::authority::BACKDATE_DURATION`] before), and checks that
     /// peers that trust this authority accept it.
     pub fn issue(&self, subject: &Subject, days: u32, now: SystemTime) -> Result<Issued, IssueError> {
         let key = KeyPair::generate()?;
@@ -136,9 +136,9 @@ impl Authority {
 }
 
 /// Contents of a certificate for this subject, except its key.
-pub(crate) fn params(subject: &Subject, life: Duration, now: SystemTime) -> Result<CertificateParams, IssueError> {
+pub(crate) fn params(subject: &Subject, lifetime: Duration, now: SystemTime) -> Result<CertificateParams, IssueError> {
     let mut params = CertificateParams::default();
-    set_validity(&mut params, life, now);
+    set_validity(&mut params, lifetime, now);
     params.distinguished_name = DistinguishedName::new();
     let common = format!("{}.{}.{}", subject.kind.as_str(), subject.datacenter, subject.domain);
     params.distinguished_name.push(DnType::CommonName, common);

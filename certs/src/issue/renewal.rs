@@ -48,8 +48,8 @@ impl Authority {
         if requests::public_key(csr)?.as_slice() != key {
             return Err(IssueError("the request is for another key than that of the certificate".to_owned()));
         }
-        let life = life(&old).min(self.ends()?.duration_since(now).unwrap_or_default());
-        self.sign_for(csr, &subject(certificate, &old, domain)?, life, now)
+        let lifetime = lifetime(&old).min(self.ends()?.duration_since(now).unwrap_or_default());
+        self.sign_for(csr, &subject(certificate, &old, domain)?, lifetime, now)
     }
 }
 
@@ -73,12 +73,12 @@ pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> 
 }
 
 /// Lifetime of a certificate, from its issue.
-fn life(certificate: &X509Certificate<'_>) -> Duration {
+fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
     let validity = certificate.validity();
     let seconds = validity.not_after.timestamp().saturating_sub(validity.not_before.timestamp());
     let all = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     // Certificates of other tools do not start earlier.
-    all.checked_sub(SET_BACK).filter(|life| !life.is_zero()).unwrap_or(all)
+    all.checked_sub(SET_BACK).filter(|lifetime| !lifetime.is_zero()).unwrap_or(all)
 }
 
 /// Reads the subject of a certificate.
@@ -193,11 +193,11 @@ mod tests {
             let pem = authority.issue(&subject, 30, now).unwrap().cert_pem;
             command(&CertificateDer::from_pem_slice(pem.as_bytes()).unwrap(), domain)
         };
-        let said = of(Kind::Server, "consul", &["*.example.net"], &["10.2.0.1"]);
-        let wanted = "causeway tls cert create -server -dc dc2 -additional-dnsname '*.example.net' -additional-ipaddress 10.2.0.1";
-        assert_eq!(said.as_deref(), Some(wanted));
-        let said = of(Kind::Client, "example", &[], &[]);
-        assert_eq!(said.as_deref(), Some("causeway tls cert create -client -dc dc2 -domain example"));
+        let actual = of(Kind::Server, "consul", &["*.example.net"], &["10.2.0.1"]);
+        let expected = "causeway tls cert create -server -dc dc2 -additional-dnsname '*.example.net' -additional-ipaddress 10.2.0.1";
+        assert_eq!(actual.as_deref(), Some(expected));
+        let actual = of(Kind::Client, "example", &[], &[]);
+        assert_eq!(actual.as_deref(), Some("causeway tls cert create -client -dc dc2 -domain example"));
         assert_eq!(of(Kind::Cli, "consul", &[], &[]).as_deref(), Some("causeway tls cert create -cli -dc dc2"));
     }
 

@@ -59,11 +59,11 @@ impl Authority {
         &self,
         csr: &[u8],
         subject: &Subject,
-        life: Duration,
+        lifetime: Duration,
         now: SystemTime,
     ) -> Result<String, IssueError> {
         let key = parsed(csr)?.public_key;
-        let cert = params(subject, life, now)?.signed_by(&key, &self.issuer)?;
+        let cert = params(subject, lifetime, now)?.signed_by(&key, &self.issuer)?;
         self.accepts(cert.der(), now)?;
         Ok(cert.pem())
     }

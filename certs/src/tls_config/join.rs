@@ -16,14 +16,16 @@ use super::verifier::ClientVerifier;
 use crate::issue::authority::CurrentAuthority;
 use crate::trust::material::{LoadError, Material};
 use crate::trust::tls_builders::client_13;
-use crate::verify::{self, Rule, provider, signatures};
+use crate::verify::{self, Rule, provider, signature_methods};
 
 /// ALPN protocol of a datacenter that requests its first certificate.
 pub const JOIN_ALPN: &[u8] = b"causeway-join/1";
 /// Length of a fingerprint in bytes.
+// rename-later: FINGERPRINT_BYTES
 pub const PIN: usize = 32;
 
 /// Fingerprint of an authority in join tokens: SHA-256 of its certificate.
+// rename-later: fingerprint
 pub fn pin(certificate: &[u8]) -> [u8; PIN] {
     let mut out = [0; PIN];
     out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, certificate).as_ref());
@@ -132,11 +134,11 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
                 provider().signature_verification_algorithms.all,
             )
         })?;
-        verify::satisfies(&Rule::Gateway(Some(self.datacenter.clone())), end_entity, &self.domain, None)?;
+        verify::verify_names(&Rule::Gateway(Some(self.datacenter.clone())), end_entity, &self.domain, None)?;
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 #[cfg(test)]
@@ -180,9 +182,9 @@ mod tests {
             (now + day + minutes(70), false),
             (now - SET_BACK - minutes(70), false),
         ] {
-            let said = at(time);
-            assert_eq!(said.is_ok(), well, "{said:?}");
-            if let Err(text) = said {
+            let actual = at(time);
+            assert_eq!(actual.is_ok(), well, "{actual:?}");
+            if let Err(text) = actual {
                 assert!(text.contains("the clock of this machine says") && text.contains("(it "), "{text}");
             }
         }

@@ -18,7 +18,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::trust::material::Material;
 use crate::trust::material::pinned::{self, Pinned};
-use crate::verify::{InvalidTime, Rule, of_datacenter, provider, satisfies, signatures, with_tolerance};
+use crate::verify::{InvalidTime, Rule, provider, signature_methods, verify_datacenter, verify_names, with_tolerance};
 
 /// Verifies servers.
 #[derive(Debug)]
@@ -75,12 +75,12 @@ impl ServerCertVerifier for ServerVerifier {
         } else {
             current.verify_server(end_entity, intermediates, now)?;
         }
-        satisfies(&self.rule, end_entity, self.material.domain(), Some(server_name))?;
+        verify_names(&self.rule, end_entity, self.material.domain(), Some(server_name))?;
         self.material.verify_issue_time(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -109,14 +109,14 @@ impl ClientCertVerifier for ClientVerifier {
             return verdict;
         }
         self.material.record_caller(end_entity, intermediates, now, verdict.as_ref().err());
-        verdict.map_err(plain)
+        verdict.map_err(restore_time_error)
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 /// Restores rustls' own error for certificates outside their validity, so that the TLS alert tells the client that a clock may be wrong.
-fn plain(error: Error) -> Error {
+fn restore_time_error(error: Error) -> Error {
     match &error {
         Error::InvalidCertificate(CertificateError::Other(other)) => match other.0.downcast_ref::<InvalidTime>() {
             Some(wrong) => wrong.plain.clone().into(),
@@ -142,10 +142,10 @@ impl ClientVerifier {
                 None => Err(unknown),
             };
         }
-        satisfies(&self.rule, end_entity, self.material.domain(), None)?;
+        verify_names(&self.rule, end_entity, self.material.domain(), None)?;
         self.material.verify_issue_time(end_entity)?;
         if let (Rule::Authority, Some(own)) = (&self.rule, self.material.datacenter()) {
-            of_datacenter(end_entity, self.material.domain(), own)
+            verify_datacenter(end_entity, self.material.domain(), own)
                 .map_err(|other| CertificateError::Other(OtherError(Arc::new(other))))?;
         }
         Ok(ClientCertVerified::assertion())
@@ -191,7 +191,7 @@ impl ServerCertVerifier for HostVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 /// Accepts any server, for clients that are configured not to verify (`tls_skip_verify`).

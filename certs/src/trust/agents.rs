@@ -71,8 +71,8 @@ impl AgentRoots {
             return Ok(());
         }
         let has = names.iter().map(causeway_proto::peer::Identity::dns_name).collect::<Vec<_>>().join(", ");
-        let wrong = NameMismatch { has, needed: format!("agent.<datacenter>.{domain}, and no other role,") };
-        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(wrong)))))
+        let mismatch = NameMismatch { has, needed: format!("agent.<datacenter>.{domain}, and no other role,") };
+        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(mismatch)))))
     }
 }
 
@@ -107,11 +107,12 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
     })
 }
 
-/// Time to renew a certificate: after two thirds of its lifetime. `not_before` is [`SET_BACK`] before its issue.
+/// Time to renew a certificate: after two thirds of its lifetime. `not_before` is [`BACKDATE_DURATION`] before its issue.
+// rename-later: renewal_time
 pub fn renewal(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
-    let made = not_before + SET_BACK;
-    let life = not_after.duration_since(made).unwrap_or(Duration::ZERO);
-    made + life / 3 * 2
+    let issued = not_before + SET_BACK;
+    let lifetime = not_after.duration_since(issued).unwrap_or(Duration::ZERO);
+    issued + lifetime / 3 * 2
 }
 
 #[cfg(test)]
@@ -124,13 +125,13 @@ mod tests {
             let owned = |all: &[&str]| all.iter().map(|t| (*t).to_owned()).collect::<Vec<_>>();
             subject("dc1", "consul", &owned(names), &owned(ips))
         };
-        let made = of(&["web.example.net"], &["10.0.0.1", "::1"]).unwrap();
+        let issued = of(&["web.example.net"], &["10.0.0.1", "::1"]).unwrap();
         assert_eq!(
-            made.dns_names(),
+            issued.dns_names(),
             ["web.example.net", "client.dc1.consul", "agent.dc1.consul", "localhost"],
             "as Consul names its client, and as our own links do"
         );
-        assert_eq!(made.additional_ips.len(), 2);
+        assert_eq!(issued.additional_ips.len(), 2);
         for name in ["server.dc1.consul", "Gateway.dc2.CONSUL.", "x.server.dc1.consul", "consul", "*.example.net", ""] {
             assert!(of(&[name], &[]).is_err(), "{name}");
         }
@@ -141,9 +142,9 @@ mod tests {
 
     #[test]
     fn renewed_after_two_thirds() {
-        let made = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let day = Duration::from_secs(86_400);
-        assert_eq!(renewal(made - SET_BACK, made + 3 * day), made + 2 * day);
-        assert_eq!(renewal(made, made), made + SET_BACK, "a life of none does not panic");
+        assert_eq!(renewal(issued - SET_BACK, issued + 3 * day), issued + 2 * day);
+        assert_eq!(renewal(issued, issued), issued + SET_BACK, "a life of none does not panic");
     }
 }

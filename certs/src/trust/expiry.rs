@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Days before the expiry on which a warning is logged; the notice is shown from the first one on.
-const DAYS: [i64; 4] = [60, 30, 14, 7];
+const WARNING_DAYS: [i64; 4] = [60, 30, 14, 7];
 
 /// Validity of a certificate and its authority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Validity {
     }
 
     /// Time before the expiry at which warnings start: 60 days, or a third of a shorter lifetime.
-    fn early(&self) -> Duration {
+    fn warning_period(&self) -> Duration {
         let first = DAY * 60;
         if self.ends_with_authority() {
             first
@@ -38,23 +38,23 @@ impl Validity {
 
     /// Notice for operators; `None`: nothing to do.
     pub(crate) fn notice(&self, now: SystemTime) -> Option<String> {
-        let (what, cure) = if self.ends_with_authority() {
-            let cure =
+        let (what, remedy) = if self.ends_with_authority() {
+            let remedy =
                 "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed";
-            ("the certificate authority, and all certificates with it,", cure)
+            ("the certificate authority, and all certificates with it,", remedy)
         } else {
-            let cure = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the authority's key (gateway.ca_key_file), which renews all";
-            ("a certificate in use, which was not renewed,", cure)
+            let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the authority's key (gateway.ca_key_file), which renews all";
+            ("a certificate in use, which was not renewed,", remedy)
         };
         match self.end().duration_since(now) {
-            Ok(left) if left > self.early() => None,
+            Ok(left) if left > self.warning_period() => None,
             Ok(left) if left > DAY * 3 => {
-                Some(format!("{what} expires in {} days: {cure}", left.as_secs() / DAY.as_secs()))
+                Some(format!("{what} expires in {} days: {remedy}", left.as_secs() / DAY.as_secs()))
             }
-            Ok(left) => Some(format!("{what} expires in {} hours: {cure}", left.as_secs() / 3600)),
+            Ok(left) => Some(format!("{what} expires in {} hours: {remedy}", left.as_secs() / 3600)),
             Err(past) => {
                 let hours = past.duration().as_secs() / 3600;
-                Some(format!("{what} expired {hours} hours ago and is refused by others: {cure}"))
+                Some(format!("{what} expired {hours} hours ago and is refused by others: {remedy}"))
             }
         }
     }
@@ -73,18 +73,18 @@ fn days_left(end: SystemTime, now: SystemTime) -> i64 {
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryLog {
     /// The expiry, and the days before it at the last warning.
-    told: Option<(SystemTime, i64)>,
+    last_warning: Option<(SystemTime, i64)>,
 }
 
 impl ExpiryLog {
-    /// Returns the notice if it must be logged now: once for each of [`DAYS`], then daily.
+    /// Returns the notice if it must be logged now: once for each of [`WARNING_DAYS`], then daily.
     pub(crate) fn due(&mut self, validity: Validity, now: SystemTime) -> Option<String> {
         let notice = validity.notice(now)?;
         let left = days_left(validity.end(), now);
         let last_week = left < 7;
-        let mark = DAYS.into_iter().rev().find(|mark| !last_week && left <= *mark).unwrap_or(left);
+        let mark = WARNING_DAYS.into_iter().rev().find(|mark| !last_week && left <= *mark).unwrap_or(left);
         let this = Some((validity.end(), mark));
-        (std::mem::replace(&mut self.told, this) != this).then_some(notice)
+        (std::mem::replace(&mut self.last_warning, this) != this).then_some(notice)
     }
 }
 
@@ -97,42 +97,42 @@ mod tests {
 
     /// Days before the expiry at which warnings are logged, with checks every six hours, and the last text. `renews`: a gateway has the
     /// authority's key.
-    fn announced(life: u32, authority: u32, renews: bool) -> (Vec<i64>, String) {
-        let mut validity = Validity { from: START, to: START + DAY * life, authority: START + DAY * authority };
-        let (mut log, mut days, mut words) = (ExpiryLog::default(), Vec::new(), String::new());
+    fn announced(lifetime: u32, authority: u32, renews: bool) -> (Vec<i64>, String) {
+        let mut validity = Validity { from: START, to: START + DAY * lifetime, authority: START + DAY * authority };
+        let (mut log, mut days, mut text) = (ExpiryLog::default(), Vec::new(), String::new());
         for quarter in 0..=authority * 4 {
             let now = START + DAY / 4 * quarter;
             if now > validity.end() {
                 break;
             }
             if renews && now >= agents::renewal(validity.from, validity.to) {
-                validity = Validity { from: now, to: (now + DAY * life).min(validity.authority), ..validity };
+                validity = Validity { from: now, to: (now + DAY * lifetime).min(validity.authority), ..validity };
             }
             if let Some(notice) = log.due(validity, now) {
                 // The notice itself is shown all the time, by the doctor and by commands.
                 assert_eq!(validity.notice(now).as_ref(), Some(&notice));
                 days.push(days_left(validity.end(), now));
-                words = notice;
+                text = notice;
             }
         }
-        (days, words)
+        (days, text)
     }
 
     #[test]
     fn an_end_is_announced_60_30_14_and_7_days_before() {
-        let wanted = [60, 30, 14, 7, 6, 5, 4, 3, 2, 1, 0];
+        let expected = [60, 30, 14, 7, 6, 5, 4, 3, 2, 1, 0];
         // No gateway has the authority's key: certificates expire.
-        let (days, words) = announced(365, 1825, false);
-        assert_eq!(days, wanted);
-        assert!(words.contains("causeway tls cert create") && words.contains("gateway.ca_key_file"), "{words}");
+        let (days, text) = announced(365, 1825, false);
+        assert_eq!(days, expected);
+        assert!(text.contains("causeway tls cert create") && text.contains("gateway.ca_key_file"), "{text}");
         // A gateway has the key: no warnings for years, until the authority expires.
-        let (days, words) = announced(365, 1825, true);
-        assert_eq!(days, wanted);
-        assert!(words.contains("causeway federation rotate authority"), "{words}");
+        let (days, text) = announced(365, 1825, true);
+        assert_eq!(days, expected);
+        assert!(text.contains("causeway federation rotate authority"), "{text}");
         // The authority expires before its certificates.
-        let (days, words) = announced(365, 100, false);
-        assert_eq!(days, wanted);
-        assert!(words.contains("the certificate authority, and all certificates with it"), "{words}");
+        let (days, text) = announced(365, 100, false);
+        assert_eq!(days, expected);
+        assert!(text.contains("the certificate authority, and all certificates with it"), "{text}");
         // For short lifetimes, the last third.
         assert_eq!(announced(30, 1825, false).0, [10, 7, 6, 5, 4, 3, 2, 1, 0]);
     }

@@ -24,11 +24,11 @@ use super::tls_builders::TlsBuilders;
 pub use crate::error::LoadError;
 use crate::issue::renewal;
 use crate::issue_time;
-use crate::verify::{DatacenterMismatch, datacenters_of, of_datacenter};
+use crate::verify::{DatacenterMismatch, datacenters_of, verify_datacenter};
 
 /// Maximum wait for the first certificate of an agent whose servers issue it. Connections made earlier would be closed without a reason.
 /// Servers that do not require certificates may issue none, hence the limit.
-const FIRST_CERTIFICATE: Duration = Duration::from_secs(10);
+const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Paths of certificate, key and authorities.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +76,7 @@ impl Material {
     }
 
     /// Sets the datacenter of the listeners: those of RPC and HTTPS refuse certificates of other datacenters.
+    // rename-later: set_datacenter
     pub fn serve_in(&self, datacenter: &str) {
         // Set only once, at startup.
         let _ = self.datacenter.set(datacenter.to_owned());
@@ -141,7 +142,7 @@ impl Material {
     pub fn refused_in(&self, datacenter: &str) -> Option<DatacenterMismatch> {
         let current = self.current.load();
         let leaf = current.key.as_ref()?.cert.first()?;
-        of_datacenter(leaf, &self.domain, datacenter).err()
+        verify_datacenter(leaf, &self.domain, datacenter).err()
     }
 
     pub(crate) fn agents(&self) -> Option<Arc<AgentRoots>> {
@@ -149,12 +150,13 @@ impl Material {
     }
 
     /// Puts staged files into use; `true`: they differ from the current ones.
+    // rename-later: commit
     pub fn adopt(&self, staged: StagedMaterial) -> bool {
         self.files.store(Arc::new(staged.files));
-        self.take(staged.current)
+        self.replace_current(staged.current)
     }
 
-    fn take(&self, new: Current) -> bool {
+    fn replace_current(&self, new: Current) -> bool {
         if new.digest == self.current.load().digest {
             return false;
         }
@@ -170,6 +172,7 @@ impl Material {
 
     /// Completes when a certificate of this chain is revoked, now or by a later list. For open connections, since handshakes check only
     /// the lists of that moment.
+    // rename-later: wait_until_revoked
     pub fn revoked(self: &Arc<Self>, chain: &[CertificateDer<'_>]) -> impl Future<Output = ()> + Send + use<> {
         let (this, ids) = (self.clone(), revocation::certificate_ids(chain));
         let mut changes = this.changes();
@@ -183,6 +186,7 @@ impl Material {
     }
 
     /// Our certificate, DER; empty: none.
+    // rename-later: certificate_der
     pub fn shown(&self) -> Vec<u8> {
         let current = self.current.load();
         current.key.as_ref().and_then(|key| key.cert.first()).map_or_else(Vec::new, |cert| cert.to_vec())
@@ -209,6 +213,7 @@ impl Material {
     }
 
     /// Expiry of our certificate's authority; without one, that of the last trusted one.
+    // rename-later: authority_not_after
     pub fn authorities_end(&self) -> SystemTime {
         self.current.load().authorities_end
     }
@@ -227,6 +232,7 @@ impl Material {
     }
 
     /// The command that creates a certificate like ours; `None`: there is none, or it has no role in the federation.
+    // rename-later: create_command
     pub fn command(&self) -> Option<String> {
         renewal::command(self.current.load().key.as_ref()?.cert.first()?, &self.domain)
     }
@@ -238,8 +244,9 @@ impl Material {
 
     /// End of the wait for [`Material::first_certificate`]. Counted once from the first connection, so that later ones do not wait again
     /// if the servers issue no certificates.
+    // rename-later: first_certificate_deadline
     pub fn awaits_certificate_until(&self, now: Instant) -> Instant {
-        *self.awaits_until.get_or_init(|| now + FIRST_CERTIFICATE)
+        *self.awaits_until.get_or_init(|| now + FIRST_CERTIFICATE_TIMEOUT)
     }
 
     /// Completes when the servers have issued our first certificate; at once if they do not issue it.
@@ -276,9 +283,9 @@ impl Material {
     /// Whether our certificate or an intermediate names this authority as its issuer.
     pub fn is_issued_by(&self, authority: &CertificateDer<'_>) -> bool {
         let Ok((_, authority)) = X509Certificate::from_der(authority) else { return false };
-        let names = |shown: &CertificateDer<'_>| {
-            let shown = X509Certificate::from_der(shown);
-            shown.is_ok_and(|(_, shown)| shown.issuer().as_raw() == authority.subject().as_raw())
+        let names = |certificate: &CertificateDer<'_>| {
+            let certificate = X509Certificate::from_der(certificate);
+            certificate.is_ok_and(|(_, certificate)| certificate.issuer().as_raw() == authority.subject().as_raw())
         };
         self.current.load().key.as_ref().is_some_and(|key| key.cert.iter().any(names))
     }
@@ -296,8 +303,8 @@ impl Material {
     /// Checks that our certificate has this role in this datacenter, so that a wrong file is reported at startup and not as refused
     /// handshakes.
     pub fn require(&self, role: Role, datacenter: &str) -> Result<(), LoadError> {
-        let wanted = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
-        require(&wanted, &self.current.load().identities, &self.files.load())
+        let required = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
+        require(&required, &self.current.load().identities, &self.files.load())
     }
 
     pub(crate) fn builders(&self) -> &TlsBuilders {
@@ -312,30 +319,30 @@ impl Material {
 impl StagedMaterial {
     /// As [`Material::require`], for staged files.
     pub fn require(&self, role: Role, datacenter: &str) -> Result<(), LoadError> {
-        let wanted = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
-        require(&wanted, &self.current.identities, &self.files)
+        let required = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
+        require(&required, &self.current.identities, &self.files)
     }
 }
 
-fn require(wanted: &Identity, has: &[Identity], files: &Files) -> Result<(), LoadError> {
-    let datacenter = &wanted.datacenter;
-    if has.contains(wanted) {
+fn require(required: &Identity, has: &[Identity], files: &Files) -> Result<(), LoadError> {
+    let datacenter = &required.datacenter;
+    if has.contains(required) {
         return Ok(());
     }
-    let kind = match wanted.role {
+    let kind = match required.role {
         Role::Server => "-server",
         Role::Gateway => "-gateway",
         Role::Agent => "-client",
     };
     let Some(cert) = &files.cert else {
-        return Err(LoadError(format!("no certificate is configured, and one for {} is needed", wanted.dns_name())));
+        return Err(LoadError(format!("no certificate is configured, and one for {} is needed", required.dns_name())));
     };
     let has: Vec<_> = has.iter().map(Identity::dns_name).collect();
     Err(LoadError(format!(
         "{}: speaks for [{}], and {} is needed: issue one with `causeway tls cert create {kind} -dc {datacenter}`",
         cert.display(),
         has.join(", "),
-        wanted.dns_name(),
+        required.dns_name(),
     )))
 }
 
@@ -371,7 +378,7 @@ mod tests {
         let none = Files { ca: Vec::new(), cert: None, key: None };
         let (material, now) = (Material::for_agent(none, "consul").unwrap(), Instant::now());
         let until = material.awaits_certificate_until(now);
-        assert_eq!(until, now + FIRST_CERTIFICATE);
-        assert_eq!(material.awaits_certificate_until(now + FIRST_CERTIFICATE), until);
+        assert_eq!(until, now + FIRST_CERTIFICATE_TIMEOUT);
+        assert_eq!(material.awaits_certificate_until(now + FIRST_CERTIFICATE_TIMEOUT), until);
     }
 }

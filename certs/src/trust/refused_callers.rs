@@ -12,9 +12,9 @@ use crate::issue_time::BeforeReadmission;
 use crate::verify::InvalidTime;
 
 /// Retention; refused gateways dial again sooner.
-const REMEMBERED: Duration = Duration::from_secs(3600);
+const REFUSAL_RETENTION: Duration = Duration::from_secs(3600);
 /// Maximum number of datacenters.
-const MAX: usize = 1024;
+const MAX_DATACENTERS: usize = 1024;
 
 /// Last refusal by datacenter, with its time since 1970.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl RefusedCallers {
 
     pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
         let mut all = self.0.lock();
-        if all.len() >= MAX && !all.contains_key(&datacenter) {
+        if all.len() >= MAX_DATACENTERS && !all.contains_key(&datacenter) {
             let oldest = all.iter().min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
             oldest.and_then(|name| all.remove(&name));
         }
@@ -53,7 +53,9 @@ impl RefusedCallers {
     /// Reason of the last refusal, if it was recent.
     pub(crate) fn reason(&self, datacenter: &str, now: Duration) -> Option<Error> {
         let all = self.0.lock();
-        all.get(datacenter).filter(|(at, _)| now.saturating_sub(*at) < REMEMBERED).map(|(_, reason)| reason.clone())
+        all.get(datacenter)
+            .filter(|(at, _)| now.saturating_sub(*at) < REFUSAL_RETENTION)
+            .map(|(_, reason)| reason.clone())
     }
 }
 
@@ -67,13 +69,13 @@ mod tests {
         let revoked = Error::from(CertificateError::Revoked);
         all.refused("dc3".into(), at(10), &revoked);
         assert_eq!((all.reason("dc3", at(20)), all.reason("dc2", at(20))), (Some(revoked.clone()), None));
-        assert_eq!(all.reason("dc3", at(10) + REMEMBERED), None);
+        assert_eq!(all.reason("dc3", at(10) + REFUSAL_RETENTION), None);
         all.accepted("dc3");
         assert!(all.is_empty());
-        for n in 0..=MAX as u64 {
+        for n in 0..=MAX_DATACENTERS as u64 {
             all.refused(format!("dc{n}"), at(n), &revoked);
         }
         assert_eq!(all.reason("dc0", at(1)), None, "the oldest made room");
-        assert_eq!(all.0.lock().len(), MAX);
+        assert_eq!(all.0.lock().len(), MAX_DATACENTERS);
     }
 }

@@ -1,7 +1,7 @@
 //! Certificate revocation lists (RFC 5280), stored as PEM beside the authorities (`ca_file`, `ca_path`). Pure.
 //!
 //! Lists are merged, and apply even after their next update is due: revocations are final. Peers with a revoked certificate are refused,
-//! and their open connections closed when the list is loaded ([`super::material::Material::revoked`]).
+//! and their open connections closed when the list is loaded ([`super::material::Material::wait_until_revoked`]).
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -58,7 +58,7 @@ pub fn sign_as_self(material: &Material, purpose: &str, body: &[u8]) -> Option<S
     Some(Signature { scheme: u16::from(signer.scheme()), bytes })
 }
 
-/// Whether the key of this certificate signed the statement. Does not check the certificate itself: see [`still_gateway`].
+/// Whether the key of this certificate signed the statement. Does not check the certificate itself: see [`verify_gateway`].
 pub fn signed_by_certificate(leaf: &CertificateDer<'_>, purpose: &str, body: &[u8], signature: &Signature) -> bool {
     let (Some(algorithms), message) = (algorithms(signature), statement(purpose, body)) else { return false };
     webpki::EndEntityCert::try_from(leaf)
@@ -80,6 +80,7 @@ pub fn verify(material: &Material, purpose: &str, body: &[u8], signature: &Signa
 }
 
 /// Derives a key for one purpose from the authority's private key. A secret.
+// rename-later: derive_key
 pub fn derived(authority: &Authority, purpose: &str) -> ring::hmac::Key {
     let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, authority.key_pem().as_bytes());
     let tag = ring::hmac::sign(&secret, &statement("derived key", purpose.as_bytes()));
@@ -87,6 +88,7 @@ pub fn derived(authority: &Authority, purpose: &str) -> ring::hmac::Key {
 }
 
 /// Repeats the verification of a connected gateway: chain, validity, current authorities, datacenter. The error is for operators.
+// rename-later: verify_gateway
 pub fn still_gateway(
     material: &Material,
     chain: &[CertificateDer<'_>],
@@ -98,7 +100,7 @@ pub fn still_gateway(
     current
         .verify_server(leaf, rest, now)
         .or_else(|_| current.verify_client(leaf, rest, now))
-        .and_then(|()| verify::satisfies(&Rule::Gateway(Some(datacenter.to_owned())), leaf, material.domain(), None))
+        .and_then(|()| verify::verify_names(&Rule::Gateway(Some(datacenter.to_owned())), leaf, material.domain(), None))
         .and_then(|()| material.verify_issue_time(leaf))
         .map_err(|e| e.to_string())
 }

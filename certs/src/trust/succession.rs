@@ -73,6 +73,7 @@ fn find(text: &str, certificate: &CertificateDer<'_>) -> Option<(usize, usize)> 
 }
 
 /// The PEM block of a certificate in a file.
+// rename-later: pem_block
 pub fn part<'a>(text: &'a str, certificate: &CertificateDer<'_>) -> Option<&'a str> {
     find(text, certificate).and_then(|(begin, end)| text.get(begin..end))
 }

@@ -7,9 +7,9 @@ use crate::error::LoadError;
 use crate::verify;
 
 /// TLS 1.3 only.
-pub(crate) const ONLY_13: &[&SupportedProtocolVersion] = &[&TLS13];
+pub(crate) const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
 /// TLS 1.3 and 1.2.
-pub(crate) const WITH_12: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
+pub(crate) const TLS13_AND_TLS12: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 
 /// Builders with fixed protocol versions. Creating them is the only step that can fail (for lack of cipher suites), so it is done once,
 /// when certificates are loaded.
@@ -26,10 +26,10 @@ impl TlsBuilders {
             ServerConfig::builder_with_provider(verify::provider()).with_protocol_versions(versions).map_err(no_suites)
         };
         Ok(Self {
-            server_13: server(ONLY_13)?,
-            server_12: server(WITH_12)?,
-            client_13: client_of(ONLY_13)?,
-            client_12: client_of(WITH_12)?,
+            server_13: server(TLS13_ONLY)?,
+            server_12: server(TLS13_AND_TLS12)?,
+            client_13: client_builder(TLS13_ONLY)?,
+            client_12: client_builder(TLS13_AND_TLS12)?,
         })
     }
 
@@ -41,11 +41,11 @@ impl TlsBuilders {
 
 /// For clients without a certificate.
 pub(crate) fn client_13() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, LoadError> {
-    client_of(ONLY_13)
+    client_builder(TLS13_ONLY)
 }
 
 /// For clients with these protocol versions.
-pub(crate) fn client_of(
+pub(crate) fn client_builder(
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, LoadError> {
     ClientConfig::builder_with_provider(verify::provider()).with_protocol_versions(versions).map_err(no_suites)

@@ -65,11 +65,11 @@ pub fn data(name: &str) -> PathBuf {
 }
 
 /// Deadline for anything that tests wait for; not a measure of speed.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the condition holds.
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let end = tokio::time::Instant::now() + PATIENCE;
+pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let end = tokio::time::Instant::now() + TEST_TIMEOUT;
     while !holds().await {
         assert!(tokio::time::Instant::now() < end, "waited in vain: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -116,6 +116,6 @@ impl Status for TestStatus {
     }
 }
 
-pub fn who() -> Channel {
+pub fn identity_service() -> Channel {
     Channel::new(StatusServer::new(TestStatus))
 }

@@ -33,19 +33,19 @@ pub fn node_identity(name: &str) -> Ruleset {
 
 /// Rules of one kind, indexed for lookups.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Names {
+struct RuleIndex {
     exact: BTreeMap<String, Access>,
     prefix: BTreeMap<String, Access>,
     /// Distinct lengths of the prefixes, longest first: a lookup costs one map access for each.
     lengths: Vec<usize>,
 }
 
-impl Names {
+impl RuleIndex {
     fn rule(&self, name: &str) -> Option<Access> {
-        self.exact.get(name).copied().or_else(|| self.longest(name))
+        self.exact.get(name).copied().or_else(|| self.longest_prefix_rule(name))
     }
 
-    fn longest(&self, name: &str) -> Option<Access> {
+    fn longest_prefix_rule(&self, name: &str) -> Option<Access> {
         self.lengths.iter().find_map(|len| self.prefix.get(name.get(..*len)?).copied())
     }
 }
@@ -58,7 +58,7 @@ pub struct Authorizer {
     acl: Option<Access>,
     keyring: Option<Access>,
     operator: Option<Access>,
-    names: BTreeMap<Kind, Names>,
+    names: BTreeMap<Kind, RuleIndex>,
     default: DefaultPolicy,
     everything: bool,
 }
@@ -75,9 +75,9 @@ impl Authorizer {
             let mut lengths: Vec<usize> = prefix.keys().map(String::len).collect();
             lengths.sort_unstable_by(|a, b| b.cmp(a));
             lengths.dedup();
-            (*kind, Names { exact, prefix, lengths })
+            (*kind, RuleIndex { exact, prefix, lengths })
         });
-        let whole = |access: Option<Access>| access == Some(Access::Write);
+        let is_writable = |access: Option<Access>| access == Some(Access::Write);
         Self {
             accessor: String::new(),
             acl: rules.acl,
@@ -85,15 +85,16 @@ impl Authorizer {
             operator: rules.operator,
             names: names.collect(),
             default,
-            everything: whole(rules.acl)
-                && whole(rules.keyring)
-                && whole(rules.operator)
-                && KINDS.into_iter().all(|kind| whole(rules.everything(kind))),
+            everything: is_writable(rules.acl)
+                && is_writable(rules.keyring)
+                && is_writable(rules.operator)
+                && KINDS.into_iter().all(|kind| is_writable(rules.everything(kind))),
         }
     }
 
     /// Adds the accessor ID of the token, for error messages.
     #[must_use]
+    // rename-later: with_accessor
     pub fn of_token(self, accessor: &str) -> Self {
         Self { accessor: accessor.to_owned(), ..self }
     }
@@ -103,23 +104,25 @@ impl Authorizer {
     }
 
     /// Whether everything is allowed, so that callers can skip further checks.
+    // rename-later: allows_everything
     pub fn is_everything(&self) -> bool {
         self.everything
     }
 
-    fn by_default(&self) -> bool {
+    fn allows_by_default(&self) -> bool {
         self.default == DefaultPolicy::Allow
     }
 
-    pub(super) fn may(&self, kind: Kind, name: &str, needed: Access) -> bool {
+    pub(super) fn allows_name(&self, kind: Kind, name: &str, needed: Access) -> bool {
         let rule = self.names.get(&kind).and_then(|names| names.rule(name));
-        rule.map_or_else(|| self.by_default(), |access| access.grants(needed))
+        rule.map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
     /// Whether every name of this kind may be read.
+    // rename-later: can_read_all
     pub fn reads_all(&self, kind: Kind) -> bool {
-        let Some(names) = self.names.get(&kind) else { return self.by_default() };
-        let covers_all = self.by_default() || names.prefix.contains_key("");
+        let Some(names) = self.names.get(&kind) else { return self.allows_by_default() };
+        let covers_all = self.allows_by_default() || names.prefix.contains_key("");
         covers_all && names.exact.values().chain(names.prefix.values()).all(|access| access.grants(Access::Read))
     }
 
@@ -135,65 +138,66 @@ impl Authorizer {
 
     /// The gossip keys.
     pub fn keyring(&self, needed: Access) -> bool {
-        self.keyring.map_or_else(|| self.by_default(), |access| access.grants(needed))
+        self.keyring.map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
     /// Management of the servers.
     pub fn operator(&self, needed: Access) -> bool {
-        self.operator.map_or_else(|| self.by_default(), |access| access.grants(needed))
+        self.operator.map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
     /// The agent on this node.
     pub fn agent(&self, node: &str, needed: Access) -> bool {
-        self.may(Kind::Agent, node, needed)
+        self.allows_name(Kind::Agent, node, needed)
     }
 
     /// Events of this name.
     pub fn event(&self, name: &str, needed: Access) -> bool {
-        self.may(Kind::Event, name, needed)
+        self.allows_name(Kind::Event, name, needed)
     }
 
     /// A key.
     pub fn key(&self, key: &str, needed: Access) -> bool {
-        self.may(Kind::Key, key, needed)
+        self.allows_name(Kind::Key, key, needed)
     }
 
     /// Whether all keys with this prefix may be written: the rule that applies to the prefix grants it, and no rule below refuses it.
+    // rename-later: can_write_tree
     pub fn key_tree(&self, prefix: &str) -> bool {
-        let Some(names) = self.names.get(&Kind::Key) else { return self.by_default() };
+        let Some(names) = self.names.get(&Kind::Key) else { return self.allows_by_default() };
         let below = |rules: &BTreeMap<String, Access>| {
             let found = rules.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
             found.into_iter().any(|(_, access)| *access != Access::Write)
         };
         // Consul refuses if any rule for a shorter prefix refuses, not only the longest one.
-        let mut on_the_way = names.lengths.iter().filter_map(|len| names.prefix.get(prefix.get(..*len)?));
+        let mut ancestors = names.lengths.iter().filter_map(|len| names.prefix.get(prefix.get(..*len)?));
         if below(&names.exact) || below(&names.prefix) {
             return false;
         }
-        match on_the_way.next() {
-            Some(access) => *access == Access::Write && on_the_way.all(|access| *access == Access::Write),
-            None => self.by_default(),
+        match ancestors.next() {
+            Some(access) => *access == Access::Write && ancestors.all(|access| *access == Access::Write),
+            None => self.allows_by_default(),
         }
     }
 
     /// A node.
     pub fn node(&self, name: &str, needed: Access) -> bool {
-        self.may(Kind::Node, name, needed)
+        self.allows_name(Kind::Node, name, needed)
     }
 
     /// Prepared queries of this name.
     pub fn query(&self, name: &str, needed: Access) -> bool {
-        self.may(Kind::Query, name, needed)
+        self.allows_name(Kind::Query, name, needed)
     }
 
     /// A service.
     pub fn service(&self, name: &str, needed: Access) -> bool {
-        self.may(Kind::Service, name, needed)
+        self.allows_name(Kind::Service, name, needed)
     }
 
     /// Sessions of this node.
     pub fn session(&self, node: &str, needed: Access) -> bool {
-        self.may(Kind::Session, node, needed)
+        self.allows_name(Kind::Session, node, needed)
     }
 
     /// Intentions of a service. Without a rule of their own they may be read by tokens that may read the service.
@@ -206,7 +210,7 @@ impl Authorizer {
                 match of {
                     Some(Access::Read | Access::Write) => needed == Access::Read,
                     Some(_) => false,
-                    None => self.by_default(),
+                    None => self.allows_by_default(),
                 }
             }
         }

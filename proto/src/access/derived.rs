@@ -10,7 +10,7 @@ use ring::hmac;
 
 /// Domain separation from other values derived from a token.
 const PURPOSE: &[u8] = b"causeway token for datacenter ";
-const LENT: &[u8] = b"causeway token for prepared queries of datacenter ";
+const PREPARED_QUERY_PURPOSE: &[u8] = b"causeway token for prepared queries of datacenter ";
 /// Text prefix. No secret has it: those are UUIDs, or chosen by an operator.
 const PREFIX: &str = "derived:";
 
@@ -27,10 +27,10 @@ impl fmt::Debug for DerivedToken {
 impl DerivedToken {
     /// Derives it; the datacenter's name is case-insensitive.
     pub fn new(secret: &str, datacenter: &str) -> Self {
-        Self::of(secret.as_bytes(), PURPOSE, datacenter)
+        Self::derive(secret.as_bytes(), PURPOSE, datacenter)
     }
 
-    fn of(key: &[u8], purpose: &[u8], datacenter: &str) -> Self {
+    fn derive(key: &[u8], purpose: &[u8], datacenter: &str) -> Self {
         let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
         mac.update(purpose);
         mac.update(datacenter.to_ascii_lowercase().as_bytes());
@@ -41,8 +41,9 @@ impl DerivedToken {
 
     /// Derives the credential with which the datacenter `to` executes replicated prepared queries in the datacenter of this token. It is
     /// valid for nothing else, and the holder of this token can verify it.
+    // rename-later: for_prepared_queries_of
     pub fn lent(&self, to: &str) -> Self {
-        Self::of(&self.0, LENT, to)
+        Self::derive(&self.0, PREPARED_QUERY_PURPOSE, to)
     }
 
     /// Encodes it for messages and snapshots.
@@ -56,6 +57,7 @@ impl DerivedToken {
     }
 
     /// Text form, sent in place of a token ([`crate::meta::TOKEN`]).
+    // rename-later: to_text
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(PREFIX.len() + 64);
         text.push_str(PREFIX);

@@ -20,7 +20,7 @@ pub enum Permission<'a> {
 
 impl Permission<'_> {
     /// Resource and access in terms of the rule language, and the name (empty: none).
-    fn words(&self) -> (&'static str, Access, &str) {
+    fn rule_terms(&self) -> (&'static str, Access, &str) {
         match *self {
             Self::Acl(access) => ("acl", access, ""),
             Self::Keyring(access) => ("keyring", access, ""),
@@ -39,14 +39,14 @@ impl Authorizer {
             Permission::Keyring(access) => self.keyring(access),
             Permission::Operator(access) => self.operator(access),
             Permission::Of(Kind::Intention, name, access) => self.intention(name, access),
-            Permission::Of(kind, name, access) => self.may(kind, name, access),
+            Permission::Of(kind, name, access) => self.allows_name(kind, name, access),
             Permission::KeyTree(prefix) => self.key_tree(prefix),
         }
     }
 
     /// Error for a request whose token lacks a permission: [`DENIED`] and the missing permission, worded as in Consul from 1.12 on.
     pub fn refusal(&self, needed: Permission<'_>) -> String {
-        let (resource, access, name) = needed.words();
+        let (resource, access, name) = needed.rule_terms();
         let (token, hint) = match self.accessor() {
             "" => ("provided token".to_owned(), ""),
             ANONYMOUS => (

@@ -126,7 +126,7 @@ pub enum RuleError {
 }
 
 /// Maximum length of a policy, in bytes.
-const MAX_TEXT: usize = 512 << 10;
+const MAX_POLICY_BYTES: usize = 512 << 10;
 
 /// Rules by resource.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -151,12 +151,12 @@ fn add(slot: &mut Option<Access>, access: Access) {
 impl Ruleset {
     /// Parses a policy.
     pub fn parse(text: &str) -> Result<Self, RuleError> {
-        if text.len() > MAX_TEXT {
+        if text.len() > MAX_POLICY_BYTES {
             return Err(RuleError::TooLarge);
         }
         let mut rules = Self::default();
         for member in &hcl::rules(text)? {
-            rules.member(member)?;
+            rules.add_member(member)?;
         }
         Ok(rules)
     }
@@ -182,6 +182,7 @@ impl Ruleset {
     }
 
     /// Adds one rule.
+    // rename-later: add_rule
     pub fn put(&mut self, kind: Kind, prefix: bool, name: &str, access: Access) {
         let table = if prefix { &mut self.prefix } else { &mut self.exact };
         let slot = table.entry(kind).or_default().entry(name.to_owned()).or_insert(access);
@@ -189,6 +190,7 @@ impl Ruleset {
     }
 
     /// Whether the rules grant read access to every name of a kind, whatever the default policy.
+    // rename-later: can_read_all
     pub fn reads_all(&self, kind: Kind) -> bool {
         let mut rules = [&self.exact, &self.prefix].into_iter().filter_map(|table| table.get(&kind)).flatten();
         self.prefix.get(&kind).is_some_and(|rules| rules.contains_key(""))
@@ -202,7 +204,7 @@ impl Ruleset {
         prefix.get("").copied()
     }
 
-    fn member(&mut self, member: &Member) -> Result<(), RuleError> {
+    fn add_member(&mut self, member: &Member) -> Result<(), RuleError> {
         let Some(block) = member.keys.first() else { return Ok(()) };
         let single = match block.as_str() {
             "acl" => &mut self.acl,
@@ -212,7 +214,7 @@ impl Ruleset {
                 // Unknown names are ignored, as in Consul.
                 let found = Kind::BLOCKS.iter().find(|(name, ..)| *name == block.as_str());
                 let Some((_, kind, prefix)) = found else { return Ok(()) };
-                return self.named(block, *kind, *prefix, &member.keys[1..], &member.value);
+                return self.add_named_block(block, *kind, *prefix, &member.keys[1..], &member.value);
             }
         };
         let Node::Text(text) = &member.value else { return Err(RuleError::Shape(block.clone())) };
@@ -231,20 +233,27 @@ impl Ruleset {
     }
 
     /// Parses a named block: `key "a" { policy = "read" }`, `key = { a = { ... } }`, `"key": { "a": { ... } }`, `"key": [ ... ]`.
-    fn named(&mut self, block: &str, kind: Kind, prefix: bool, keys: &[String], value: &Node) -> Result<(), RuleError> {
+    fn add_named_block(
+        &mut self,
+        block: &str,
+        kind: Kind,
+        prefix: bool,
+        keys: &[String],
+        value: &Node,
+    ) -> Result<(), RuleError> {
         let shape = || RuleError::Shape(block.to_owned());
         match (keys, value) {
             ([], Node::Object(members)) => {
                 for member in members {
-                    self.named(block, kind, prefix, &member.keys, &member.value)?;
+                    self.add_named_block(block, kind, prefix, &member.keys, &member.value)?;
                 }
                 Ok(())
             }
             (_, Node::List(values)) if keys.len() < 2 => {
-                values.iter().try_for_each(|value| self.named(block, kind, prefix, keys, value))
+                values.iter().try_for_each(|value| self.add_named_block(block, kind, prefix, keys, value))
             }
             ([name], Node::Object(members)) => {
-                let text = |wanted: &str| match members.iter().rev().find(|m| m.keys == [wanted]).map(|m| &m.value) {
+                let text = |key: &str| match members.iter().rev().find(|m| m.keys == [key]).map(|m| &m.value) {
                     Some(Node::Text(text)) => Ok(text.as_str()),
                     Some(_) => Err(shape()),
                     None => Ok(""),

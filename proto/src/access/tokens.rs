@@ -15,6 +15,7 @@ impl Secret {
     }
 
     /// Whether a text can be sent as a token in a header.
+    // rename-later: is_valid
     pub fn fits(text: &str) -> bool {
         text.bytes().all(|b| (0x21..0x7f).contains(&b))
     }
@@ -52,6 +53,7 @@ pub enum TokenKind {
     /// For DNS.
     Dns,
     /// For services and checks in configuration files that name no token.
+    // rename-later: ConfigFiles
     Files,
 }
 
@@ -75,11 +77,11 @@ impl TokenKind {
     pub fn parse(name: &str) -> Option<Self> {
         match name {
             "acl_agent_master_token" => Some(Self::Recovery),
-            name => Self::ALL.into_iter().find(|of| of.names().contains(&name)),
+            name => Self::ALL.into_iter().find(|kind| kind.names().contains(&name)),
         }
     }
 
-    fn place(self) -> usize {
+    fn index(self) -> usize {
         self as usize
     }
 }
@@ -99,18 +101,20 @@ impl std::fmt::Debug for Tokens {
 }
 
 impl Tokens {
-    fn known(&self, of: TokenKind) -> TokenEntry {
-        self.0.read().get(of.place()).cloned().flatten()
+    fn entry(&self, kind: TokenKind) -> TokenEntry {
+        self.0.read().get(kind.index()).cloned().flatten()
     }
 
     /// The token; `None`: not configured.
-    pub fn of(&self, of: TokenKind) -> Option<Arc<str>> {
-        self.known(of).map(|(secret, _)| secret)
+    // rename-later: get
+    pub fn of(&self, kind: TokenKind) -> Option<Arc<str>> {
+        self.entry(kind).map(|(secret, _)| secret)
     }
 
     /// The token if it was set over HTTP. Only those are persisted, so that removing a token from the files takes effect.
-    pub fn told(&self, of: TokenKind) -> Option<Arc<str>> {
-        self.known(of).filter(|(_, told)| *told).map(|(secret, _)| secret)
+    // rename-later: get_if_set_over_http
+    pub fn told(&self, kind: TokenKind) -> Option<Arc<str>> {
+        self.entry(kind).filter(|(_, is_from_http)| *is_from_http).map(|(secret, _)| secret)
     }
 
     /// The token for the agent's own requests: its own, else the default one.
@@ -124,21 +128,22 @@ impl Tokens {
     }
 
     /// Sets a token from the configuration files; empty: removes it. Returns whether it changed.
-    pub fn set(&self, of: TokenKind, secret: &str) -> bool {
-        self.put(of, secret, false)
+    pub fn set(&self, kind: TokenKind, secret: &str) -> bool {
+        self.put(kind, secret, false)
     }
 
     /// Sets a token from an HTTP request. Returns whether it changed.
-    pub fn tell(&self, of: TokenKind, secret: &str) -> bool {
-        self.put(of, secret, true)
+    // rename-later: set_from_http
+    pub fn tell(&self, kind: TokenKind, secret: &str) -> bool {
+        self.put(kind, secret, true)
     }
 
-    fn put(&self, of: TokenKind, secret: &str, told: bool) -> bool {
+    fn put(&self, kind: TokenKind, secret: &str, is_from_http: bool) -> bool {
         let mut all = self.0.write();
-        let Some(place) = all.get_mut(of.place()) else { return false };
-        let other = place.as_ref().map_or("", |(old, _)| old) != secret;
-        *place = (!secret.is_empty()).then(|| (secret.into(), told));
-        other
+        let Some(entry) = all.get_mut(kind.index()) else { return false };
+        let changed = entry.as_ref().map_or("", |(old, _)| old) != secret;
+        *entry = (!secret.is_empty()).then(|| (secret.into(), is_from_http));
+        changed
     }
 }
 
@@ -149,15 +154,15 @@ mod tests {
     #[test]
     fn each_has_its_place_and_its_names() {
         let tokens = Tokens::default();
-        for of in TokenKind::ALL {
-            tokens.set(of, of.names()[0]);
-            assert_eq!(TokenKind::parse(of.names()[0]), Some(of));
-            assert_eq!(TokenKind::parse(of.names()[1]), Some(of));
+        for kind in TokenKind::ALL {
+            tokens.set(kind, kind.names()[0]);
+            assert_eq!(TokenKind::parse(kind.names()[0]), Some(kind));
+            assert_eq!(TokenKind::parse(kind.names()[1]), Some(kind));
         }
         assert_eq!(TokenKind::parse("acl_agent_master_token"), Some(TokenKind::Recovery));
         assert_eq!(TokenKind::parse("x"), None);
-        for of in TokenKind::ALL {
-            assert_eq!(tokens.of(of).as_deref(), Some(of.names()[0]));
+        for kind in TokenKind::ALL {
+            assert_eq!(tokens.of(kind).as_deref(), Some(kind.names()[0]));
         }
         assert_eq!(tokens.agent().as_deref(), Some("agent"));
         tokens.set(TokenKind::Agent, "");

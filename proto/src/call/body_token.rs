@@ -9,10 +9,10 @@ use crate::acl::SetRequest;
 use crate::acl::item::Item;
 use crate::query::ApplyRequest;
 
-const QUERY: &str = "/causeway.query.v1.Queries/Apply";
-const ACL: &str = "/causeway.acl.v1.Acl/Set";
+const QUERY_APPLY_PATH: &str = "/causeway.query.v1.Queries/Apply";
+const ACL_SET_PATH: &str = "/causeway.acl.v1.Acl/Set";
 /// Bytes before the message of a gRPC frame: whether it is compressed, and its length.
-const PREFIX: usize = 5;
+const FRAME_HEADER_BYTES: usize = 5;
 
 /// A token in the body of a client's call.
 pub struct BodyToken {
@@ -24,7 +24,7 @@ pub struct BodyToken {
 impl BodyToken {
     /// Whether calls of a method may have one.
     pub fn is_possible(path: &str) -> bool {
-        matches!(path, QUERY | ACL)
+        matches!(path, QUERY_APPLY_PATH | ACL_SET_PATH)
     }
 
     /// Reads it from a gRPC frame; `None`: the call has none.
@@ -33,8 +33,8 @@ impl BodyToken {
             return Ok(None);
         }
         let unreadable = || Reason::Invalid.status("the request cannot be read");
-        let message = body.get(PREFIX..).filter(|_| body.first() == Some(&0)).ok_or_else(unreadable)?;
-        let (field, secret) = if path == QUERY {
+        let message = body.get(FRAME_HEADER_BYTES..).filter(|_| body.first() == Some(&0)).ok_or_else(unreadable)?;
+        let (field, secret) = if path == QUERY_APPLY_PATH {
             let request = ApplyRequest::decode(message).map_err(|_| unreadable())?;
             ("Token of this prepared query", request.query.unwrap_or_default().token)
         } else {

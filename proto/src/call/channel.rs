@@ -1,4 +1,4 @@
-//! A channel: a channel for gRPC calls. Behind it is a service in this process, a TLS connection to a server, or the gateway; callers cannot
+//! Channels for gRPC calls. Behind a channel is a service in this process, a TLS connection to a server, or the gateway; callers cannot
 //! tell and need not.
 //!
 //! Generated clients accept it: `KvClient::new(channel)`.
@@ -14,6 +14,7 @@ use tower::{Service, ServiceExt};
 use super::rejection::Reason;
 
 /// Maximum message size in bytes: a full transaction has 64 values of 512 KiB, a list of 10,000 instances about ten megabytes.
+// rename-later: MAX_MESSAGE_BYTES
 pub const MAX_MESSAGE: usize = 64 << 20;
 
 /// Request of a channel.
@@ -83,7 +84,7 @@ impl Channel {
 
 impl std::fmt::Debug for Channel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Door")
+        f.write_str("Channel")
     }
 }
 
@@ -94,12 +95,12 @@ impl Service<Request> for Channel {
     type Future = Pin<Box<dyn Future<Output = Result<Response, tonic::Status>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
-        self.0.poll_ready(cx).map_err(|broken| Reason::Unreachable.status(broken.text))
+        self.0.poll_ready(cx).map_err(|error| Reason::Unreachable.status(error.text))
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let answer = self.0.call(request);
-        Box::pin(async move { answer.await.map_err(|broken| Reason::Unreachable.status(broken.text)) })
+        let response = self.0.call(request);
+        Box::pin(async move { response.await.map_err(|error| Reason::Unreachable.status(error.text)) })
     }
 }
 
@@ -109,7 +110,7 @@ mod tests {
 
     /// Clients must tell an unreachable server from an internal error.
     #[test]
-    fn a_broken_door_is_unreachable_to_a_client() {
+    fn a_broken_channel_is_unreachable_to_a_client() {
         let channel = Channel::from_fn(|_| async { Err(TransportError::unsent("connect: refused")) });
         let mut client = crate::status::status_client::StatusClient::new(channel);
         let call = client.leader(crate::status::LeaderRequest {});

@@ -26,6 +26,7 @@ pub const HOPS: HeaderName = HeaderName::from_static("causeway-hops");
 /// certificate. All of them must be permitted, so that a forged entry can only lose rights.
 pub const FROM: HeaderName = HeaderName::from_static("causeway-from");
 /// Idempotency key of a write: see [`IdempotencyKey`].
+// rename-later: IDEMPOTENCY_KEY
 pub const CALL: HeaderName = HeaderName::from_static("causeway-call-id");
 /// For views of another datacenter. In a subscription: maximum staleness in milliseconds while that is unreachable. In the response: age
 /// of the content.
@@ -61,6 +62,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(600);
 pub const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 
 /// The datacenter at the other end of the link: the last one in [`FROM`], and the only one proven by a certificate.
+// rename-later: direct_caller
 pub fn neighbour(from: &str) -> &str {
     from.rsplit(',').next().unwrap_or_default().trim()
 }
@@ -110,12 +112,14 @@ impl IdempotencyKey {
     }
 
     /// Value in the header.
+    // rename-later: header_value
     pub fn value(self) -> HeaderValue {
         let text = format!("{:032x}.{}", self.id, self.age.as_millis());
         HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
     }
 
     /// Parses the header; malformed ones count as absent.
+    // rename-later: from_headers
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let (id, age) = headers.get(CALL)?.to_str().ok()?.split_once('.')?;
         if id.len() != 32 {
@@ -149,6 +153,7 @@ pub struct Meta {
     /// Trace context.
     pub trace: Option<Trace>,
     /// Idempotency key of a write; `None`: it is not retried.
+    // rename-later: idempotency_key
     pub call: Option<IdempotencyKey>,
     /// Maximum staleness of a view while its datacenter is unreachable; `None`: it must be current.
     pub last_known: Option<Duration>,
@@ -212,11 +217,11 @@ impl Meta {
         }
     }
 
-    /// Maximum wait of a blocking query: the requested one, at most [`MAX_WAIT`], plus jitter of up to a sixteenth (`chance` from 0 to
+    /// Maximum wait of a blocking query: the requested one, at most [`MAX_WAIT`], plus jitter of up to a sixteenth (`jitter` from 0 to
     /// 1), so that a thousand clients do not return at once.
-    pub fn wait_time(&self, chance: f64) -> Duration {
+    pub fn wait_time(&self, jitter: f64) -> Duration {
         let wait = self.wait.filter(|w| !w.is_zero()).unwrap_or(DEFAULT_WAIT).min(MAX_WAIT);
-        wait + wait.mul_f64(chance.clamp(0.0, 1.0) / 16.0)
+        wait + wait.mul_f64(jitter.clamp(0.0, 1.0) / 16.0)
     }
 
     /// A tonic request that carries this meta.
@@ -275,6 +280,7 @@ impl AnswerMeta {
     }
 
     /// Parses the headers of a tonic response.
+    // rename-later: from_response
     pub fn of<T>(response: &tonic::Response<T>) -> Self {
         Self::read(response.metadata().as_ref())
     }

@@ -26,6 +26,7 @@ pub struct Method {
     /// Its effect on data.
     pub kind: Kind,
     /// Whether it may be called in another datacenter.
+    // rename-later: is_cross_datacenter
     pub crosses: bool,
 }
 
@@ -34,6 +35,7 @@ const fn row(path: &'static str, kind: Kind, crosses: bool) -> Method {
 }
 
 /// Lists the datacenters and links that a gateway knows. Agents call it through a server; other datacenters may call it too.
+// rename-later: LIST_DATACENTERS
 pub const SITES: &str = "/causeway.federation.v1.Directory/Sites";
 /// Diagnoses links from a gateway; slow.
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";

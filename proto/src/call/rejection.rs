@@ -26,6 +26,7 @@ pub enum Reason {
     /// The target datacenter is known and unreachable. The outcome of a write in flight is unknown.
     Unreachable,
     /// The outcome of a write is unknown.
+    // rename-later: OutcomeUnknown
     Doubtful,
     /// Too many calls in flight (HTTP 429).
     Overloaded,
@@ -69,7 +70,7 @@ pub fn is_removed(status: &Status) -> bool {
     status.metadata().contains_key(super::meta::REMOVED.as_str())
 }
 
-/// Cause of an interrupted write: a [`Reason::Doubtful`] whose outcome a retry with the same idempotency key returns.
+/// Cause of an interrupted write: a [`Reason::OutcomeUnknown`] whose outcome a retry with the same idempotency key returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interruption {
     /// The leader was replaced by another.
@@ -105,6 +106,7 @@ impl Interruption {
     }
 
     /// The cause that an error names.
+    // rename-later: from_status
     pub fn of(status: &Status) -> Option<Self> {
         let named = status.metadata().as_ref().get(crate::meta::INTERRUPTED).map(HeaderValue::as_bytes);
         // Servers of 0.1.0 say it only in the text.
@@ -205,6 +207,7 @@ impl Reason {
     }
 
     /// The reason of a status; for those of libraries, the nearest to the code.
+    // rename-later: from_status
     pub fn of(status: &Status) -> Self {
         let named = status.metadata().as_ref().get(super::meta::REASON);
         if let Some(named) = named.and_then(|v| v.to_str().ok())
@@ -233,9 +236,10 @@ pub const NO_PATH: &str = "No path to datacenter";
 /// Consul's error for a datacenter that is known and unreachable.
 pub const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 
-/// Error for another datacenter that exceeds a limit. `limit`: its name in metrics; `of`: a gateway, a server or an agent.
-pub fn limit_reached(datacenter: &str, limit: &str, of: &str) -> Status {
-    Reason::Overloaded.status(format!("{datacenter} has reached the limit {limit:?} of this {of}; try again later"))
+/// Error for another datacenter that exceeds a limit. `limit`: its name in metrics; `process`: a gateway, a server or an agent.
+pub fn limit_reached(datacenter: &str, limit: &str, process: &str) -> Status {
+    Reason::Overloaded
+        .status(format!("{datacenter} has reached the limit {limit:?} of this {process}; try again later"))
 }
 
 #[cfg(test)]

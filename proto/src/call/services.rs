@@ -15,23 +15,23 @@ use tower::Service;
 use super::channel::{Request, Response};
 
 /// Response of a generated service.
-type Answer = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
-type Call = Arc<dyn Fn(Request) -> Answer + Send + Sync>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+type Handler = Arc<dyn Fn(Request) -> ResponseFuture + Send + Sync>;
 
 /// Generated services by name. Requests for others are answered with `UNIMPLEMENTED`.
 #[derive(Clone, Default)]
-pub struct Services(Arc<BTreeMap<&'static str, Call>>);
+pub struct Services(Arc<BTreeMap<&'static str, Handler>>);
 
 impl Services {
     /// Adds a service.
     #[must_use]
     pub fn with<S>(mut self, service: S) -> Self
     where
-        S: Service<Request, Response = Response, Error = Infallible, Future = Answer>,
+        S: Service<Request, Response = Response, Error = Infallible, Future = ResponseFuture>,
         S: NamedService + Clone + Send + Sync + 'static,
     {
         // Generated services are always ready.
-        let call: Call = Arc::new(move |request| service.clone().call(request));
+        let call: Handler = Arc::new(move |request| service.clone().call(request));
         Arc::make_mut(&mut self.0).insert(S::NAME, call);
         self
     }
@@ -46,13 +46,13 @@ impl std::fmt::Debug for Services {
 impl Service<Request> for Services {
     type Response = Response;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Answer {
+    fn call(&mut self, request: Request) -> ResponseFuture {
         let path = request.uri().path();
         let name = path.strip_prefix('/').and_then(|path| path.split_once('/')).map(|(name, _)| name);
         match name.and_then(|name| self.0.get(name)) {
@@ -86,9 +86,9 @@ mod tests {
         let mut code = |path: &str| {
             let frame = Body::new("\0".repeat(5));
             let request = http::Request::post(path).header("content-type", "application/grpc").body(frame).unwrap();
-            let mut answer = services.call(request);
-            match answer.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())) {
-                Poll::Ready(Ok(answer)) => Status::from_header_map(answer.headers()).map(|status| status.code()),
+            let mut response = services.call(request);
+            match response.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())) {
+                Poll::Ready(Ok(response)) => Status::from_header_map(response.headers()).map(|status| status.code()),
                 Poll::Pending => panic!("it waits"),
             }
         };

@@ -19,6 +19,7 @@ pub struct Trace {
 
 impl Trace {
     /// Starts a sampled trace. Both numbers are random; 0 is invalid and becomes 1.
+    // rename-later: new
     pub fn begin(id: u128, span: u64) -> Self {
         Self { id: id.max(1), span: span.max(1), flags: 1 }
     }
@@ -37,6 +38,7 @@ impl Trace {
     }
 
     /// Parses the header of a call.
+    // rename-later: from_headers
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         headers.get(TRACEPARENT).and_then(|v| v.to_str().ok()).and_then(Self::parse)
     }
@@ -95,23 +97,23 @@ pub fn renew(headers: &mut HeaderMap, id: u128, span: u64) -> Trace {
 
 /// Lower case only, as the standard requires; `from_str_radix` alone would accept signs.
 fn hex(text: &str, digits: usize) -> Option<u128> {
-    let fits = text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if fits { u128::from_str_radix(text, 16).ok() } else { None }
+    let is_valid = text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if is_valid { u128::from_str_radix(text, 16).ok() } else { None }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GIVEN: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    const EXAMPLE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
     fn well_formed_ones_survive() {
-        for text in [GIVEN, "00-00000000000000000000000000000001-0000000000000001-00"] {
+        for text in [EXAMPLE, "00-00000000000000000000000000000001-0000000000000001-00"] {
             assert_eq!(Trace::parse(text).unwrap().to_string(), text);
         }
         let later = Trace::parse("01-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-more").unwrap();
-        assert_eq!(later.to_string(), GIVEN, "a later version is taken for what it has of ours");
+        assert_eq!(later.to_string(), EXAMPLE, "a later version is taken for what it has of ours");
     }
 
     #[test]
@@ -134,13 +136,13 @@ mod tests {
     #[test]
     fn a_hop_renews_the_span_and_keeps_the_trace() {
         let mut headers = HeaderMap::new();
-        headers.insert(TRACEPARENT, HeaderValue::from_static(GIVEN));
+        headers.insert(TRACEPARENT, HeaderValue::from_static(EXAMPLE));
         let hop = renew(&mut headers, 7, 8);
         assert_eq!(hop.to_string(), "00-0af7651916cd43dd8448eb211c80319c-0000000000000008-01");
         assert_eq!(Trace::of(&headers), Some(hop));
         assert_eq!(
             (hop.id().to_string().as_str(), hop.span().to_string().as_str()),
-            (&GIVEN[3..35], "0000000000000008")
+            (&EXAMPLE[3..35], "0000000000000008")
         );
         headers.clear();
         assert_eq!(renew(&mut headers, 0, 0).to_string(), "00-00000000000000000000000000000001-0000000000000001-01");

@@ -87,7 +87,7 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 }
 
 /// Makes a call. The codec only provides the types.
-pub(crate) async fn ask<T, Q, R>(
+pub(crate) async fn client_call<T, Q, R>(
     client: &mut Grpc<T>,
     request: Request<Q>,
     path: PathAndQuery,
@@ -105,16 +105,16 @@ where
     Ok(Response::from_parts(metadata, decode(reply)?, extensions))
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Box<dyn Outgoing>>, Status>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Box<dyn Outgoing>>, Status>> + Send>>;
 
 /// A type-erased method of a service.
-pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> Answer + Send>);
+pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
 
 impl UnaryService<Bytes> for Method {
     type Response = Box<dyn Outgoing>;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
-    fn call(&mut self, request: Request<Bytes>) -> Answer {
+    fn call(&mut self, request: Request<Bytes>) -> ResponseFuture {
         (self.0)(request)
     }
 }
@@ -157,8 +157,8 @@ mod tests {
     impl Events for Echo {
         async fn fire(&self, request: Request<FireRequest>) -> Result<Response<FireReply>, Status> {
             let mut reply = Response::new(FireReply::default());
-            if let Some(asked) = request.metadata().get("asked") {
-                reply.metadata_mut().insert("asked", asked.clone());
+            if let Some(value) = request.metadata().get("asked") {
+                reply.metadata_mut().insert("asked", value.clone());
             }
             let name = request.into_inner().event.map(|event| event.name).unwrap_or_default();
             if name.is_empty() {
@@ -191,8 +191,8 @@ mod tests {
     #[test]
     fn messages_metadata_and_refusals_go_both_ways() {
         let reply = fire("deploy").unwrap();
-        let said = ["asked", "name"].map(|key| reply.metadata().get(key).unwrap().to_str().unwrap().to_owned());
-        assert_eq!(said, ["once", "deploy"]);
+        let values = ["asked", "name"].map(|key| reply.metadata().get(key).unwrap().to_str().unwrap().to_owned());
+        assert_eq!(values, ["once", "deploy"]);
         let refused = fire("").unwrap_err();
         assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no name"));
     }
@@ -203,7 +203,7 @@ mod tests {
         let request = http::Request::post("/causeway.event.v1.Events/Fire").header("content-type", "application/grpc");
         // A byte that is no valid field tag.
         let request = request.body(Body::new("\0\0\0\0\u{1}\u{7}".to_owned())).unwrap();
-        let answer = now(Channel::new(services()).call(request)).unwrap();
-        assert_eq!(Status::from_header_map(answer.headers()).map(|status| status.code()), Some(Code::Internal));
+        let response = now(Channel::new(services()).call(request)).unwrap();
+        assert_eq!(Status::from_header_map(response.headers()).map(|status| status.code()), Some(Code::Internal));
     }
 }

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-/// The pause after this many failures (from 1): doubled each time up to `longest`, then multiplied by a factor from 0.5 to 1 that
-/// `chance` (from 0 to 1) selects, so that clients that failed together do not retry together.
-pub fn pause(first: Duration, longest: Duration, failures: u32, chance: f64) -> Duration {
-    doubled(first, longest, failures).mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0)
+/// The delay after the failure of this attempt (counted from 1): `base`, doubled each time up to `max`, then multiplied by a factor from 0.5 to 1 that
+/// `jitter` (from 0 to 1) selects, so that clients that failed together do not retry together.
+// rename-later: delay
+pub fn pause(base: Duration, max: Duration, attempt: u32, jitter: f64) -> Duration {
+    doubled(base, max, attempt).mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 
-/// [`pause`] without jitter, for callers that add their own.
-pub fn doubled(first: Duration, longest: Duration, failures: u32) -> Duration {
-    first.saturating_mul(1 << failures.saturating_sub(1).min(30)).min(longest)
+/// [`delay`] without jitter, for callers that add their own.
+// rename-later: delay_without_jitter
+pub fn doubled(base: Duration, max: Duration, attempt: u32) -> Duration {
+    base.saturating_mul(1 << attempt.saturating_sub(1).min(30)).min(max)
 }
 
 #[cfg(test)]
@@ -19,8 +21,8 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_the_longest() {
-        let (ms, of) = (Duration::from_millis, |failures, chance| {
-            pause(Duration::from_millis(100), Duration::from_secs(5), failures, chance)
+        let (ms, of) = (Duration::from_millis, |attempt, jitter| {
+            pause(Duration::from_millis(100), Duration::from_secs(5), attempt, jitter)
         });
         assert_eq!([0, 1, 2, 6, 7, u32::MAX].map(|n| of(n, 1.0)), [100, 100, 200, 3200, 5000, 5000].map(ms));
         assert_eq!((of(2, 0.0), of(2, 0.5)), (ms(100), ms(150)));

@@ -39,8 +39,8 @@ pub fn decode(text: impl AsRef<[u8]>) -> Result<Vec<u8>, Base64Error> {
             DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => at,
             DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => data.len(),
         };
-        let place = text.iter().enumerate().filter(|(_, b)| !is_line_end(b)).map(|(place, _)| place).nth(at);
-        Base64Error { at: place.unwrap_or(text.len()) }
+        let offset = text.iter().enumerate().filter(|(_, b)| !is_line_end(b)).map(|(offset, _)| offset).nth(at);
+        Base64Error { at: offset.unwrap_or(text.len()) }
     })
 }
 
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn lines_may_be_broken_and_nothing_else() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("dGVzdA==", Ok("test")),
             ("dGVz\ndA==\n", Ok("test")),
             ("dGVz\r\ndA==\r\n", Ok("test")),
@@ -61,8 +61,8 @@ mod tests {
             ("dGVz dA==", Err(4)),
             ("dGVzdA", Err(6)),
         ] {
-            let wanted = wanted.map(|text: &str| text.as_bytes().to_vec()).map_err(|at| Base64Error { at });
-            assert_eq!(decode(text), wanted, "{text:?}");
+            let expected = expected.map(|text: &str| text.as_bytes().to_vec()).map_err(|at| Base64Error { at });
+            assert_eq!(decode(text), expected, "{text:?}");
         }
     }
 }

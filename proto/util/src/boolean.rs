@@ -15,7 +15,7 @@ mod tests {
 
     #[test]
     fn only_gos_spellings_are_booleans() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("true", Some(true)),
             ("True", Some(true)),
             ("t", Some(true)),
@@ -28,7 +28,7 @@ mod tests {
             (" true", None),
             ("", None),
         ] {
-            assert_eq!(parse(text), wanted, "{text:?}");
+            assert_eq!(parse(text), expected, "{text:?}");
         }
     }
 }

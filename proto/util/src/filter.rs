@@ -8,7 +8,7 @@ use self::Shape::{Bool, Fields, Int, List, Map, Text};
 use crate::boolean;
 
 /// Maximum length of an expression, in bytes.
-const MAX_LENGTH: usize = 8 * 1024;
+const MAX_EXPRESSION_BYTES: usize = 8 * 1024;
 /// Maximum nesting of `not` and parentheses.
 const MAX_DEPTH: u32 = 64;
 
@@ -44,9 +44,9 @@ pub enum FilterError {
     Operator { operator: &'static str, selector: String },
     #[error("Failed to compile regular expression {text:?}: {reason}")]
     Regex { text: String, reason: String },
-    #[error("{text:?} is no {wanted} for selector {selector:?}")]
-    Coerce { text: String, wanted: &'static str, selector: String },
-    #[error("the expression is longer than {MAX_LENGTH} bytes")]
+    #[error("{text:?} is no {expected} for selector {selector:?}")]
+    Coerce { text: String, expected: &'static str, selector: String },
+    #[error("the expression is longer than {MAX_EXPRESSION_BYTES} bytes")]
     TooLong,
     #[error("there are more than {MAX_PATTERNS} regular expressions")]
     TooManyPatterns,
@@ -80,7 +80,7 @@ impl Op {
         }
     }
 
-    fn negative(self) -> bool {
+    fn is_negated(self) -> bool {
         matches!(self, Self::NotEqual | Self::NotIn | Self::NotEmpty | Self::NotMatches)
     }
 }
@@ -108,15 +108,15 @@ pub struct Filter(Expr);
 impl Filter {
     /// Parses an expression.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        if text.len() > MAX_LENGTH {
+        if text.len() > MAX_EXPRESSION_BYTES {
             return Err(FilterError::TooLong);
         }
-        let mut parser = Parser { text, at: 0, patterns: 0 };
-        parser.space();
+        let mut parser = Parser { text, offset: 0, patterns: 0 };
+        parser.skip_space();
         let expr = parser.or(0)?;
-        parser.space();
-        if parser.at < text.len() {
-            return Err(parser.wrong("\"and\", \"or\", [ \\t\\r\\n] or EOF"));
+        parser.skip_space();
+        if parser.offset < text.len() {
+            return Err(parser.syntax_error("\"and\", \"or\", [ \\t\\r\\n] or EOF"));
         }
         Ok(Self(expr))
     }
@@ -146,7 +146,7 @@ impl Expr {
             Self::And(all) => all.iter().all(|e| e.matches(entry)),
             Self::Or(any) => any.iter().any(|e| e.matches(entry)),
             Self::Not(expr) => !expr.matches(entry),
-            Self::Match(m) => m.at(Some(entry), &m.path),
+            Self::Match(m) => m.matches_path(Some(entry), &m.path),
         }
     }
 }
@@ -158,32 +158,32 @@ impl Match {
 
     fn check(&self, shape: &Shape) -> Result<(), FilterError> {
         let mut shape = *shape;
-        for (at, name) in self.path.iter().enumerate() {
+        for (depth, name) in self.path.iter().enumerate() {
             // Names the path up to the first unknown field.
-            let nowhere = || FilterError::Selector(self.path[..=at].join("."));
+            let unknown_field = || FilterError::Selector(self.path[..=depth].join("."));
             while let List(inner @ Fields(_)) = shape {
                 shape = *inner;
             }
             shape = match shape {
                 Fields(fields) => match fields.iter().find(|(n, _)| n == name) {
                     Some((_, inner)) => *inner,
-                    None => return Err(nowhere()),
+                    None => return Err(unknown_field()),
                 },
                 Map(inner) => *inner,
-                _ => return Err(nowhere()),
+                _ => return Err(unknown_field()),
             };
         }
-        let fits = match shape {
+        let is_supported = match shape {
             Text => !matches!(self.op, Op::Empty | Op::NotEmpty),
             Int | Bool => matches!(self.op, Op::Equal | Op::NotEqual),
             Map(_) | List(Text) => matches!(self.op, Op::In | Op::NotIn | Op::Empty | Op::NotEmpty),
             List(_) => matches!(self.op, Op::Empty | Op::NotEmpty),
             Fields(_) => false,
         };
-        if !fits {
+        if !is_supported {
             return Err(FilterError::Operator { operator: self.op.name(), selector: self.selector() });
         }
-        let coerce = |wanted| FilterError::Coerce { text: self.value.clone(), wanted, selector: self.selector() };
+        let coerce = |expected| FilterError::Coerce { text: self.value.clone(), expected, selector: self.selector() };
         match shape {
             Int if self.value.parse::<i64>().is_err() => Err(coerce("number")),
             Bool if boolean::parse(&self.value).is_none() => Err(coerce("boolean")),
@@ -192,22 +192,22 @@ impl Match {
     }
 
     /// Follows the path. A list matches if one of its entries does; a missing key counts as not equal and as empty.
-    fn at(&self, value: Option<&Value>, path: &[String]) -> bool {
+    fn matches_path(&self, value: Option<&Value>, path: &[String]) -> bool {
         match (value, path.split_first()) {
-            (Some(Value::Array(entries)), Some(_)) => entries.iter().any(|e| self.at(Some(e), path)),
-            (Some(Value::Object(fields)), Some((name, rest))) => self.at(fields.get(name), rest),
-            (Some(_) | None, Some(_)) => self.absent(),
-            (None, None) => self.absent(),
-            (Some(value), None) => self.test(value),
+            (Some(Value::Array(entries)), Some(_)) => entries.iter().any(|e| self.matches_path(Some(e), path)),
+            (Some(Value::Object(fields)), Some((name, rest))) => self.matches_path(fields.get(name), rest),
+            (Some(_) | None, Some(_)) => self.matches_missing(),
+            (None, None) => self.matches_missing(),
+            (Some(value), None) => self.matches_value(value),
         }
     }
 
-    fn absent(&self) -> bool {
+    fn matches_missing(&self) -> bool {
         matches!(self.op, Op::NotEqual | Op::NotIn | Op::Empty | Op::NotMatches)
     }
 
-    fn test(&self, value: &Value) -> bool {
-        let holds = match self.op {
+    fn matches_value(&self, value: &Value) -> bool {
+        let is_match = match self.op {
             Op::Equal | Op::NotEqual => match value {
                 Value::String(s) => *s == self.value,
                 Value::Number(n) => self.value.parse::<i64>().ok() == n.as_i64(),
@@ -230,20 +230,20 @@ impl Match {
                 value.as_str().is_some_and(|s| self.regex.as_ref().is_some_and(|r| r.is_match(s)))
             }
         };
-        holds != self.op.negative()
+        is_match != self.op.is_negated()
     }
 }
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
     /// Regular expressions so far.
     patterns: usize,
 }
 
 impl<'a> Parser<'a> {
     fn rest(&self) -> &'a str {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.offset..).unwrap_or_default()
     }
 
     fn build(&mut self, path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError> {
@@ -256,48 +256,48 @@ impl<'a> Parser<'a> {
         build(path, op, value)
     }
 
-    fn wrong(&self, expected: &'static str) -> FilterError {
-        FilterError::Syntax { offset: self.at, expected }
+    fn syntax_error(&self, expected: &'static str) -> FilterError {
+        FilterError::Syntax { offset: self.offset, expected }
     }
 
     /// Skips white space, and returns whether there was any.
-    fn space(&mut self) -> bool {
+    fn skip_space(&mut self) -> bool {
         let rest = self.rest();
         let trimmed = rest.trim_start_matches([' ', '\t', '\r', '\n']);
-        self.at += rest.len() - trimmed.len();
+        self.offset += rest.len() - trimmed.len();
         trimmed.len() < rest.len()
     }
 
     fn take(&mut self, token: &str) -> bool {
         let found = self.rest().starts_with(token);
         if found {
-            self.at += token.len();
+            self.offset += token.len();
         }
         found
     }
 
     /// Takes words, each preceded by white space and followed by white space, a parenthesis or the end. Takes nothing if one is missing.
-    fn words(&mut self, words: &[&str]) -> bool {
-        let start = self.at;
+    fn take_words(&mut self, words: &[&str]) -> bool {
+        let start = self.offset;
         for word in words {
-            let spaced = self.space();
+            let spaced = self.skip_space();
             let ends = self
                 .rest()
                 .strip_prefix(word)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n', '(', ')']));
             if !spaced || !ends {
-                self.at = start;
+                self.offset = start;
                 return false;
             }
-            self.at += word.len();
+            self.offset += word.len();
         }
         true
     }
 
     fn or(&mut self, depth: u32) -> Result<Expr, FilterError> {
         let mut any = vec![self.and(depth)?];
-        while self.words(&["or"]) {
-            self.need_space()?;
+        while self.take_words(&["or"]) {
+            self.require_space()?;
             any.push(self.and(depth)?);
         }
         Ok(if any.len() == 1 { any.remove(0) } else { Expr::Or(any) })
@@ -305,15 +305,15 @@ impl<'a> Parser<'a> {
 
     fn and(&mut self, depth: u32) -> Result<Expr, FilterError> {
         let mut all = vec![self.not(depth)?];
-        while self.words(&["and"]) {
-            self.need_space()?;
+        while self.take_words(&["and"]) {
+            self.require_space()?;
             all.push(self.not(depth)?);
         }
         Ok(if all.len() == 1 { all.remove(0) } else { Expr::And(all) })
     }
 
-    fn need_space(&mut self) -> Result<(), FilterError> {
-        if self.space() || self.rest().starts_with('(') { Ok(()) } else { Err(self.wrong("[ \\t\\r\\n]")) }
+    fn require_space(&mut self) -> Result<(), FilterError> {
+        if self.skip_space() || self.rest().starts_with('(') { Ok(()) } else { Err(self.syntax_error("[ \\t\\r\\n]")) }
     }
 
     fn not(&mut self, depth: u32) -> Result<Expr, FilterError> {
@@ -321,60 +321,64 @@ impl<'a> Parser<'a> {
             return Err(FilterError::TooDeep);
         }
         if self.rest().strip_prefix("not").is_some_and(|r| r.starts_with([' ', '\t', '\r', '\n', '('])) {
-            self.at += 3;
-            self.space();
+            self.offset += 3;
+            self.skip_space();
             return Ok(Expr::Not(Box::new(self.not(depth + 1)?)));
         }
         if self.take("(") {
-            self.space();
+            self.skip_space();
             let expr = self.or(depth + 1)?;
-            self.space();
-            return if self.take(")") { Ok(expr) } else { Err(self.wrong("\")\", \"and\", \"or\" or [ \\t\\r\\n]")) };
+            self.skip_space();
+            return if self.take(")") {
+                Ok(expr)
+            } else {
+                Err(self.syntax_error("\")\", \"and\", \"or\" or [ \\t\\r\\n]"))
+            };
         }
         self.comparison().map(Expr::Match)
     }
 
     fn comparison(&mut self) -> Result<Match, FilterError> {
-        let start = self.at;
+        let start = self.offset;
         if let Some(path) = self.selector()? {
             if let Some(op) = self.infix() {
-                self.space();
+                self.skip_space();
                 let value = self.value()?;
                 return self.build(path, op, value);
             }
-            if self.words(&["is", "empty"]) {
+            if self.take_words(&["is", "empty"]) {
                 return build(path, Op::Empty, String::new());
             }
-            if self.words(&["is", "not", "empty"]) {
+            if self.take_words(&["is", "not", "empty"]) {
                 return build(path, Op::NotEmpty, String::new());
             }
-            self.at = start;
+            self.offset = start;
         }
         let value = self.value()?;
-        let op = if self.words(&["in"]) {
+        let op = if self.take_words(&["in"]) {
             Op::In
-        } else if self.words(&["not", "in"]) {
+        } else if self.take_words(&["not", "in"]) {
             Op::NotIn
         } else {
-            return Err(self.wrong("\"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]"));
+            return Err(self.syntax_error("\"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]"));
         };
-        self.space();
+        self.skip_space();
         match self.selector()? {
             Some(path) => self.build(path, op, value),
-            None => Err(self.wrong("[a-zA-Z]")),
+            None => Err(self.syntax_error("[a-zA-Z]")),
         }
     }
 
     /// Parses an operator that is followed by a value.
     fn infix(&mut self) -> Option<Op> {
-        let start = self.at;
-        self.space();
+        let start = self.offset;
+        self.skip_space();
         for (token, op) in [("==", Op::Equal), ("!=", Op::NotEqual)] {
             if self.take(token) {
                 return Some(op);
             }
         }
-        self.at = start;
+        self.offset = start;
         [
             (&["contains"] as &[&str], Op::In),
             (&["not", "contains"], Op::NotIn),
@@ -382,7 +386,7 @@ impl<'a> Parser<'a> {
             (&["not", "matches"], Op::NotMatches),
         ]
         .into_iter()
-        .find_map(|(words, op)| self.words(words).then_some(op))
+        .find_map(|(words, op)| self.take_words(words).then_some(op))
     }
 
     fn identifier(&mut self) -> Option<&'a str> {
@@ -392,7 +396,7 @@ impl<'a> Parser<'a> {
         if !name.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return None;
         }
-        self.at += len;
+        self.offset += len;
         Some(name)
     }
 
@@ -404,17 +408,17 @@ impl<'a> Parser<'a> {
             if self.take(".") {
                 match self.identifier() {
                     Some(name) => path.push(name.to_owned()),
-                    None => return Err(self.wrong("[a-zA-Z]")),
+                    None => return Err(self.syntax_error("[a-zA-Z]")),
                 }
             } else if self.take("[") {
-                self.space();
+                self.skip_space();
                 match self.quoted()? {
                     Some(text) => path.push(text),
-                    None => return Err(self.wrong("\"\\\"\", \"`\" or [ \\t\\r\\n]")),
+                    None => return Err(self.syntax_error("\"\\\"\", \"`\" or [ \\t\\r\\n]")),
                 }
-                self.space();
+                self.skip_space();
                 if !self.take("]") {
-                    return Err(self.wrong("\"]\" or [ \\t\\r\\n]"));
+                    return Err(self.syntax_error("\"]\" or [ \\t\\r\\n]"));
                 }
             } else {
                 return Ok(Some(path));
@@ -426,8 +430,8 @@ impl<'a> Parser<'a> {
     fn quoted(&mut self) -> Result<Option<String>, FilterError> {
         let rest = self.rest();
         if let Some(inner) = rest.strip_prefix('`') {
-            let Some(len) = inner.find('`') else { return Err(self.wrong("\"`\"")) };
-            self.at += len + 2;
+            let Some(len) = inner.find('`') else { return Err(self.syntax_error("\"`\"")) };
+            self.offset += len + 2;
             return Ok(inner.get(..len).map(str::to_owned));
         }
         let Some(inner) = rest.strip_prefix('"') else { return Ok(None) };
@@ -436,7 +440,7 @@ impl<'a> Parser<'a> {
         while let Some((i, c)) = chars.next() {
             match c {
                 '"' => {
-                    self.at += i + 2;
+                    self.offset += i + 2;
                     return Ok(Some(out));
                 }
                 '\\' => match chars.next() {
@@ -451,7 +455,7 @@ impl<'a> Parser<'a> {
                 c => out.push(c),
             }
         }
-        Err(self.wrong("\"\\\"\""))
+        Err(self.syntax_error("\"\\\"\""))
     }
 
     /// Parses a word, a number or a string.
@@ -466,9 +470,9 @@ impl<'a> Parser<'a> {
         let len = rest.find(|c: char| !(c.is_ascii_digit() || c == '-' || c == '.')).unwrap_or(rest.len());
         let number = rest.get(..len).unwrap_or_default();
         if number.parse::<f64>().is_err() {
-            return Err(self.wrong("\"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]"));
+            return Err(self.syntax_error("\"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]"));
         }
-        self.at += len;
+        self.offset += len;
         Ok(number.to_owned())
     }
 }

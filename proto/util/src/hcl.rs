@@ -7,7 +7,7 @@ use serde_json::{Map, Number, Value};
 const MAX_DEPTH: usize = 64;
 
 /// Typographic quotes, which word processors insert.
-const CURLY: [char; 5] = ['\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}'];
+const CURLY_QUOTES: [char; 5] = ['\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}'];
 
 /// A syntax error and its position.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,18 +42,19 @@ pub fn parse(text: &str) -> Result<Value, HclError> {
 }
 
 /// Parses ACL rules. Keeps the order, and members with repeated keys.
+// rename-later: parse_rules
 pub fn rules(text: &str) -> Result<Vec<Member>, HclError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut parser = Parser::new(text, Dialect::Rules);
     let (first, opened) = parser.next()?;
     if first != Token::OpenObject {
-        parser.ahead = Some((first, opened));
+        parser.lookahead = Some((first, opened));
         return parser.members(None, 0);
     }
     let members = parser.members(Some(opened), 0)?;
     match parser.next()? {
         (Token::End, _) => Ok(members),
-        (token, at) => Err(parser.lexer.error(at, format!("the rules end before {}", token.describe()))),
+        (token, offset) => Err(parser.lexer.error(offset, format!("the rules end before {}", token.describe()))),
     }
 }
 
@@ -126,12 +127,12 @@ struct Lexer<'a> {
     text: &'a str,
     dialect: Dialect,
     /// Byte offset of the next character.
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Lexer<'a> {
     fn rest(&self) -> &'a str {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.offset..).unwrap_or_default()
     }
 
     fn peek(&self) -> Option<char> {
@@ -140,20 +141,20 @@ impl<'a> Lexer<'a> {
 
     fn take(&mut self) -> Option<char> {
         let c = self.peek()?;
-        self.at += c.len_utf8();
+        self.offset += c.len_utf8();
         Some(c)
     }
 
-    /// Takes characters while `fits` accepts them.
-    fn run(&mut self, mut fits: impl FnMut(char) -> bool) -> &'a str {
+    /// Takes characters up to the first one that the predicate rejects.
+    fn take_while(&mut self, mut accepts: impl FnMut(char) -> bool) -> &'a str {
         let rest = self.rest();
-        let length = rest.find(|c| !fits(c)).unwrap_or(rest.len());
-        self.at += length;
+        let length = rest.find(|c| !accepts(c)).unwrap_or(rest.len());
+        self.offset += length;
         rest.get(..length).unwrap_or_default()
     }
 
-    fn error(&self, at: usize, what: impl Into<String>) -> HclError {
-        let before = self.text.get(..at).unwrap_or(self.text);
+    fn error(&self, offset: usize, what: impl Into<String>) -> HclError {
+        let before = self.text.get(..offset).unwrap_or(self.text);
         let line = before.matches(['\r', '\n']).count() - before.matches("\r\n").count() + 1;
         let column = before.rsplit(['\r', '\n']).next().unwrap_or_default().chars().count() + 1;
         HclError { line, column, what: what.into() }
@@ -161,14 +162,15 @@ impl<'a> Lexer<'a> {
 
     fn skip_blank(&mut self) -> Result<(), HclError> {
         loop {
-            self.run(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
+            self.take_while(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
-                self.run(|c| !matches!(c, '\r' | '\n'));
+                self.take_while(|c| !matches!(c, '\r' | '\n'));
             } else if rest.starts_with("/*") {
                 let body = rest.get(2..).unwrap_or_default();
-                let length = body.find("*/").ok_or_else(|| self.error(self.at, "this comment is not ended with */"))?;
-                self.at += length + 4;
+                let length =
+                    body.find("*/").ok_or_else(|| self.error(self.offset, "this comment is not ended with */"))?;
+                self.offset += length + 4;
             } else {
                 return Ok(());
             }
@@ -178,7 +180,7 @@ impl<'a> Lexer<'a> {
     /// The next token and its offset.
     fn next(&mut self) -> Result<(Token, usize), HclError> {
         self.skip_blank()?;
-        let start = self.at;
+        let start = self.offset;
         let Some(c) = self.peek() else { return Ok((Token::End, start)) };
         let simple = match c {
             '=' => Some(Token::Assign),
@@ -199,9 +201,9 @@ impl<'a> Lexer<'a> {
             '<' => Token::Text(self.heredoc()?),
             '0'..='9' | '-' | '.' => Token::Number(self.number().to_owned()),
             c if c == '_' || c.is_alphabetic() => {
-                Token::Word(self.run(|c| matches!(c, '_' | '-' | '.') || c.is_alphanumeric()).to_owned())
+                Token::Word(self.take_while(|c| matches!(c, '_' | '-' | '.') || c.is_alphanumeric()).to_owned())
             }
-            c if CURLY.contains(&c) => {
+            c if CURLY_QUOTES.contains(&c) => {
                 return Err(self
                     .error(start, format!("{c} is a quote of word processors: write text in straight double quotes")));
             }
@@ -213,22 +215,22 @@ impl<'a> Lexer<'a> {
     /// Takes the characters of a number.
     fn number(&mut self) -> &'a str {
         let mut last = ' ';
-        let mut sign_fits = true;
+        let mut allows_sign = true;
         let rest = self.rest();
         let unsigned = rest.trim_start_matches('-');
         let hex = unsigned.starts_with("0x") || unsigned.starts_with("0X");
-        self.run(|c| {
-            let fits = c.is_ascii_alphanumeric()
+        self.take_while(|c| {
+            let accepts = c.is_ascii_alphanumeric()
                 || matches!(c, '.' | '_')
-                || (matches!(c, '-' | '+') && (sign_fits || (!hex && matches!(last, 'e' | 'E'))));
-            sign_fits = false;
+                || (matches!(c, '-' | '+') && (allows_sign || (!hex && matches!(last, 'e' | 'E'))));
+            allows_sign = false;
             last = c;
-            fits
+            accepts
         })
     }
 
     fn string(&mut self) -> Result<String, HclError> {
-        let start = self.at;
+        let start = self.offset;
         self.take();
         // Bytes, since `\x` and octal escapes denote single ones.
         let mut out: Vec<u8> = Vec::new();
@@ -236,7 +238,7 @@ impl<'a> Lexer<'a> {
         // Inside `${ }` all characters are literal, including quotes and line ends.
         let mut braces = 0usize;
         loop {
-            let at = self.at;
+            let offset = self.offset;
             let Some(c) = self.take() else {
                 return Err(self.error(start, "this text is not ended with a double quote"));
             };
@@ -257,16 +259,17 @@ impl<'a> Lexer<'a> {
                     braces = 1;
                     out.extend_from_slice(b"${");
                 }
-                '\\' => self.escape(at, &mut out)?,
+                '\\' => self.escape(offset, &mut out)?,
                 c => push(c, &mut out),
             }
         }
         String::from_utf8(out).map_err(|_| self.error(start, "the escapes in this text make no UTF-8"))
     }
 
-    fn escape(&mut self, at: usize, out: &mut Vec<u8>) -> Result<(), HclError> {
-        let wrong = |lexer: &Self| lexer.error(at, "an escape is \\n, \\t, \\\", \\\\, \\xHH, \\uHHHH or of that kind");
-        let c = self.take().ok_or_else(|| wrong(self))?;
+    fn escape(&mut self, offset: usize, out: &mut Vec<u8>) -> Result<(), HclError> {
+        let invalid_escape =
+            |lexer: &Self| lexer.error(offset, "an escape is \\n, \\t, \\\", \\\\, \\xHH, \\uHHHH or of that kind");
+        let c = self.take().ok_or_else(|| invalid_escape(self))?;
         let simple = match c {
             'a' => Some(7),
             'b' => Some(8),
@@ -284,26 +287,26 @@ impl<'a> Lexer<'a> {
         }
         let (radix, digits) = match c {
             '0'..='7' => {
-                self.at -= 1;
+                self.offset -= 1;
                 (8, 3)
             }
             'x' => (16, 2),
             'u' => (16, 4),
             'U' => (16, 8),
-            _ => return Err(wrong(self)),
+            _ => return Err(invalid_escape(self)),
         };
-        let mut n = self.digits(radix, digits).ok_or_else(|| wrong(self))?;
+        let mut n = self.digits(radix, digits).ok_or_else(|| invalid_escape(self))?;
         if digits <= 3 {
-            out.push(u8::try_from(n).map_err(|_| wrong(self))?);
+            out.push(u8::try_from(n).map_err(|_| invalid_escape(self))?);
             return Ok(());
         }
         // JSON encodes characters beyond 16 bits as surrogate pairs.
         if c == 'u' && (0xD800..0xDC00).contains(&n) && self.rest().starts_with("\\u") {
-            self.at += 2;
+            self.offset += 2;
             let low = self.digits(radix, digits).filter(|low| (0xDC00..0xE000).contains(low));
-            n = 0x1_0000 + ((n - 0xD800) << 10) + (low.ok_or_else(|| wrong(self))? - 0xDC00);
+            n = 0x1_0000 + ((n - 0xD800) << 10) + (low.ok_or_else(|| invalid_escape(self))? - 0xDC00);
         }
-        let c = char::from_u32(n).ok_or_else(|| wrong(self))?;
+        let c = char::from_u32(n).ok_or_else(|| invalid_escape(self))?;
         out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
         Ok(())
     }
@@ -321,7 +324,7 @@ impl<'a> Lexer<'a> {
     /// Parses a heredoc: `<<NAME`, lines, and a line with the name alone. With `<<-` the indentation of the last line is removed from all
     /// lines, if they all have it.
     fn heredoc(&mut self) -> Result<String, HclError> {
-        let start = self.at;
+        let start = self.offset;
         let Some(rest) = self.rest().strip_prefix("<<") else {
             return Err(self.error(start, "'<' means nothing here; text of many lines begins with <<NAME"));
         };
@@ -341,7 +344,7 @@ impl<'a> Lexer<'a> {
             };
             let text = body.get(..length).unwrap_or_default();
             let whole = body.get(..length + prefix.len()).unwrap_or_default();
-            self.at += 2 + first.len() + 1 + length + bare.len();
+            self.offset += 2 + first.len() + 1 + length + bare.len();
             if indented && text.split_inclusive('\n').all(|line| line.starts_with(prefix)) {
                 return Ok(text.split_inclusive('\n').filter_map(|line| line.strip_prefix(prefix)).collect());
             }
@@ -354,24 +357,24 @@ impl<'a> Lexer<'a> {
 
 struct Parser<'a> {
     lexer: Lexer<'a>,
-    ahead: Option<(Token, usize)>,
+    lookahead: Option<(Token, usize)>,
 }
 
 impl<'a> Parser<'a> {
     fn new(text: &'a str, dialect: Dialect) -> Self {
-        Self { lexer: Lexer { text, dialect, at: 0 }, ahead: None }
+        Self { lexer: Lexer { text, dialect, offset: 0 }, lookahead: None }
     }
 
     fn next(&mut self) -> Result<(Token, usize), HclError> {
-        match self.ahead.take() {
+        match self.lookahead.take() {
             Some(token) => Ok(token),
             None => self.lexer.next(),
         }
     }
 
-    fn deeper(&self, depth: usize, at: usize) -> Result<usize, HclError> {
+    fn descend(&self, depth: usize, offset: usize) -> Result<usize, HclError> {
         if depth >= MAX_DEPTH {
-            return Err(self.lexer.error(at, format!("more than {MAX_DEPTH} objects and lists in each other")));
+            return Err(self.lexer.error(offset, format!("more than {MAX_DEPTH} objects and lists in each other")));
         }
         Ok(depth + 1)
     }
@@ -391,19 +394,20 @@ impl<'a> Parser<'a> {
     fn members(&mut self, opened: Option<usize>, depth: usize) -> Result<Vec<Member>, HclError> {
         let mut members = Vec::new();
         loop {
-            let (token, at) = self.next()?;
+            let (token, offset) = self.next()?;
             match (&token, opened) {
                 (Token::End, None) | (Token::CloseObject, Some(_)) => return Ok(members),
                 (Token::End, Some(opened)) => return Err(self.lexer.error(opened, "this { has no }")),
                 _ => {}
             }
             let key = self.key(token);
-            let key =
-                key.map_err(|token| self.lexer.error(at, format!("a key is expected here, not {}", token.describe())))?;
+            let key = key.map_err(|token| {
+                self.lexer.error(offset, format!("a key is expected here, not {}", token.describe()))
+            })?;
             members.push(self.member(key, depth)?);
             let next = self.next()?;
             if next.0 != Token::Comma {
-                self.ahead = Some(next);
+                self.lookahead = Some(next);
             }
         }
     }
@@ -413,19 +417,19 @@ impl<'a> Parser<'a> {
         let rules = self.lexer.dialect == Dialect::Rules;
         let mut keys = vec![key];
         loop {
-            let (token, at) = self.next()?;
+            let (token, offset) = self.next()?;
             let value = match token {
                 Token::Assign if rules || keys.len() == 1 => self.value(depth)?,
                 Token::Colon if rules => self.value(depth)?,
                 Token::Colon => {
-                    return Err(self.lexer.error(at, "a key and its value are joined by =, not by a colon"));
+                    return Err(self.lexer.error(offset, "a key and its value are joined by =, not by a colon"));
                 }
-                Token::OpenObject => Node::Object(self.members(Some(at), self.deeper(depth, at)?)?),
+                Token::OpenObject => Node::Object(self.members(Some(offset), self.descend(depth, offset)?)?),
                 token => {
                     let key = self.key(token).map_err(|token| {
-                        self.lexer.error(at, format!("= or {{ is expected after a key, not {}", token.describe()))
+                        self.lexer.error(offset, format!("= or {{ is expected after a key, not {}", token.describe()))
                     })?;
-                    self.deeper(depth + keys.len() - 1, at)?;
+                    self.descend(depth + keys.len() - 1, offset)?;
                     keys.push(key);
                     continue;
                 }
@@ -435,27 +439,29 @@ impl<'a> Parser<'a> {
     }
 
     fn value(&mut self, depth: usize) -> Result<Node, HclError> {
-        let (token, at) = self.next()?;
-        self.value_of(token, at, depth)
+        let (token, offset) = self.next()?;
+        self.value_of(token, offset, depth)
     }
 
-    fn value_of(&mut self, token: Token, at: usize, depth: usize) -> Result<Node, HclError> {
+    fn value_of(&mut self, token: Token, offset: usize, depth: usize) -> Result<Node, HclError> {
         match token {
             Token::Text(text) => Ok(Node::Text(text)),
-            Token::OpenObject => Ok(Node::Object(self.members(Some(at), self.deeper(depth, at)?)?)),
-            Token::OpenList => self.list(at, self.deeper(depth, at)?),
+            Token::OpenObject => Ok(Node::Object(self.members(Some(offset), self.descend(depth, offset)?)?)),
+            Token::OpenList => self.list(offset, self.descend(depth, offset)?),
             Token::Word(word) if matches!(word.as_str(), "true" | "false") => {
                 Ok(Node::Plain(Value::Bool(word == "true")))
             }
             Token::Word(_) | Token::Number(_) if self.lexer.dialect == Dialect::Rules => Ok(Node::Plain(Value::Null)),
             Token::Word(word) => {
-                Err(self.lexer.error(at, format!("{word} is no value; text is written in double quotes")))
+                Err(self.lexer.error(offset, format!("{word} is no value; text is written in double quotes")))
             }
             Token::Number(text) => match number(&text) {
                 Some(number) => Ok(Node::Plain(number)),
-                None => Err(self.lexer.error(at, format!("{text} is not a number; text is written in double quotes"))),
+                None => {
+                    Err(self.lexer.error(offset, format!("{text} is not a number; text is written in double quotes")))
+                }
             },
-            token => Err(self.lexer.error(at, format!("a value is expected here, not {}", token.describe()))),
+            token => Err(self.lexer.error(offset, format!("a value is expected here, not {}", token.describe()))),
         }
     }
 
@@ -463,7 +469,7 @@ impl<'a> Parser<'a> {
         let mut items = Vec::new();
         let mut comma_needed = false;
         loop {
-            let (token, at) = self.next()?;
+            let (token, offset) = self.next()?;
             match token {
                 Token::CloseList => return Ok(Node::List(items)),
                 Token::Comma => comma_needed = false,
@@ -471,10 +477,10 @@ impl<'a> Parser<'a> {
                 Token::Text(_) | Token::Number(_) | Token::Word(_) if comma_needed => {
                     return Err(self
                         .lexer
-                        .error(at, format!("a comma or ] is expected here, not {}", token.describe())));
+                        .error(offset, format!("a comma or ] is expected here, not {}", token.describe())));
                 }
                 token => {
-                    items.push(self.value_of(token, at, depth)?);
+                    items.push(self.value_of(token, offset, depth)?);
                     comma_needed = true;
                 }
             }
@@ -496,12 +502,12 @@ fn number(text: &str) -> Option<Value> {
     if let Some((radix, digits)) = radix {
         // Parsed with its sign, to accept the smallest number. A second sign is refused.
         let signed = if minus { format!("-{digits}") } else { digits.to_owned() };
-        let plain = digits.bytes().all(|b| b.is_ascii_alphanumeric());
-        let n = i64::from_str_radix(&signed, radix).ok().filter(|_| plain);
+        let is_plain = digits.bytes().all(|b| b.is_ascii_alphanumeric());
+        let n = i64::from_str_radix(&signed, radix).ok().filter(|_| is_plain);
         return n.map(Value::from);
     }
-    let plain = digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
-    let n: f64 = text.parse().ok().filter(|n: &f64| plain && n.is_finite())?;
+    let is_plain = digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
+    let n: f64 = text.parse().ok().filter(|n: &f64| is_plain && n.is_finite())?;
     // Whole numbers become integers; beyond 2^53 a float is not exact.
     if n.fract() == 0.0 && n.abs() < 9e15 {
         return Some(Value::from(n as i64));
@@ -516,31 +522,31 @@ fn object(members: Vec<Member>) -> Map<String, Value> {
         let mut keys = keys.into_iter();
         let Some(first) = keys.next() else { continue };
         let wrap = |inner, key| Value::Object(Map::from_iter([(key, inner)]));
-        put(&mut object, first, keys.rev().fold(plain(value), wrap));
+        merge_member(&mut object, first, keys.rev().fold(to_json(value), wrap));
     }
     object
 }
 
-fn plain(node: Node) -> Value {
+fn to_json(node: Node) -> Value {
     match node {
         Node::Text(text) => Value::String(text),
         Node::Plain(value) => value,
         Node::Object(members) => Value::Object(object(members)),
-        Node::List(items) => Value::Array(items.into_iter().map(plain).collect()),
+        Node::List(items) => Value::Array(items.into_iter().map(to_json).collect()),
     }
 }
 
-fn put(object: &mut Map<String, Value>, key: String, value: Value) {
+fn merge_member(object: &mut Map<String, Value>, key: String, value: Value) {
     let merged = match (object.remove(&key), value) {
-        (Some(Value::Array(mut have)), Value::Array(more)) => {
-            have.extend(more);
-            Value::Array(have)
+        (Some(Value::Array(mut existing)), Value::Array(more)) => {
+            existing.extend(more);
+            Value::Array(existing)
         }
-        (Some(Value::Array(mut have)), more @ Value::Object(_)) => {
-            have.push(more);
-            Value::Array(have)
+        (Some(Value::Array(mut existing)), more @ Value::Object(_)) => {
+            existing.push(more);
+            Value::Array(existing)
         }
-        (Some(have @ Value::Object(_)), more @ Value::Object(_)) => Value::Array(vec![have, more]),
+        (Some(existing @ Value::Object(_)), more @ Value::Object(_)) => Value::Array(vec![existing, more]),
         (_, value) => value,
     };
     object.insert(key, merged);

@@ -1,12 +1,12 @@
 //! Percent-encoding (RFC 3986).
 
 /// Encodes all but unreserved characters and, in paths, slashes.
-pub fn encode(text: &str, path: bool) -> String {
+pub fn encode(text: &str, is_path: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for b in text.bytes() {
         match b {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(char::from(b)),
-            b'/' if path => out.push('/'),
+            b'/' if is_path => out.push('/'),
             _ => out.push_str(&format!("%{b:02X}")),
         }
     }
@@ -14,8 +14,8 @@ pub fn encode(text: &str, path: bool) -> String {
 }
 
 /// Decodes `%41` and, in queries, `+`; `None`: an escape is malformed.
-pub fn decode(text: &str, plus: bool) -> Option<Vec<u8>> {
-    if !(text.contains('%') || plus && text.contains('+')) {
+pub fn decode(text: &str, is_query: bool) -> Option<Vec<u8>> {
+    if !(text.contains('%') || is_query && text.contains('+')) {
         return Some(text.as_bytes().to_vec());
     }
     let mut bytes = text.bytes();
@@ -24,7 +24,7 @@ pub fn decode(text: &str, plus: bool) -> Option<Vec<u8>> {
     while let Some(b) = bytes.next() {
         out.push(match b {
             b'%' => (digit(bytes.next()?)? << 4) | digit(bytes.next()?)?,
-            b'+' if plus => b' ',
+            b'+' if is_query => b' ',
             b => b,
         });
     }

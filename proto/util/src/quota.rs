@@ -8,49 +8,58 @@ use parking_lot::Mutex;
 
 /// Usage of a shared resource by each holder.
 #[derive(Debug)]
-pub struct Quotas<K>(Mutex<Sums<K>>);
+pub struct Quotas<K>(Mutex<Usage<K>>);
 
 #[derive(Debug)]
-struct Sums<K> {
-    all: usize,
-    each: HashMap<K, usize>,
+struct Usage<K> {
+    total: usize,
+    by_holder: HashMap<K, usize>,
 }
 
 impl<K> Default for Quotas<K> {
     fn default() -> Self {
-        Self(Mutex::new(Sums { all: 0, each: HashMap::new() }))
+        Self(Mutex::new(Usage { total: 0, by_holder: HashMap::new() }))
     }
 }
 
 /// A holder's usage; released when dropped.
 #[derive(Debug)]
 pub struct QuotaGuard<K: Eq + Hash> {
-    shares: Arc<Quotas<K>>,
-    who: K,
+    quotas: Arc<Quotas<K>>,
+    holder: K,
     amount: usize,
 }
 
 impl<K: Eq + Hash + Clone> Quotas<K> {
-    /// Reserves an amount; `None` if the holder would exceed `each`, or all holders `all`.
-    pub fn take(self: &Arc<Self>, who: K, amount: usize, each: usize, all: usize) -> Option<QuotaGuard<K>> {
-        let mut held = QuotaGuard { shares: Arc::clone(self), who, amount: 0 };
-        held.more(amount, each, all).then_some(held)
+    /// Reserves an amount; `None` if the holder would exceed `max_per_holder`, or all holders `max_total`.
+    // rename-later: try_reserve
+    pub fn take(
+        self: &Arc<Self>,
+        holder: K,
+        amount: usize,
+        max_per_holder: usize,
+        max_total: usize,
+    ) -> Option<QuotaGuard<K>> {
+        let mut guard = QuotaGuard { quotas: Arc::clone(self), holder, amount: 0 };
+        guard.more(amount, max_per_holder, max_total).then_some(guard)
     }
 
     /// Reserves any amount for a holder that has nothing yet, whatever the limits; `None` for others.
-    pub fn first(self: &Arc<Self>, who: K, amount: usize) -> Option<QuotaGuard<K>> {
-        let mut sums = self.0.lock();
-        if sums.each.contains_key(&who) {
+    // rename-later: reserve_first
+    pub fn first(self: &Arc<Self>, holder: K, amount: usize) -> Option<QuotaGuard<K>> {
+        let mut usage = self.0.lock();
+        if usage.by_holder.contains_key(&holder) {
             return None;
         }
-        sums.all = sums.all.saturating_add(amount);
-        sums.each.insert(who.clone(), amount);
-        Some(QuotaGuard { shares: Arc::clone(self), who, amount })
+        usage.total = usage.total.saturating_add(amount);
+        usage.by_holder.insert(holder.clone(), amount);
+        Some(QuotaGuard { quotas: Arc::clone(self), holder, amount })
     }
 
     /// Usage of all holders.
+    // rename-later: total
     pub fn taken(&self) -> usize {
-        self.0.lock().all
+        self.0.lock().total
     }
 }
 
@@ -61,15 +70,16 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
     }
 
     /// Reserves more; `false`, without a change, if that would exceed a limit.
-    pub fn more(&mut self, amount: usize, each: usize, all: usize) -> bool {
-        let mut sums = self.shares.0.lock();
-        let own = sums.each.get(&self.who).copied().unwrap_or(0).saturating_add(amount);
-        let sum = sums.all.saturating_add(amount);
-        if own > each || sum > all {
+    // rename-later: try_grow
+    pub fn more(&mut self, amount: usize, max_per_holder: usize, max_total: usize) -> bool {
+        let mut usage = self.quotas.0.lock();
+        let own = usage.by_holder.get(&self.holder).copied().unwrap_or(0).saturating_add(amount);
+        let sum = usage.total.saturating_add(amount);
+        if own > max_per_holder || sum > max_total {
             return false;
         }
-        sums.all = sum;
-        sums.each.insert(self.who.clone(), own);
+        usage.total = sum;
+        usage.by_holder.insert(self.holder.clone(), own);
         self.amount += amount;
         true
     }
@@ -77,44 +87,44 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
 
 impl<K: Eq + Hash> Drop for QuotaGuard<K> {
     fn drop(&mut self) {
-        let mut sums = self.shares.0.lock();
-        sums.all = sums.all.saturating_sub(self.amount);
-        if let Some(own) = sums.each.get_mut(&self.who) {
+        let mut usage = self.quotas.0.lock();
+        usage.total = usage.total.saturating_sub(self.amount);
+        if let Some(own) = usage.by_holder.get_mut(&self.holder) {
             *own = own.saturating_sub(self.amount);
             if *own == 0 {
-                sums.each.remove(&self.who);
+                usage.by_holder.remove(&self.holder);
             }
         }
     }
 }
 
 /// Smaller requests are not counted here: the number of calls is limited elsewhere.
-const SMALL: usize = 4 << 10;
+const MIN_COUNTED_BYTES: usize = 4 << 10;
 
 /// Limits the bytes of requests in flight, for each sender and in all.
 #[derive(Debug)]
 pub struct RequestBytes<K> {
-    shares: Arc<Quotas<K>>,
-    each: usize,
-    all: usize,
+    quotas: Arc<Quotas<K>>,
+    max_per_holder: usize,
+    max_total: usize,
 }
 
 impl<K: Eq + Hash + Clone> RequestBytes<K> {
     /// Limits in bytes: for each sender, and for all.
-    pub fn new(each: usize, all: usize) -> Self {
-        Self { shares: Arc::default(), each, all }
+    pub fn new(max_per_holder: usize, max_total: usize) -> Self {
+        Self { quotas: Arc::default(), max_per_holder, max_total }
     }
 
-    /// Accounts for a request while it arrives: `size` is its length so far, `held` its reservation. `false`: over a limit.
-    pub fn grow(&self, who: &K, size: usize, held: &mut Option<QuotaGuard<K>>) -> bool {
-        if size < SMALL {
+    /// Accounts for a request while it arrives: `size` is its length so far, `guard` its reservation. `false`: over a limit.
+    pub fn grow(&self, holder: &K, size: usize, guard: &mut Option<QuotaGuard<K>>) -> bool {
+        if size < MIN_COUNTED_BYTES {
             return true;
         }
-        match held {
-            Some(held) => held.more(size.saturating_sub(held.amount()), self.each, self.all),
+        match guard {
+            Some(guard) => guard.more(size.saturating_sub(guard.amount()), self.max_per_holder, self.max_total),
             None => {
-                *held = self.shares.take(who.clone(), size, self.each, self.all);
-                held.is_some()
+                *guard = self.quotas.take(holder.clone(), size, self.max_per_holder, self.max_total);
+                guard.is_some()
             }
         }
     }
@@ -136,10 +146,10 @@ mod tests {
         let bytes = RequestBytes::default();
         let (one, two) = ("dc3".to_owned(), "dc2".to_owned());
         let mut requests: Vec<Option<QuotaGuard<String>>> = (0..400).map(|_| None).collect();
-        let taken = requests.iter_mut().filter_map(|held| bytes.grow(&one, 6 << 20, held).then_some(())).count();
+        let taken = requests.iter_mut().filter_map(|guard| bytes.grow(&one, 6 << 20, guard).then_some(())).count();
         assert_eq!(taken, 5, "of 32 MiB");
         let mut other = None;
-        assert!(bytes.grow(&two, SMALL - 1, &mut other) && other.is_none());
+        assert!(bytes.grow(&two, MIN_COUNTED_BYTES - 1, &mut other) && other.is_none());
         assert!(bytes.grow(&two, 8 << 20, &mut other) && bytes.grow(&two, 32 << 20, &mut other));
         assert!(!bytes.grow(&two, (32 << 20) + 1, &mut other));
         drop(requests);
@@ -148,15 +158,15 @@ mod tests {
 
     #[test]
     fn one_cannot_take_all_there_is() {
-        let shares: Arc<Quotas<&str>> = Arc::default();
-        let held: Vec<_> = (0..2).map(|_| shares.take("a", 1, 2, 3).unwrap()).collect();
-        assert!(shares.take("a", 1, 2, 3).is_none());
-        let mut other = shares.take("b", 1, 2, 3).unwrap();
-        assert!(shares.take("c", 1, 2, 3).is_none() && !other.more(1, 2, 3), "all there is");
-        drop(held);
+        let quotas: Arc<Quotas<&str>> = Arc::default();
+        let guard: Vec<_> = (0..2).map(|_| quotas.take("a", 1, 2, 3).unwrap()).collect();
+        assert!(quotas.take("a", 1, 2, 3).is_none());
+        let mut other = quotas.take("b", 1, 2, 3).unwrap();
+        assert!(quotas.take("c", 1, 2, 3).is_none() && !other.more(1, 2, 3), "all there is");
+        drop(guard);
         assert!(other.more(1, 2, 3) && !other.more(1, 2, 3));
-        assert!(shares.take("a", 1, 2, 3).is_some() && shares.taken() == 2);
+        assert!(quotas.take("a", 1, 2, 3).is_some() && quotas.taken() == 2);
         drop(other);
-        assert!(shares.taken() == 0 && shares.0.lock().each.is_empty(), "who left is forgotten");
+        assert!(quotas.taken() == 0 && quotas.0.lock().by_holder.is_empty(), "holders without usage are removed");
     }
 }

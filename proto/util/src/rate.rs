@@ -13,6 +13,7 @@ pub struct Rate {
 
 impl Rate {
     /// From Consul's settings, where a negative rate means unlimited.
+    // rename-later: new
     pub fn of(per_second: f64, burst: u32) -> Self {
         Self { per_second: if per_second < 0.0 { f64::INFINITY } else { per_second }, burst }
     }
@@ -23,29 +24,31 @@ impl Rate {
 pub struct Bucket {
     rate: Rate,
     tokens: f64,
-    last: Option<Instant>,
+    refilled_at: Option<Instant>,
 }
 
 impl Bucket {
     /// A full bucket.
     pub fn new(rate: Rate) -> Self {
-        Self { rate, tokens: f64::from(rate.burst), last: None }
+        Self { rate, tokens: f64::from(rate.burst), refilled_at: None }
     }
 
     /// Changes the rate; tokens remain, up to the new size of the bucket.
+    // rename-later: set_rate
     pub fn set(&mut self, rate: Rate) {
         self.tokens = self.tokens.min(f64::from(rate.burst));
         self.rate = rate;
     }
 
     /// Takes a token; `false`: none is left.
+    // rename-later: try_acquire
     pub fn take(&mut self, now: Instant) -> bool {
         if self.rate.per_second.is_infinite() {
             return true;
         }
-        let since = self.last.map_or(Duration::ZERO, |last| now.saturating_duration_since(last));
-        self.last = Some(now);
-        let filled = self.tokens + since.as_secs_f64() * self.rate.per_second;
+        let elapsed = self.refilled_at.map_or(Duration::ZERO, |refilled_at| now.saturating_duration_since(refilled_at));
+        self.refilled_at = Some(now);
+        let filled = self.tokens + elapsed.as_secs_f64() * self.rate.per_second;
         self.tokens = filled.min(f64::from(self.rate.burst));
         if self.tokens < 1.0 {
             return false;

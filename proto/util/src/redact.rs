@@ -19,7 +19,7 @@ struct Parts<'a> {
     rest: &'a str,
 }
 
-fn parts(url: &str) -> Parts<'_> {
+fn split_url(url: &str) -> Parts<'_> {
     let has_scheme = |at: &usize| !url[..*at].contains(['/', '?', '@']);
     let (scheme, after) = url.split_at(url.find("://").filter(has_scheme).map_or(0, |at| at + 3));
     let end_of_host = |text: &str| text.find(['/', '?', '#']).unwrap_or(text.len());
@@ -40,7 +40,7 @@ fn parts(url: &str) -> Parts<'_> {
 
 /// A URL without its password and without the values of its query. A user name without a password is hidden, since it may be a token.
 pub fn url(url: &str) -> String {
-    let Parts { scheme, user, host, rest } = parts(url);
+    let Parts { scheme, user, host, rest } = split_url(url);
     let user = match user.map(|user| user.split_once(':')) {
         None => String::new(),
         Some(Some((name, password))) if !password.is_empty() => format!("{name}:{HIDDEN}@"),
@@ -58,17 +58,17 @@ pub fn url(url: &str) -> String {
 
 /// Only the scheme and the host of a URL whose path may be a secret, as that of a webhook is.
 pub fn origin(url: &str) -> String {
-    let Parts { scheme, host, rest, .. } = parts(url);
+    let Parts { scheme, host, rest, .. } = split_url(url);
     if matches!(rest, "" | "/") { format!("{scheme}{host}{rest}") } else { format!("{scheme}{host}/{HIDDEN}") }
 }
 
 /// A text in which each word that is a [`url`] has lost its secrets.
 pub fn text(text: &str) -> String {
     let ends_word = |c: char| c.is_whitespace() || matches!(c, '"' | '`');
-    let word = |piece: &str| {
-        let (word, end) = piece.split_at(piece.trim_end_matches(ends_word).len());
+    let word = |token: &str| {
+        let (word, end) = token.split_at(token.trim_end_matches(ends_word).len());
         let has_password = word.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));
-        if word.contains("://") || has_password { url(word) + end } else { piece.to_owned() }
+        if word.contains("://") || has_password { url(word) + end } else { token.to_owned() }
     };
     text.split_inclusive(ends_word).map(word).collect()
 }
@@ -80,9 +80,9 @@ pub fn setting(value: &str) -> String {
     }
 
     let is_harmless = |word: &&str| word.split_once('=').is_some_and(|(key, _)| DISCOVERY_KEYS.contains(&key));
-    let (mut shown, hidden): (Vec<&str>, Vec<&str>) = value.split_whitespace().partition(is_harmless);
-    shown.extend((!hidden.is_empty()).then_some(HIDDEN));
-    shown.join(" ")
+    let (mut visible, hidden): (Vec<&str>, Vec<&str>) = value.split_whitespace().partition(is_harmless);
+    visible.extend((!hidden.is_empty()).then_some(HIDDEN));
+    visible.join(" ")
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn urls_lose_passwords_and_values_of_queries() {
-        for (given, shown) in [
+        for (input, visible) in [
             ("http://db:8080/health", "http://db:8080/health"),
             ("http://[::1]/users/@me?full", "http://[::1]/users/@me?full"),
             ("https://me:s3cret@db/health", "https://me:***@db/health"),
@@ -105,8 +105,8 @@ mod tests {
             ("é://é:é@é", "é://é:***@é"),
             ("", ""),
         ] {
-            assert_eq!(url(given), shown);
-            assert_eq!(url(shown), shown, "hiding twice changes nothing");
+            assert_eq!(url(input), visible);
+            assert_eq!(url(visible), visible, "hiding twice changes nothing");
         }
         assert_eq!(origin("https://me:s3cret@hooks.example/T0/s3cret?a=b"), "https://hooks.example/***");
         assert_eq!(origin("http://db:1/"), "http://db:1/");

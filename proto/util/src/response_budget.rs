@@ -10,33 +10,33 @@ use bytes::Bytes;
 use super::quota::{QuotaGuard, Quotas};
 
 /// Smaller responses are not counted here: connections and calls are limited elsewhere.
-const SMALL: usize = 64 * 1024;
+const MIN_COUNTED_BYTES: usize = 64 * 1024;
 /// Maximum bytes for each client, beyond its first response: a change may wake two hundred readers with a megabyte for each.
-const EACH: usize = 256 * 1024 * 1024;
+const MAX_BYTES_PER_CLIENT: usize = 256 * 1024 * 1024;
 /// Maximum bytes for all clients, beyond the first response of each.
-const ALL: usize = 1024 * 1024 * 1024;
+const MAX_TOTAL_BYTES: usize = 1024 * 1024 * 1024;
 
 /// Buffered bytes by client. Of the addresses `None` is this machine, over a UNIX socket.
 #[derive(Debug)]
 pub struct ResponseBudget<K = Option<IpAddr>> {
-    each: usize,
-    all: usize,
-    shares: Arc<Quotas<K>>,
+    max_per_client: usize,
+    max_total: usize,
+    quotas: Arc<Quotas<K>>,
 }
 
 impl<K> Default for ResponseBudget<K> {
     fn default() -> Self {
-        Self::new(EACH, ALL)
+        Self::new(MAX_BYTES_PER_CLIENT, MAX_TOTAL_BYTES)
     }
 }
 
 /// A response whose reservation ends when its last part is dropped.
-struct Debt<K: Eq + Hash> {
+struct ReservedBytes<K: Eq + Hash> {
     bytes: Bytes,
-    _held: QuotaGuard<K>,
+    _guard: QuotaGuard<K>,
 }
 
-impl<K: Eq + Hash> AsRef<[u8]> for Debt<K> {
+impl<K: Eq + Hash> AsRef<[u8]> for ReservedBytes<K> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -44,20 +44,20 @@ impl<K: Eq + Hash> AsRef<[u8]> for Debt<K> {
 
 impl<K> ResponseBudget<K> {
     /// Limits in bytes: for each client, and for all.
-    pub fn new(each: usize, all: usize) -> Self {
-        Self { each, all, shares: Arc::default() }
+    pub fn new(max_per_client: usize, max_total: usize) -> Self {
+        Self { max_per_client, max_total, quotas: Arc::default() }
     }
 }
 
 impl<K: Eq + Hash + Clone + Send + 'static> ResponseBudget<K> {
     /// Accounts for a response until all of it is dropped; `None`: the client, or all together, must first read earlier responses.
-    pub fn reserve(&self, to: K, bytes: Bytes) -> Option<Bytes> {
-        if bytes.len() < SMALL {
+    pub fn reserve(&self, client: K, bytes: Bytes) -> Option<Bytes> {
+        if bytes.len() < MIN_COUNTED_BYTES {
             return Some(bytes);
         }
-        let counted = self.shares.take(to.clone(), bytes.len(), self.each, self.all);
-        let held = counted.or_else(|| self.shares.first(to, bytes.len()))?;
-        Some(Bytes::from_owner(Debt { bytes, _held: held }))
+        let counted = self.quotas.take(client.clone(), bytes.len(), self.max_per_client, self.max_total);
+        let guard = counted.or_else(|| self.quotas.first(client, bytes.len()))?;
+        Some(Bytes::from_owner(ReservedBytes { bytes, _guard: guard }))
     }
 }
 
@@ -67,19 +67,19 @@ mod tests {
 
     #[test]
     fn who_takes_nothing_gets_no_more_and_others_do() {
-        let owed = ResponseBudget::new(1 << 20, 8 << 20);
+        let budget = ResponseBudget::new(1 << 20, 8 << 20);
         let of = |n: u8| Some(IpAddr::from([10, 0, 0, n]));
-        let much = Bytes::from(vec![7; 900 << 10]);
-        let first = owed.reserve(of(1), much.clone()).unwrap();
-        assert!(owed.reserve(of(1), much.clone()).is_none(), "twice as much as one may be owed");
-        assert!(owed.reserve(of(1), Bytes::from_static(b"small")).is_some());
-        let held: Vec<_> = (2..11).map(|n| owed.reserve(of(n), much.clone()).unwrap()).collect();
-        assert!(owed.reserve(of(20), much.clone()).is_some(), "a first answer is given");
+        let large = Bytes::from(vec![7; 900 << 10]);
+        let first = budget.reserve(of(1), large.clone()).unwrap();
+        assert!(budget.reserve(of(1), large.clone()).is_none(), "twice as much as one may be owed");
+        assert!(budget.reserve(of(1), Bytes::from_static(b"small")).is_some());
+        let guard: Vec<_> = (2..11).map(|n| budget.reserve(of(n), large.clone()).unwrap()).collect();
+        assert!(budget.reserve(of(20), large.clone()).is_some(), "a first answer is given");
         let part = first.slice(..9);
         drop(first);
-        assert!(owed.reserve(of(1), much.clone()).is_none(), "some of it is still to be taken");
-        drop((part, held));
-        assert!(owed.reserve(of(1), much).is_some());
-        assert_eq!(owed.shares.taken(), 0);
+        assert!(budget.reserve(of(1), large.clone()).is_none(), "some of it is still to be taken");
+        drop((part, guard));
+        assert!(budget.reserve(of(1), large).is_some());
+        assert_eq!(budget.quotas.taken(), 0);
     }
 }

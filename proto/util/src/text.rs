@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn encodings_are_read_or_named() {
         let utf16 = |text: &str, order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<u8>>();
-        for (bytes, wanted) in [
+        for (bytes, expected) in [
             (b"{}".to_vec(), Ok("{}")),
             (b"\xef\xbb\xbf{}".to_vec(), Ok("{}")),
             (b"\xef\xbb\xbf".to_vec(), Ok("")),
@@ -50,7 +50,7 @@ mod tests {
             (utf16("{}", u16::to_be_bytes), Err(TextError::Utf16)),
             (b"a = 1\nb = \"caf\xe9\"".to_vec(), Err(TextError::Line { line: 2 })),
         ] {
-            assert_eq!(decode(&bytes), wanted, "{bytes:?}");
+            assert_eq!(decode(&bytes), expected, "{bytes:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// Days from 1970-01-01 to a date, in the proleptic Gregorian calendar.
-fn days(year: i64, month: i64, day: i64) -> i64 {
+fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
     let year = year - i64::from(month <= 2);
     let era = year.div_euclid(400);
     let of_era = year - era * 400;
@@ -41,6 +41,7 @@ pub struct TimeText {
 
 impl TimeText {
     /// The text of nanoseconds of Unix time; 0 becomes Go's zero time.
+    // rename-later: from_unix_nanos
     pub fn of(ns: u64) -> Self {
         if ns == 0 {
             return Self { text: *b"0001-01-01T00:00:00Z..........", len: 20 };
@@ -87,17 +88,17 @@ pub fn format(ns: u64) -> String {
 
 /// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262 (63 bits).
 pub fn parse(text: &str) -> Option<u64> {
-    let number = |digits: Option<&str>, most: i64| -> Option<i64> {
+    let number = |digits: Option<&str>, max: i64| -> Option<i64> {
         let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()))?;
-        digits.parse().ok().filter(|number| *number <= most)
+        digits.parse().ok().filter(|number| *number <= max)
     };
-    let at = |at: usize, wanted: &[u8]| text.as_bytes().get(at).is_some_and(|b| wanted.contains(b));
+    let at = |at: usize, allowed: &[u8]| text.as_bytes().get(at).is_some_and(|b| allowed.contains(b));
     if !(at(4, b"-") && at(7, b"-") && at(10, b"Tt") && at(13, b":") && at(16, b":")) {
         return None;
     }
     let (year, month, day) = (number(text.get(0..4), 9999)?, number(text.get(5..7), 12)?, number(text.get(8..10), 31)?);
     // Not every month has 31 days.
-    if date(days(year, month, day)) != (year, month, day) {
+    if date(days_since_epoch(year, month, day)) != (year, month, day) {
         return None;
     }
     let (h, m, s) = (number(text.get(11..13), 23)?, number(text.get(14..16), 59)?, number(text.get(17..19), 59)?);
@@ -117,7 +118,7 @@ pub fn parse(text: &str) -> Option<u64> {
         }
         _ => return None,
     };
-    let seconds = days(year, month, day) * 86_400 + h * 3600 + m * 60 + s - offset;
+    let seconds = days_since_epoch(year, month, day) * 86_400 + h * 3600 + m * 60 + s - offset;
     u64::try_from(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?).ok()
 }
 

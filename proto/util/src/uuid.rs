@@ -7,6 +7,7 @@ pub fn format(id: u128) -> String {
 }
 
 /// A UUID of version 4, made of these random bits.
+// rename-later: v4_from_bits
 pub fn random(bits: u128) -> String {
     format(bits & !(0xf << 76) & !(0x3 << 62) | (0x4 << 76) | (0x2 << 62))
 }

@@ -78,6 +78,7 @@ pub struct Plan {
     /// Services and checks in the files.
     pub definitions: Definitions,
     /// Watches in the files.
+    // rename-later: watches
     pub watching: WatchPlans,
     /// Datacenter.
     pub datacenter: String,
@@ -114,6 +115,7 @@ pub struct Plan {
     /// Address advertised to the datacenter.
     pub advertise: IpAddr,
     /// Whether [`Plan::advertise`] was detected, and must follow changes of the host's address.
+    // rename-later: is_address_detected
     pub finds_address: bool,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
@@ -148,10 +150,13 @@ pub struct Plan {
     /// Whether HTTPS requires client certificates.
     pub verify_incoming_https: bool,
     /// Whether RPC may be unencrypted despite certificates: for a single server with HTTPS, if no option requires TLS for RPC.
+    // rename-later: rpc_may_be_plaintext
     pub rpc_may_be_clear: bool,
     /// The certificate that this agent requests from the servers.
+    // rename-later: certificate_request
     pub asks: Option<CertificateRequest>,
     /// Lifetime of the certificates that this server issues to agents.
+    // rename-later: agent_certificate_ttl
     pub signs: Option<std::time::Duration>,
     /// Settings of the gateway; `None`: this process is none.
     pub gateway: Option<GatewayPlan>,
@@ -160,6 +165,7 @@ pub struct Plan {
     /// Datacenters that may answer for names of this one; `None`: all.
     pub imports: Option<Imports>,
     /// Key prefixes replicated from other datacenters.
+    // rename-later: kv_replication
     pub copies: Vec<Job>,
     /// Tokens to create together with the first one.
     pub initial_tokens: Vec<InitialToken>,
@@ -193,7 +199,11 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     warnings.extend(definitions.warnings.iter().cloned());
     let (join, not_joined) = gossip::join(s)?;
     warnings.extend(
-        not_joined.into_iter().chain(encryption.warnings).chain(open_scripts(s)).chain(unused_bootstrap(s, server)),
+        not_joined
+            .into_iter()
+            .chain(encryption.warnings)
+            .chain(script_checks_warning(s))
+            .chain(bootstrap_warning(s, server)),
     );
     for warning in warnings {
         warned.warn(warning);
@@ -203,7 +213,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         config_entries,
         exports: exports::exports(s, &datacenter)?,
         imports: exports::imports(s, &datacenter)?,
-        copies: exports::copies(s, &datacenter)?,
+        copies: exports::kv_replication(s, &datacenter)?,
         initial_tokens: tokens::initial(s)?,
         definitions,
         watching: self::watches::read(s)?,
@@ -215,8 +225,8 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         bootstrap_expect,
         alt_domain: self::domain(s, &t::ALT_DOMAIN)?,
         domain,
-        asks: encryption.asks,
-        signs: encryption.signs,
+        asks: encryption.certificate_request,
+        signs: encryption.agent_certificate_ttl,
         bind,
         gossip_bind,
         advertise,
@@ -262,13 +272,13 @@ fn bootstrap(s: &Settings, server: bool) -> Result<(bool, usize), ConfigError> {
 }
 
 /// Warns of `bootstrap` without a server. Consul refuses it, but release 0.1.0 did not, and files that it read must go on working.
-fn unused_bootstrap(s: &Settings, server: bool) -> Option<String> {
+fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
     let text = "has no effect without \"server\": true";
     (s.on(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
 }
 
 /// Warns if any client of the HTTP API can run commands.
-fn open_scripts(s: &Settings) -> Option<String> {
+fn script_checks_warning(s: &Settings) -> Option<String> {
     let open = !s.on(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
     let text = "without access control and without \"http_config.allow_write_http_from\" lets any client of the HTTP API run commands on this machine; use \"enable_local_script_checks\", which is for files alone";
     (s.on(&t::ENABLE_SCRIPT_CHECKS) && open && s.some_text(&t::LEGACY_ACL_DATACENTER).is_none())

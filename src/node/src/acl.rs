@@ -18,17 +18,17 @@ use causeway_server::access::acl as server;
 use causeway_util::files;
 
 /// File with tokens that were set over HTTP; Consul's name.
-pub(super) const KEPT: &str = "acl-tokens.json";
+pub(super) const TOKENS_FILE: &str = "acl-tokens.json";
 /// File that permits another bootstrap; Consul's name.
-const RESET: &str = "acl-bootstrap-reset";
+const BOOTSTRAP_RESET_FILE: &str = "acl-bootstrap-reset";
 
 /// Tokens to apply to the agent.
 pub(super) struct AgentTokens {
     files: BTreeMap<TokenKind, String>,
     /// Persisted tokens, which were set over HTTP and take precedence over `files`.
-    kept: BTreeMap<TokenKind, String>,
+    persisted: BTreeMap<TokenKind, String>,
     /// Secret of the initial management token, which servers create.
-    first: Option<String>,
+    initial_management: Option<String>,
 }
 
 impl AgentTokens {
@@ -45,32 +45,32 @@ impl AgentTokens {
             (TokenKind::Files, &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION),
         ];
         let mut files = BTreeMap::new();
-        for (of, def) in sources {
+        for (kind, def) in sources {
             let Some(secret) = s.some_text(def) else { continue };
             if secret.bytes().any(|b| !(0x21..0x7f).contains(&b)) {
                 return Err(s.error(def, "holds characters that a token cannot have"));
             }
-            files.insert(of, secret);
+            files.insert(kind, secret);
         }
-        let kept = file.map_or_else(|| Ok(Vec::new()), load_tokens);
-        let kept: BTreeMap<_, _> =
-            kept.map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?.into_iter().collect();
-        for of in kept.keys().filter(|of| files.contains_key(of)) {
+        let persisted = file.map_or_else(|| Ok(Vec::new()), load_tokens);
+        let persisted: BTreeMap<_, _> =
+            persisted.map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?.into_iter().collect();
+        for kind in persisted.keys().filter(|kind| files.contains_key(kind)) {
             tracing::warn!(
-                name = of.names()[0],
+                name = kind.names()[0],
                 "token present in both the configuration and persisted token store, using the persisted token"
             );
         }
-        let first = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER];
-        let first = first.into_iter().find_map(|def| s.some_text(def));
-        Ok(Self { files, kept, first })
+        let initial_management = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER];
+        let initial_management = initial_management.into_iter().find_map(|def| s.some_text(def));
+        Ok(Self { files, persisted, initial_management })
     }
 
     /// Applies all tokens, and returns those that changed.
     fn set(&self, tokens: &Tokens) -> Vec<TokenKind> {
-        let set = |of: &TokenKind| match self.kept.get(of) {
-            Some(secret) => tokens.tell(*of, secret),
-            None => tokens.set(*of, self.files.get(of).map_or("", String::as_str)),
+        let set = |kind: &TokenKind| match self.persisted.get(kind) {
+            Some(secret) => tokens.tell(*kind, secret),
+            None => tokens.set(*kind, self.files.get(kind).map_or("", String::as_str)),
         };
         TokenKind::ALL.into_iter().filter(set).collect()
     }
@@ -109,7 +109,7 @@ pub(super) struct Acl {
     down: agent::DownPolicy,
     /// The agent's tokens.
     pub(super) tokens: Tokens,
-    first: server::InitialManagement,
+    initial_management: server::InitialManagement,
     /// File for tokens set over HTTP; `None`: they are not persisted.
     file: Option<PathBuf>,
 }
@@ -120,13 +120,13 @@ impl Acl {
         let s = &plan.settings;
         let (default, down) = policies(s)?;
         let tokens = Tokens::default();
-        let keeps = s.on(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
-        let file = plan.data_dir.as_ref().filter(|_| keeps).map(|dir| dir.join(KEPT));
-        let wanted = AgentTokens::of(plan, file.as_deref())?;
-        wanted.set(&tokens);
-        let first = server::InitialManagement::default();
-        first.set(wanted.first);
-        Ok(Self { enabled: s.on(&t::ACL_ENABLED), default, down, tokens, first, file })
+        let persists = s.on(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
+        let file = plan.data_dir.as_ref().filter(|_| persists).map(|dir| dir.join(TOKENS_FILE));
+        let staged = AgentTokens::of(plan, file.as_deref())?;
+        staged.set(&tokens);
+        let initial_management = server::InitialManagement::default();
+        initial_management.set(staged.initial_management);
+        Ok(Self { enabled: s.on(&t::ACL_ENABLED), default, down, tokens, initial_management, file })
     }
 
     /// Settings that a gateway passes to joining datacenters.
@@ -138,20 +138,22 @@ impl Acl {
     }
 
     /// Tokens of a reloaded plan. Changes nothing.
+    // rename-later: stage
     pub(super) fn wanted(&self, plan: &Plan) -> Result<AgentTokens, ConfigError> {
         AgentTokens::of(plan, self.file.as_deref())
     }
 
     /// Applies the tokens of a reload. As in Consul, this drops tokens that were set over HTTP without being persisted.
-    pub(super) fn adopt(&self, wanted: &AgentTokens, views: &Views, sync: &AntiEntropy) {
-        self.first.set(wanted.first.clone());
-        let changed = wanted.set(&self.tokens);
+    // rename-later: commit
+    pub(super) fn adopt(&self, staged: &AgentTokens, views: &Views, sync: &AntiEntropy) {
+        self.initial_management.set(staged.initial_management.clone());
+        let changed = staged.set(&self.tokens);
         // Views continue if their token is the same.
         if changed.contains(&TokenKind::Default) || changed.contains(&TokenKind::Dns) {
             views.set_token(self.tokens.dns().map(|token| token.to_string()));
         }
         if !changed.is_empty() {
-            let names: Vec<_> = changed.iter().map(|of| of.names()[0]).collect();
+            let names: Vec<_> = changed.iter().map(|kind| kind.names()[0]).collect();
             tracing::info!(tokens = names.join(", "), "agent tokens changed");
             sync.compare_now();
         }
@@ -168,9 +170,9 @@ impl Acl {
             },
             ttl: s.duration(&t::ACL_TOKEN_TTL),
             key_list: s.on(&t::ACL_ENABLE_KEY_LIST_POLICY),
-            initial_management: self.first.clone(),
+            initial_management: self.initial_management.clone(),
             initial_tokens: plan.initial_tokens.clone(),
-            reset_file: plan.data_dir.as_ref().map(|dir| dir.join(RESET)),
+            reset_file: plan.data_dir.as_ref().map(|dir| dir.join(BOOTSTRAP_RESET_FILE)),
             tokens: self.tokens.clone(),
             proxy: Default::default(),
         })
@@ -192,7 +194,7 @@ impl Acl {
     }
 
     /// Adds one of the agent's tokens to calls without one. The token is read at each call, since a reload may change it.
-    pub(super) fn bearing(&self, channel: Channel, which: fn(&Tokens) -> Option<Arc<str>>) -> Channel {
+    pub(super) fn with_token(&self, channel: Channel, which: fn(&Tokens) -> Option<Arc<str>>) -> Channel {
         let tokens = self.tokens.clone();
         Channel::from_fn(move |mut request: Request| {
             let secret = which(&tokens);
@@ -208,7 +210,7 @@ impl Acl {
     }
 
     /// Lets the HTTP API change the tokens.
-    pub(super) fn port(&self, views: &Views, sync: &AntiEntropy) -> TokenBackend {
+    pub(super) fn backend(&self, views: &Views, sync: &AntiEntropy) -> TokenBackend {
         let (tokens, file, views, sync) = (self.tokens.clone(), self.file.clone(), views.clone(), sync.clone());
         let changed: Action = Arc::new(move || {
             views.set_token(tokens.dns().map(|token| token.to_string()));
@@ -216,7 +218,7 @@ impl Acl {
             let (tokens, file) = (tokens.clone(), file.clone());
             Box::pin(async move {
                 let Some(file) = file else { return Ok(()) };
-                let written = tokio::task::spawn_blocking(move || keep(&tokens, &file)).await;
+                let written = tokio::task::spawn_blocking(move || save_tokens(&tokens, &file)).await;
                 written
                     .map_err(|e| e.to_string())?
                     .map_err(|e| format!("the tokens are in use, and cannot be kept: {e}"))
@@ -248,8 +250,8 @@ fn load_tokens(file: &Path) -> Result<Vec<(TokenKind, String)>, TokenFileError> 
 }
 
 /// Persists the tokens that were set over HTTP.
-fn keep(tokens: &Tokens, file: &Path) -> std::io::Result<()> {
-    let all = TokenKind::ALL.into_iter().filter_map(|of| Some((of.names()[0], tokens.told(of)?.to_string())));
+fn save_tokens(tokens: &Tokens, file: &Path) -> std::io::Result<()> {
+    let all = TokenKind::ALL.into_iter().filter_map(|kind| Some((kind.names()[0], tokens.told(kind)?.to_string())));
     let text = serde_json::to_string(&all.collect::<BTreeMap<_, _>>()).map_err(std::io::Error::other)?;
     files::replace(file, text, files::PRIVATE)
 }
@@ -263,13 +265,13 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        let file = dir.join(KEPT);
+        let file = dir.join(TOKENS_FILE);
         assert_eq!(load_tokens(&file).unwrap(), Vec::new());
         let tokens = Tokens::default();
         tokens.tell(TokenKind::Agent, "secret");
         tokens.set(TokenKind::Default, "of a file");
-        keep(&tokens, &file).unwrap();
-        keep(&tokens, &file).unwrap();
+        save_tokens(&tokens, &file).unwrap();
+        save_tokens(&tokens, &file).unwrap();
         assert_eq!(load_tokens(&file).unwrap(), vec![(TokenKind::Agent, "secret".to_owned())]);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&file, "{").unwrap();

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::agent;
 
 /// Interval at which the host's addresses are checked.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until stopped. Only for nodes whose address was detected; a configured one does not change.
 pub async fn follow(
@@ -25,20 +25,20 @@ pub async fn follow(
     gateway: Option<Arc<Gateway>>,
     stop: CancellationToken,
 ) {
-    let mut told = plan.advertise;
-    while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+    let mut advertised = plan.advertise;
+    while stop.run_until_cancelled(tokio::time::sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
         let bind = plan.bind;
-        let look = move || plan::moved(told, bind);
-        let Ok(Some(new)) = tokio::task::spawn_blocking(look).await else { continue };
-        tracing::warn!(before = %told, now = %new, "advertise address changed");
+        let detect = move || plan::moved(advertised, bind);
+        let Ok(Some(new)) = tokio::task::spawn_blocking(detect).await else { continue };
+        tracing::warn!(before = %advertised, now = %new, "advertise address changed");
         if let Some(gateway) = &gateway {
             // A reload may have changed the addresses of the plan.
-            gateway.move_to(gateway.advertised().iter().map(|address| moved(address, told, new)).collect()).await;
+            gateway.move_to(gateway.advertised().iter().map(|address| moved(address, advertised, new)).collect()).await;
         }
         gossip.move_to(new).await;
-        let node = agent::node(&at(&plan, new), &node_id);
+        let node = agent::node(&with_address(&plan, new), &node_id);
         sync.set_address(node.address, node.tagged_addresses);
-        told = new;
+        advertised = new;
     }
 }
 
@@ -51,7 +51,7 @@ fn moved(address: &str, from: IpAddr, to: IpAddr) -> String {
 }
 
 /// The plan with another address of the node.
-fn at(plan: &Plan, address: IpAddr) -> Plan {
+fn with_address(plan: &Plan, address: IpAddr) -> Plan {
     let advertise_wan = if plan.advertise_wan == plan.advertise { address } else { plan.advertise_wan };
     Plan { advertise: address, advertise_wan, ..plan.clone() }
 }

@@ -11,7 +11,7 @@ use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
-use causeway_agent::tunnel::{AdmissionParts, Parts as ReachParts, Reach, Services, ServicesParts, admitting};
+use causeway_agent::tunnel::{AdmissionParts, Parts as TunnelParts, Reach, Services, ServicesParts, admitting};
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -48,11 +48,11 @@ pub(super) struct Agent {
     pub(super) views: Views,
     pub(super) failover: Failover,
     /// Connections from this datacenter to services of others.
-    pub(super) reach: Reach,
+    pub(super) tunnel: Reach,
     /// Connections from other datacenters to services of this one.
     pub(super) services: Services,
     /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
-    pub(super) flows: Option<Channel>,
+    pub(super) tunnel_admission: Option<Channel>,
     /// `None`: DNS is off.
     pub(super) dns: Option<Dns>,
     /// Pauses anti-entropy where the catalog is Consul's, which is only read.
@@ -68,8 +68,8 @@ pub(super) async fn start(
     gateway: Option<&Arc<Gateway>>,
 ) -> Result<(Agent, Checks), StartError> {
     let (plan, acl, stop) = (&shared.plan, &shared.acl, &shared.stop);
-    let home = shared.home(servers);
-    let as_agent = acl.bearing(home.clone(), Tokens::agent);
+    let local_channel = shared.local_channel(servers);
+    let as_agent = acl.with_token(local_channel.clone(), Tokens::agent);
     let policy = Policy {
         enable_script_checks: plan.settings.on(&t::ENABLE_SCRIPT_CHECKS),
         enable_local_script_checks: plan.settings.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS),
@@ -87,7 +87,7 @@ pub(super) async fn start(
         check_update_interval: plan.settings.duration(&t::CHECK_UPDATE_INTERVAL),
         members: Some(gossip.members()),
     };
-    let sync = AntiEntropy::start(home.clone(), registry.clone(), node.clone(), sync_settings, stop.clone());
+    let sync = AntiEntropy::start(local_channel.clone(), registry.clone(), node.clone(), sync_settings, stop.clone());
     let read_only = shared.consul.is_some().then(|| sync.pause());
     if read_only.is_none() {
         shared.tasks.spawn(coordinates::tell(
@@ -107,7 +107,7 @@ pub(super) async fn start(
     let paused = sync.pause();
     define(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
     let checks_settings = checks::Settings {
-        channel: Some(acl.bearing(home.clone(), |tokens| tokens.of(TokenKind::Default))),
+        channel: Some(acl.with_token(local_channel.clone(), |tokens| tokens.of(TokenKind::Default))),
         ca_files: plan.authorities.clone(),
         agent_tls: super::checks::agent_tls(plan, shared.materials.rpc.as_ref().map(|m| m.files())),
         output_max_size: policy.output_max_size,
@@ -117,19 +117,22 @@ pub(super) async fn start(
     let checks = Checks::start(registry.clone(), checks_settings, stop.clone())?;
     drop(paused);
 
-    let acls = acl.agent(plan, home.clone());
+    let acls = acl.agent(plan, local_channel.clone());
     // A server in this process calls the gateway itself, and checks permissions better.
     let channel = match gateway {
         Some(gateway) if !plan.server => {
-            let channel = calls::by_way_of(gateway.channel(), home.clone(), &plan.datacenter);
+            let channel = calls::route_via_gateway(gateway.channel(), local_channel.clone(), &plan.datacenter);
             match &acls {
-                Some(acls) => {
-                    calls::leaving(channel, acls.clone(), &plan.datacenter, plan.primary_datacenter.as_deref())
-                }
+                Some(acls) => calls::guard_outgoing_tokens(
+                    channel,
+                    acls.clone(),
+                    &plan.datacenter,
+                    plan.primary_datacenter.as_deref(),
+                ),
                 None => channel,
             }
         }
-        _ => home.clone(),
+        _ => local_channel.clone(),
     };
     let views = Views::start(channel.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
     views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
@@ -141,26 +144,26 @@ pub(super) async fn start(
         views.save_in(dir.join("remote-views")).await;
     }
     sync.set_views(views.clone());
-    let failover = Failover::start(acl.bearing(channel.clone(), Tokens::dns), views.clone(), stop.clone());
+    let failover = Failover::start(acl.with_token(channel.clone(), Tokens::dns), views.clone(), stop.clone());
     let parts = ServicesParts {
         node: plan.node_name.clone(),
         views: views.clone(),
-        servers: home.clone(),
+        servers: local_channel.clone(),
         members: gossip.members(),
         registered: tunnel::registered(&registry),
     };
     let services = Services::start(parts, stop.clone());
     services.offer_flows(
         tunnel::local_services(&registry, gateway.is_some()),
-        tunnel::others(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
+        tunnel::other_gateways(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
     );
-    let flows = gateway.zip(plan.gateway.as_ref()).map(|(gateway, wanted)| {
+    let tunnel_admission = gateway.zip(plan.gateway.as_ref()).map(|(gateway, gateway_plan)| {
         let parts = AdmissionParts {
             gateway: gateway.channel(),
             tokens_checked_by: acls.is_some().then(|| channel.clone()),
             rules: CallerRules {
-                networks: wanted.connect_from.clone(),
-                allows_old_agents: wanted.connect_without_token,
+                networks: gateway_plan.connect_from.clone(),
+                allows_old_agents: gateway_plan.connect_without_token,
             },
             datacenter: plan.datacenter.clone(),
             address: plan.advertise,
@@ -168,8 +171,9 @@ pub(super) async fn start(
         };
         admitting(parts, shared.tasks.clone(), stop.clone())
     });
-    let gateways = tunnel::gateways(gossip.members(), shared.dialer.clone(), flows.clone(), &plan.datacenter);
-    let parts = ReachParts {
+    let gateways =
+        tunnel::gateways(gossip.members(), shared.dialer.clone(), tunnel_admission.clone(), &plan.datacenter);
+    let parts = TunnelParts {
         views: views.clone(),
         channel: channel.clone(),
         gateways: tunnel::with_token(gateways, acl.clone()),
@@ -178,14 +182,14 @@ pub(super) async fn start(
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
-    let reach = Reach::start(parts, stop.clone());
+    let tunnel = Reach::start(parts, stop.clone());
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {
         true => None,
         false => {
             let sources = causeway_dns::Sources {
                 views: views.clone(),
                 failover: Some(failover.clone()),
-                reach: Some(reach.clone()),
+                reach: Some(tunnel.clone()),
                 material: shared.materials.dns.clone(),
             };
             Some(Dns::start(settings.dns, sources, stop.clone())?)
@@ -202,9 +206,9 @@ pub(super) async fn start(
         acls,
         views,
         failover,
-        reach,
+        tunnel,
         services,
-        flows,
+        tunnel_admission,
         dns,
         _read_only: read_only,
     };
@@ -212,6 +216,7 @@ pub(super) async fn start(
 }
 
 /// Registers the services and checks in the configuration files, and removes those that are no longer there.
+// rename-later: register_definitions
 pub(super) async fn define(registry: &Registry, definitions: &Definitions) -> Result<(), String> {
     let (mut service_ids, mut check_ids) = (Vec::new(), Vec::new());
     for service in &definitions.services {

@@ -36,11 +36,13 @@ use super::checks;
 use super::shared::Shared;
 
 /// Timeout for a request to one server.
-const TIME: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the certificate is tested.
-const LOOK: Duration = Duration::from_secs(20);
-/// Backoff between attempts: first and longest pause.
-const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(20);
+/// Delay after the first failed attempt; it doubles with each further one.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum delay between attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Reason why a request for a certificate failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +52,7 @@ enum RequestError {
     /// The error of the last server that was tried.
     #[error("{0}")]
     Refused(String),
-    #[error("{0}: no answer within {seconds} s", seconds = TIME.as_secs())]
+    #[error("{0}: no answer within {seconds} s", seconds = REQUEST_TIMEOUT.as_secs())]
     Timeout(SocketAddr),
     #[error("{0} cannot be written: {1}")]
     Write(PathBuf, std::io::Error),
@@ -65,7 +67,7 @@ enum RequestError {
 /// Keeps this agent's certificate valid until the node stops, if the servers issue it.
 pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &Gossip) {
     let (plan, materials) = (&shared.plan, &shared.materials);
-    let (Some(asks), Some(rpc)) = (&plan.asks, &materials.rpc) else { return };
+    let (Some(request), Some(rpc)) = (&plan.asks, &materials.rpc) else { return };
     let (checks_tls, of_plan, rpc_of_checks) = (agent.checks_tls.clone(), plan.clone(), rpc.clone());
     let renewed = move || match checks::tls(&of_plan, Some(rpc_of_checks.files())) {
         Ok(tls) => checks_tls.set(tls),
@@ -73,8 +75,8 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
     };
     let https = materials.https.as_ref().filter(|_| plan.https_tls.as_ref().is_some_and(|h| h.files.cert.is_none()));
     let dns = materials.dns.as_ref().filter(|_| plan.encrypted_dns.as_ref().is_some_and(|d| d.files.cert.is_none()));
-    let keeper = CertificateKeeper {
-        asks: asks.clone(),
+    let renewer = CertificateRenewer {
+        request: request.clone(),
         node: plan.node_name.clone(),
         datacenter: plan.datacenter.clone(),
         token: agent.node.token.get().map(str::to_owned),
@@ -85,12 +87,12 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
         sync: agent.sync.clone(),
         renewed: Box::new(renewed),
     };
-    shared.tasks.spawn(keeper.run(shared.stop.clone()));
+    shared.tasks.spawn(renewer.run(shared.stop.clone()));
 }
 
 /// Obtains and renews this agent's certificate.
-struct CertificateKeeper {
-    asks: CertificateRequest,
+struct CertificateRenewer {
+    request: CertificateRequest,
     node: String,
     datacenter: String,
     token: Option<String>,
@@ -104,47 +106,48 @@ struct CertificateKeeper {
     renewed: Box<dyn Fn() + Send + std::marker::Sync>,
 }
 
-impl CertificateKeeper {
+impl CertificateRenewer {
     /// Runs until `stop`.
     async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.keep()).await;
+        stop.run_until_cancelled(self.renew_forever()).await;
     }
 
-    async fn keep(&self) {
+    async fn renew_forever(&self) {
         let mut members = self.gossip.members();
-        let (mut failures, mut refused, mut told) = (0_u32, false, String::new());
+        let (mut failures, mut refused, mut last_error) = (0_u32, false, String::new());
         loop {
             // The next change of members may add the first server.
             members.mark_unchanged();
             if self.servers.addresses().is_empty() {
-                let _ = timeout(LOOK, members.changed()).await;
-                tokio::time::sleep(jittered(RETRY.0 / 5)).await;
+                let _ = timeout(CERTIFICATE_POLL_INTERVAL, members.changed()).await;
+                tokio::time::sleep(jittered(INITIAL_RETRY_DELAY / 5)).await;
                 continue;
             }
-            let left = self.left();
+            let left = self.time_until_renewal();
             if !left.is_zero() && !refused {
-                tokio::time::sleep(left.min(jittered(LOOK))).await;
+                tokio::time::sleep(left.min(jittered(CERTIFICATE_POLL_INTERVAL))).await;
                 refused = self.is_refused().await;
                 continue;
             }
-            match self.ask().await {
-                Ok(()) => (failures, refused, told) = (0, false, String::new()),
+            match self.request_certificate().await {
+                Ok(()) => (failures, refused, last_error) = (0, false, String::new()),
                 Err(error) => {
                     let reason = error.to_string();
                     // Logs each error once, and not the first failure.
-                    if reason != told && failures > 0 {
+                    if reason != last_error && failures > 0 {
                         tracing::warn!(error = %reason, "cannot get a certificate from the servers (auto_encrypt.tls); retrying");
-                        told = reason;
+                        last_error = reason;
                     }
                     failures = failures.saturating_add(1);
-                    tokio::time::sleep(backoff::pause(RETRY.0, RETRY.1, failures, rand::random())).await;
+                    tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random()))
+                        .await;
                 }
             }
         }
     }
 
     /// Time until the certificate must be renewed; zero without one.
-    fn left(&self) -> Duration {
+    fn time_until_renewal(&self) -> Duration {
         let Some(rpc) = self.materials.first().filter(|m| m.has_certificate()) else { return Duration::ZERO };
         renewal(rpc.not_before(), rpc.not_after()).duration_since(SystemTime::now()).unwrap_or_default()
     }
@@ -152,36 +155,36 @@ impl CertificateKeeper {
     /// Whether all servers refuse the certificate: their authority may have been replaced after a loss of all data.
     async fn is_refused(&self) -> bool {
         let mut status = StatusClient::new(self.servers.channel());
-        let asked = timeout(TIME, status.leader(LeaderRequest {})).await;
-        matches!(asked, Ok(Err(status)) if Reason::of(&status) == Reason::Unreachable)
+        let response = timeout(REQUEST_TIMEOUT, status.leader(LeaderRequest {})).await;
+        matches!(response, Ok(Err(status)) if Reason::of(&status) == Reason::Unreachable)
     }
 
     /// Requests a certificate from the servers, and puts it into use.
-    async fn ask(&self) -> Result<(), RequestError> {
+    async fn request_certificate(&self) -> Result<(), RequestError> {
         let request = KeyRequest::new(None)?;
-        let ask = SignRequest {
+        let sign_request = SignRequest {
             node: self.node.clone(),
             proof: self.gossip.proof(&request.csr),
             csr: request.csr,
-            dns_names: self.asks.names.clone(),
-            ips: self.asks.ips.clone(),
+            dns_names: self.request.names.clone(),
+            ips: self.request.ips.clone(),
         };
-        let reply = sign(&self.servers, &self.dialer, self.token.as_deref(), &ask).await?;
-        self.take(reply, &request.key_pem).await
+        let reply = sign(&self.servers, &self.dialer, self.token.as_deref(), &sign_request).await?;
+        self.install(reply, &request.key_pem).await
     }
 
     /// Stores the certificate and puts it into use.
-    async fn take(&self, reply: SignReply, key: &str) -> Result<(), RequestError> {
+    async fn install(&self, reply: SignReply, key: &str) -> Result<(), RequestError> {
         let text = format!("{}{}{key}", reply.certificate, reply.authority);
-        let file = self.asks.file.clone();
+        let file = self.request.file.clone();
         let written = tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE)).await?;
-        written.map_err(|e| RequestError::Write(self.asks.file.clone(), e))?;
+        written.map_err(|e| RequestError::Write(self.request.file.clone(), e))?;
         for material in &self.materials {
-            let staged = material.stage(issued(material.files(), &self.asks))?;
+            let staged = material.stage(issued(material.files(), &self.request))?;
             staged.require(Role::Agent, &self.datacenter)?;
             material.adopt(staged);
         }
-        tracing::info!(file = %self.asks.file.display(), "received a certificate from the servers");
+        tracing::info!(file = %self.request.file.display(), "received a certificate from the servers");
         (self.renewed)();
         // Repeats registrations that were refused without the certificate.
         self.sync.compare_now();
@@ -194,14 +197,14 @@ async fn sign(
     servers: &Servers,
     dialer: &Dialer,
     token: Option<&str>,
-    ask: &SignRequest,
+    sign_request: &SignRequest,
 ) -> Result<SignReply, RequestError> {
     let mut reason = RequestError::NoServer;
     for addr in servers.addresses() {
         let Some(channel) = dialer.signing_channel(addr) else { continue };
         let mut client = SigningClient::new(channel);
         let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
-        match timeout(TIME, client.sign(meta.request(ask.clone()))).await {
+        match timeout(REQUEST_TIMEOUT, client.sign(meta.request(sign_request.clone()))).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => reason = RequestError::Refused(status.message().to_owned()),
             Err(_) => reason = RequestError::Timeout(addr),
@@ -223,7 +226,7 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
     let (servers, gossip, dialer) = (servers.clone(), gossip.clone(), shared.dialer.clone());
     let node = shared.plan.node_name.clone();
     shared.spawn(async move {
-        let (mut failures, mut told) = (0_u32, String::new());
+        let (mut failures, mut last_error) = (0_u32, String::new());
         loop {
             called.notified().await;
             if roots.borrow().as_ref().is_some_and(|roots| !roots.has_refused()) {
@@ -234,17 +237,17 @@ pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip)
                     roots.send_replace(Some(Arc::new(new)));
                     failures = 0;
                     // Any caller with an unknown certificate causes a request.
-                    tokio::time::sleep(jittered(RETRY.1)).await;
+                    tokio::time::sleep(jittered(MAX_RETRY_DELAY)).await;
                 }
                 Err(error) => {
 let reason = error.to_string();
                     // Logged once for each reason.
-                    if reason != told && failures > 0 {
+                    if reason != last_error && failures > 0 {
                         tracing::warn!(error = %reason, "cannot verify certificates of agents (auto_encrypt.tls); retrying");
-                        told = reason;
+                        last_error = reason;
                     }
                     failures = failures.saturating_add(1);
-                    tokio::time::sleep(backoff::pause(RETRY.0, RETRY.1, failures, rand::random())).await;
+                    tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
                 }
             }
         }
@@ -259,8 +262,8 @@ async fn authority(
     node: &str,
 ) -> Result<AgentRoots, RequestError> {
     let csr = KeyRequest::new(None)?.csr;
-    let ask = SignRequest { node: node.to_owned(), proof: gossip.proof(&csr), csr, ..SignRequest::default() };
-    let reply = sign(servers, dialer, None, &ask).await?;
+    let sign_request = SignRequest { node: node.to_owned(), proof: gossip.proof(&csr), csr, ..SignRequest::default() };
+    let reply = sign(servers, dialer, None, &sign_request).await?;
     Ok(AgentRoots::from_pem(&reply.authority)?)
 }
 

@@ -39,18 +39,23 @@ impl DeferredChannel {
 /// Routes calls of a gateway's own agent: those for other datacenters go directly to the gateway. Through a server they would return to
 /// this gateway as calls that another datacenter forwarded. For the same reason the gateway itself answers what it knows of the
 /// datacenters.
-pub(super) fn by_way_of(gateway: Channel, servers: Channel, own: &str) -> Channel {
+pub(super) fn route_via_gateway(gateway: Channel, servers: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
-        let away = Meta::read(request.headers()).datacenter.is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
-        let channel = if away || request.uri().path() == SITES { gateway.clone() } else { servers.clone() };
+        let is_remote = Meta::read(request.headers()).datacenter.is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
+        let channel = if is_remote || request.uri().path() == SITES { gateway.clone() } else { servers.clone() };
         async move { channel.call(request).await }
     })
 }
 
 /// Filters calls that leave for other datacenters without passing a server: removes tokens that are valid only in this datacenter, and
 /// refuses in bodies all that are valid here, except to the primary datacenter: the configured one, or the one that the servers know.
-pub(super) fn leaving(channel: Channel, acls: agent::Acls, own: &str, configured: Option<&str>) -> Channel {
+pub(super) fn guard_outgoing_tokens(
+    channel: Channel,
+    acls: agent::Acls,
+    own: &str,
+    configured: Option<&str>,
+) -> Channel {
     let (own, configured): (Arc<str>, Option<Arc<str>>) = (own.into(), configured.map(Into::into));
     Channel::from_fn(move |mut request: Request| {
         let (channel, acls, own, configured) = (channel.clone(), acls.clone(), own.clone(), configured.clone());
@@ -62,7 +67,7 @@ pub(super) fn leaving(channel: Channel, acls: agent::Acls, own: &str, configured
             if let Some(secret) = meta.token {
                 // A token that is unknown here may be valid there.
                 match acls.resolve(Some(&secret)).await {
-                    Ok(who) if who.local => drop(request.headers_mut().remove(TOKEN)),
+                    Ok(identity) if identity.local => drop(request.headers_mut().remove(TOKEN)),
                     Ok(_) | Err(agent::AclError::NotFound | agent::AclError::NotBootstrapped) => {}
                     // No server could resolve it, so it may be valid only here. It also must not grant access to cached data of an
                     // unreachable datacenter.
@@ -92,7 +97,7 @@ async fn check_body(
     let body = body.collect().await?.to_bytes();
     if let Some(token) = BodyToken::read(head.uri.path(), &body)? {
         let may_leave = match acls.resolve(Some(&token.secret)).await {
-            Ok(who) if who.local => false,
+            Ok(identity) if identity.local => false,
             Ok(_) => {
                 let is_it = |primary: &str| primary.eq_ignore_ascii_case(to);
                 configured.is_some_and(is_it) || acls.primary().await.as_deref().is_some_and(is_it)
@@ -132,13 +137,13 @@ mod tests {
 
     /// A channel to other datacenters that counts calls.
     fn out() -> (Channel, Arc<AtomicUsize>) {
-        let left = Arc::new(AtomicUsize::new(0));
-        let count = left.clone();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let count = calls.clone();
         let channel = Channel::from_fn(move |_: Request| {
             count.fetch_add(1, Ordering::SeqCst);
             async { Ok(Reason::Internal.status("").into_http()) }
         });
-        (channel, left)
+        (channel, calls)
     }
 
     /// Writes a prepared query with a token to a datacenter.
@@ -149,7 +154,7 @@ mod tests {
         QueriesClient::new(channel).apply(request).await.unwrap_err();
     }
 
-    fn answer(message: &impl Message) -> Response {
+    fn grpc_response(message: &impl Message) -> Response {
         let mut body = vec![0];
         body.extend(u32::try_from(message.encoded_len()).unwrap().to_be_bytes());
         message.encode(&mut body).unwrap();
@@ -165,15 +170,17 @@ mod tests {
     async fn tokens_in_bodies_go_to_the_primary_that_the_servers_know() {
         let servers = Channel::from_fn(|request: Request| async move {
             Ok(match request.uri().path() {
-                "/causeway.acl.v1.Acl/Resolve" => answer(&ResolveReply { enabled: true, ..ResolveReply::default() }),
-                _ => answer(&ReplicationReply { primary: "dc2".into(), ..ReplicationReply::default() }),
+                "/causeway.acl.v1.Acl/Resolve" => {
+                    grpc_response(&ResolveReply { enabled: true, ..ResolveReply::default() })
+                }
+                _ => grpc_response(&ReplicationReply { primary: "dc2".into(), ..ReplicationReply::default() }),
             })
         });
-        let (channel, left) = out();
-        let channel = leaving(channel, agent::Acls::new(servers, settings()), "dc1", Some("dc3"));
+        let (channel, calls) = out();
+        let channel = guard_outgoing_tokens(channel, agent::Acls::new(servers, settings()), "dc1", Some("dc3"));
         for (to, sent) in [("dc4", 0), ("dc2", 1), ("dc3", 2)] {
             write_query(channel.clone(), to).await;
-            assert_eq!(left.load(Ordering::SeqCst), sent, "{to}");
+            assert_eq!(calls.load(Ordering::SeqCst), sent, "{to}");
         }
     }
 
@@ -183,15 +190,15 @@ mod tests {
         let servers =
             |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
         for (reason, leaves) in [(Reason::Unreachable, 0), (Reason::NoLeader, 0), (Reason::Denied, 1)] {
-            let (channel, left) = out();
-            let channel = leaving(channel, agent::Acls::new(servers(reason), settings()), "dc1", None);
+            let (channel, calls) = out();
+            let channel = guard_outgoing_tokens(channel, agent::Acls::new(servers(reason), settings()), "dc1", None);
             let meta = Meta { datacenter: Some("dc2".into()), token: Some("local to dc1".into()), ..Meta::default() };
             let mut request = Request::new(tonic::body::Body::empty());
             meta.write(request.headers_mut());
             channel.call(request).await.unwrap();
-            assert_eq!(left.load(Ordering::SeqCst), leaves, "{reason:?}");
+            assert_eq!(calls.load(Ordering::SeqCst), leaves, "{reason:?}");
             write_query(channel, "dc2").await;
-            assert_eq!(left.load(Ordering::SeqCst), 2 * leaves, "in the body, {reason:?}");
+            assert_eq!(calls.load(Ordering::SeqCst), 2 * leaves, "in the body, {reason:?}");
         }
     }
 }

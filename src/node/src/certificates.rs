@@ -18,8 +18,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Adds the certificate that the servers issued to these files, if there is a valid one.
 pub(super) fn files(plan: &Plan, files: &Files) -> Files {
-    let Some(asks) = plan.asks.as_ref().filter(|_| files.cert.is_none()) else { return files.clone() };
-    let with = issued(files.clone(), asks);
+    let Some(request) = plan.asks.as_ref().filter(|_| files.cert.is_none()) else { return files.clone() };
+    let with = issued(files.clone(), request);
     let agent = |m: Arc<Material>| m.require(Role::Agent, &plan.datacenter).is_ok();
     if Material::for_agent(with.clone(), &plan.domain).is_ok_and(agent) { with } else { files.clone() }
 }
@@ -34,6 +34,7 @@ pub(super) fn load(plan: &Plan, of: &Files) -> Result<Arc<Material>, LoadError> 
 
 /// Disables TLS for RPC if the certificate is only for HTTPS: it names no server, and no setting requires TLS for RPC. Consul does the
 /// same. Returns a warning.
+// rename-later: disable_rpc_tls_if_https_only
 pub(super) fn spare_rpc(plan: &mut Plan) -> Option<String> {
     let files = plan.tls.as_ref().filter(|_| plan.rpc_may_be_clear && plan.gateway.is_none())?;
     let unfit = load(plan, files).ok()?.require(Role::Server, &plan.datacenter).err()?;
@@ -42,8 +43,8 @@ pub(super) fn spare_rpc(plan: &mut Plan) -> Option<String> {
 }
 
 /// Adds the certificate that the servers issue to these files.
-pub(super) fn issued(files: Files, asks: &CertificateRequest) -> Files {
-    Files { cert: Some(asks.file.clone()), key: Some(asks.file.clone()), ..files }
+pub(super) fn issued(files: Files, request: &CertificateRequest) -> Files {
+    Files { cert: Some(request.file.clone()), key: Some(request.file.clone()), ..files }
 }
 
 /// Certificates by purpose. Each has its own [`Material`], even for the same files: a reload may change one of them.
@@ -114,6 +115,7 @@ impl Materials {
     }
 
     /// Changed keys that switch TLS on or off, which requires a restart, as in Consul.
+    // rename-later: toggled_keys
     pub(super) fn switched(&self, plan: &Plan) -> impl Iterator<Item = &'static str> {
         let rpc = (self.rpc.is_some() != plan.tls.is_some()).then_some(t::CA_FILE.key);
         rpc.into_iter().chain((self.https.is_some() != plan.https_tls.is_some()).then_some(t::PORTS_HTTPS.key))
@@ -121,7 +123,7 @@ impl Materials {
 }
 
 /// Current settings of HTTPS: whether client certificates are required, and the TLS rules.
-pub(super) type HttpsInForce = Arc<RwLock<(bool, Https)>>;
+pub(super) type CurrentHttps = Arc<RwLock<(bool, Https)>>;
 
 /// Current TLS settings, besides files.
 #[derive(Clone)]
@@ -129,7 +131,7 @@ pub(super) struct TlsRules {
     /// Whether RPC requires client certificates.
     pub(super) rpc: ClientAuth,
     /// `None`: HTTPS is off.
-    pub(super) https: Option<HttpsInForce>,
+    pub(super) https: Option<CurrentHttps>,
 }
 
 impl TlsRules {

@@ -9,8 +9,8 @@ use causeway_config::plan::Plan;
 
 /// Maximum size of a check's stored output, in bytes.
 pub fn output_max_size(plan: &Plan) -> Result<usize, ConfigError> {
-    let most = plan.settings.bounded(&t::CHECK_OUTPUT_MAX_SIZE, 1..=i64::from(i32::MAX))?;
-    Ok(usize::try_from(most).unwrap_or_default())
+    let max = plan.settings.bounded(&t::CHECK_OUTPUT_MAX_SIZE, 1..=i64::from(i32::MAX))?;
+    Ok(usize::try_from(max).unwrap_or_default())
 }
 
 /// Certificate that checks present; `None` without one, or if checks are not to use it.

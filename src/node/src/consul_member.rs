@@ -48,16 +48,17 @@ impl ConsulMember {
 
 /// A client for the Consul agent behind the gateway, if there is one.
 fn agent(plan: &Plan) -> Result<Option<Consul>, ConfigError> {
-    let wanted = plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
-    let agent = wanted.map(|wanted| Consul::new(&plan.datacenter, &wanted.address, wanted.token.get()));
+    let consul_plan = plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
+    let agent =
+        consul_plan.map(|consul_plan| Consul::new(&plan.datacenter, &consul_plan.address, consul_plan.token.get()));
     agent.transpose().map_err(|e| ConfigError::new("gateway.consul", e.to_string()))
 }
 
 /// Registers services of other datacenters in Consul's catalog, if configured.
-pub(super) fn keep_external(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
-    let wanted = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
-    if let Some((agent, wanted)) = agent(&shared.plan)?.zip(wanted) {
-        shared.spawn(external::sync::keep(agent, views.clone(), wanted.services.clone()));
+pub(super) fn start_external_sync(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
+    let consul_plan = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
+    if let Some((agent, consul_plan)) = agent(&shared.plan)?.zip(consul_plan) {
+        shared.spawn(external::sync::keep(agent, views.clone(), consul_plan.services.clone()));
     }
     Ok(())
 }

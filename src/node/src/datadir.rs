@@ -118,7 +118,7 @@ fn host_id() -> Option<String> {
 }
 
 /// Derives a node's UUID from the host's, as Consul does: a digest, since hosts of one batch have similar IDs.
-fn of_host(host: &str) -> String {
+fn derive_node_id(host: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA512, host.as_bytes());
     uuid::format(digest.as_ref().iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
 }
@@ -126,10 +126,10 @@ fn of_host(host: &str) -> String {
 /// Checks that the directory belongs to this node. Writes nothing.
 pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let identity = format!("node_name {}\ndatacenter {}\n", plan.node_name, plan.datacenter);
-    let hosts = || host_id().as_deref().map(of_host).filter(|_| plan.host_node_id);
-    let fresh = || plan.node_id.clone().or_else(hosts).unwrap_or_else(|| uuid::random(rand::random()));
+    let id_of_host = || host_id().as_deref().map(derive_node_id).filter(|_| plan.host_node_id);
+    let new_id = || plan.node_id.clone().or_else(id_of_host).unwrap_or_else(|| uuid::random(rand::random()));
     let Some(dir) = &plan.data_dir else {
-        return Ok(DataDir { dir: None, node_id: fresh(), identity, lock: None, consul: None });
+        return Ok(DataDir { dir: None, node_id: new_id(), identity, lock: None, consul: None });
     };
     if dir.join("raft/raft.db").exists() {
         return Err(DataDirError::Consul { path: dir.clone() });
@@ -160,7 +160,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         _ => dir.join("node-id"),
     };
     let node_id = match read(&id_file)? {
-        None => fresh(),
+        None => new_id(),
         Some(text) => {
             let has = text.trim().to_ascii_lowercase();
             if !uuid::is_valid(&has) {

@@ -47,27 +47,28 @@ pub(super) fn servers(shared: &Shared, servers: &Servers, gossip: &Gossip, has_s
 }
 
 /// Starts the gateway if the plan requires one, and its listener for this datacenter's servers. `authority`: issues certificates to
-/// joining datacenters; `services`: accepts connections to services of this datacenter; `flows`: admits those to services of others.
+/// joining datacenters; `services`: accepts connections to services of this datacenter; `tunnel_admission`: admits those to services of others.
 pub(super) async fn start(
     shared: &Shared,
     authority: Option<Arc<Authority>>,
     servers: &Servers,
     gossip: &Gossip,
-    (services, flows): (Channel, Channel),
+    (services, tunnel_admission): (Channel, Channel),
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
-    let (Some(wanted), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
-    let config = Config { access: shared.acl.access(plan), ..config(plan, wanted) };
-    let home = shared.home(servers);
-    let dependencies = Dependencies { material: material.clone(), servers: home.clone(), members: gossip.members() };
+    let (Some(gateway_plan), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
+    let config = Config { access: shared.acl.access(plan), ..config(plan, gateway_plan) };
+    let local_channel = shared.local_channel(servers);
+    let dependencies =
+        Dependencies { material: material.clone(), servers: local_channel.clone(), members: gossip.members() };
     // Consul's KV store is only read.
-    let keeps = shared.consul.is_none();
-    let shared_state = keeps.then(|| SharedState::servers(shared.acl.bearing(home, Tokens::agent)));
+    let is_writable = shared.consul.is_none();
+    let shared_state = is_writable.then(|| SharedState::servers(shared.acl.with_token(local_channel, Tokens::agent)));
     let extras = Extras { authority, shared_state, services: Some(services) };
     let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
-    let listen = (wanted.lan_port, "the servers of this datacenter (gateway.lan_port)");
-    let channel = settled_by_servers(gateway.channel(), gossip.keyring_channel(), &plan.datacenter);
-    let channel = lan_port::guarded(channel, flows, &plan.datacenter);
+    let listen = (gateway_plan.lan_port, "the servers of this datacenter (gateway.lan_port)");
+    let channel = with_secret_replacement(gateway.channel(), gossip.keyring_channel(), &plan.datacenter);
+    let channel = lan_port::guarded(channel, tunnel_admission, &plan.datacenter);
     shared.serve(listen, Some(material), channel, None).await?;
 
     let gateway = Arc::new(gateway);
@@ -79,8 +80,8 @@ pub(super) async fn start(
 /// Tells the members of this datacenter when the gateway advertises other addresses, after a reload or a move of its host. The other
 /// gateways need them to forward its packets, to announce it, and for join tokens.
 async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
-    let (mut sites, mut gossiped) = (gateway.sites(), gateway.advertised());
-    while sites.changed().await.is_ok() {
+    let (mut datacenters, mut gossiped) = (gateway.sites(), gateway.advertised());
+    while datacenters.changed().await.is_ok() {
         let advertised = gateway.advertised();
         if advertised != gossiped {
             let addresses = advertised.join(",");
@@ -92,31 +93,32 @@ async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
 }
 
 /// Settings of a gateway, without those that it passes to joining datacenters.
-fn config(plan: &Plan, wanted: &GatewayPlan) -> Config {
+fn config(plan: &Plan, gateway_plan: &GatewayPlan) -> Config {
     Config {
         node_name: plan.node_name.clone(),
         datacenter: plan.datacenter.clone(),
         domain: plan.domain.clone(),
-        listen: wanted.listen,
-        advertise: wanted.advertise.clone(),
-        peers: wanted.peers.clone(),
+        listen: gateway_plan.listen,
+        advertise: gateway_plan.advertise.clone(),
+        peers: gateway_plan.peers.clone(),
         data_dir: plan.data_dir.clone(),
         limits: Limits::default(),
-        congestion: if wanted.bbr { Congestion::Bbr } else { Congestion::Cubic },
-        relay: wanted.relay,
-        qlog_dir: wanted.qlog_dir.clone(),
-        send_tokens_to: wanted.send_tokens_to.clone(),
-        proxy: proxy(&wanted.proxy, |name| std::env::var(name).ok()),
+        congestion: if gateway_plan.bbr { Congestion::Bbr } else { Congestion::Cubic },
+        relay: gateway_plan.relay,
+        qlog_dir: gateway_plan.qlog_dir.clone(),
+        send_tokens_to: gateway_plan.send_tokens_to.clone(),
+        proxy: proxy(&gateway_plan.proxy, |name| std::env::var(name).ok()),
         access: None,
     }
 }
 
-/// Checks the ways to the peers of the plan's gateway, without a running agent. The error is for operators.
+/// Checks the paths to the peers of the plan's gateway, without a running agent. The error is for operators.
 pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, String> {
-    let wanted = plan.gateway.as_ref().ok_or("this configuration has no gateway: name that of a machine with one")?;
-    let material = Material::load(wanted.tls.clone(), &plan.domain).map_err(|e| e.to_string())?;
+    let gateway_plan =
+        plan.gateway.as_ref().ok_or("this configuration has no gateway: name that of a machine with one")?;
+    let material = Material::load(gateway_plan.tls.clone(), &plan.domain).map_err(|e| e.to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
-    let found = runtime.block_on(Gateway::examine_peers(config(plan, wanted), material));
+    let found = runtime.block_on(Gateway::examine_peers(config(plan, gateway_plan), material));
     // A lookup of a name may still be waiting for the resolver.
     runtime.shutdown_background();
     Ok(found.map_err(|e| e.to_string())?.into_iter().map(finding).collect())
@@ -129,23 +131,26 @@ fn finding(found: doctor::Finding) -> Finding {
 }
 
 /// RPC that replaces secrets in the configuration of a node.
-const REPLACE: &str = "/causeway.keyring.v1.Keyrings/Replace";
+const REPLACE_SECRETS_PATH: &str = "/causeway.keyring.v1.Keyrings/Replace";
 
-/// Adds [`REPLACE`] to the gateway's channel, for servers of its own datacenter only. Such calls to other datacenters are forwarded.
-fn settled_by_servers(gateway: Channel, keyring: Channel, own: &str) -> Channel {
+/// Adds [`REPLACE_SECRETS_PATH`] to the gateway's channel, for servers of its own datacenter only. Such calls to other datacenters are forwarded.
+fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
         let by_server = || request.extensions().get::<Peer>().is_some_and(|peer| peer.is(Role::Server, &own));
         let is_ours = || Meta::read(request.headers()).datacenter.is_none_or(|to| *to == *own);
-        let channel =
-            if request.uri().path() == REPLACE && by_server() && is_ours() { keyring.clone() } else { gateway.clone() };
+        let channel = if request.uri().path() == REPLACE_SECRETS_PATH && by_server() && is_ours() {
+            keyring.clone()
+        } else {
+            gateway.clone()
+        };
         async move { channel.call(request).await }
     })
 }
 
 /// HTTP proxy for links; `env` reads an environment variable.
-fn proxy(wanted: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option<causeway_gateway::Proxy> {
-    match wanted {
+fn proxy(setting: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option<causeway_gateway::Proxy> {
+    match setting {
         GatewayProxy::Off => None,
         GatewayProxy::Through(proxy) => Some(proxy.clone()),
         GatewayProxy::Environment => causeway_gateway::Proxy::of_environment(env)?
@@ -155,6 +160,7 @@ fn proxy(wanted: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option<
 }
 
 /// Warns if the file with the authority's key is missing.
+// rename-later: missing_key_warning
 pub(super) fn without_key(plan: &GatewayPlan) -> Option<String> {
     let path = plan.ca_key.as_ref().filter(|path| !path.exists())?;
     let text = "until it is back and this gateway was restarted, it renews no certificates and admits no datacenters";
@@ -173,8 +179,8 @@ pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigErr
     };
     let mut reason = "needs \"ca_file\" too".to_owned();
     for file in plan.tls.ca.iter().filter(|f| f.is_file()) {
-        let made = std::fs::read(file).map_err(|e| e.to_string());
-        match made.and_then(|cert| Authority::from_pem(&cert, &key).map_err(|e| e.to_string())) {
+        let cert = std::fs::read(file).map_err(|e| e.to_string());
+        match cert.and_then(|cert| Authority::from_pem(&cert, &key).map_err(|e| e.to_string())) {
             Ok(authority) => return Ok(Some(Arc::new(authority))),
             Err(e) => reason = format!("names {}, which does not go with {}: {e}", path.display(), file.display()),
         }
@@ -183,14 +189,15 @@ pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigErr
 }
 
 /// Adapter from the gateway to the HTTP API.
-pub struct GatewayPort(pub Arc<Gateway>);
+pub struct GatewayAdapter(pub Arc<Gateway>);
 
-impl GatewayPort {
+impl GatewayAdapter {
     /// Error for an unknown datacenter, with the known ones.
     fn unknown(&self, datacenter: &str) -> String {
-        let sites = self.0.sites();
-        let sites = sites.borrow();
-        let known: Vec<&str> = sites.iter().filter_map(|s| s.site.as_ref()).map(|s| s.datacenter.as_str()).collect();
+        let datacenters = self.0.sites();
+        let datacenters = datacenters.borrow();
+        let known: Vec<&str> =
+            datacenters.iter().filter_map(|s| s.site.as_ref()).map(|s| s.datacenter.as_str()).collect();
         unknown(datacenter, &known)
     }
 }
@@ -204,10 +211,10 @@ fn unknown(datacenter: &str, known: &[&str]) -> String {
     )
 }
 
-impl FederationBackend for GatewayPort {
+impl FederationBackend for GatewayAdapter {
     fn sites(&self) -> SitesReply {
-        let sites = self.0.sites().borrow().as_ref().clone();
-        SitesReply { sites, gateway: self.0.node_name().to_owned(), ..SitesReply::default() }
+        let datacenters = self.0.sites().borrow().as_ref().clone();
+        SitesReply { sites: datacenters, gateway: self.0.node_name().to_owned(), ..SitesReply::default() }
     }
 
     fn directory(&self) -> Channel {
@@ -236,15 +243,15 @@ impl FederationBackend for GatewayPort {
             if !is_new && !self.0.remembers(&named).await {
                 return Err(BackendError::Invalid(self.unknown(&named)));
             }
-            let made = work.await.map_err(|e| match e {
+            let created = work.await.map_err(|e| match e {
                 CreateError::Servers(_) | CreateError::Full => BackendError::Failed(e.to_string()),
                 e => BackendError::Invalid(e.to_string()),
             })?;
             Ok(CreatedToken {
-                token: made.text.0,
-                datacenter: made.datacenter,
-                expires: made.expires,
-                addresses: made.addresses,
+                token: created.text.0,
+                datacenter: created.datacenter,
+                expires: created.expires,
+                addresses: created.addresses,
             })
         })
     }
@@ -295,12 +302,12 @@ mod tests {
     async fn what_servers_send_to_another_datacenter_is_not_done_here() {
         let answers =
             |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
-        let channel = settled_by_servers(answers(Reason::Unreachable), answers(Reason::Invalid), "dc1");
+        let channel = with_secret_replacement(answers(Reason::Unreachable), answers(Reason::Invalid), "dc1");
         let server = Identity { role: Role::Server, datacenter: "dc1".into(), domain: "consul".into() };
         let passed_on = answers(Reason::Unreachable).call(Request::default()).await.unwrap();
         for (to, is_done_here) in [(None, true), (Some("dc1"), true), (Some("dc2"), false)] {
             let mut request = Request::new(tonic::body::Body::empty());
-            *request.uri_mut() = REPLACE.parse().unwrap();
+            *request.uri_mut() = REPLACE_SECRETS_PATH.parse().unwrap();
             Meta { datacenter: to.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
             request.extensions_mut().insert(Peer { identities: vec![server.clone()], ..Peer::in_process() });
             let answer = channel.call(request).await.unwrap();

@@ -81,7 +81,7 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
 
 /// Size of all names and values of tags up to which they have room for the addresses of listeners. Gossip carries 512 bytes, and a
 /// server adds tags while it runs.
-const TAG_BYTES: usize = 360;
+const MAX_TAG_BYTES: usize = 360;
 
 fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     let mut tags = BTreeMap::new();
@@ -110,10 +110,11 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
             let port = listen.port().to_string();
             put(tag::GATEWAY_LINKS, if listen.ip().is_unspecified() { port } else { listen.to_string() });
         }
-        let told = gateway.listen.filter(|l| !l.ip().is_unspecified() && l.port() != 0).map(|l| l.to_string());
+        let listen_address =
+            gateway.listen.filter(|l| !l.ip().is_unspecified() && l.port() != 0).map(|l| l.to_string());
         if !gateway.advertise.is_empty() {
             put(tag::GATEWAY_WAN, gateway.advertise.join(","));
-        } else if let Some(address) = told {
+        } else if let Some(address) = listen_address {
             put(tag::GATEWAY_WAN, address);
         }
     }
@@ -123,7 +124,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
 
     let used: usize = tags.iter().map(|(name, value)| name.len() + value.len()).sum();
     let sockets: Vec<SocketAddr> = plan.listeners().iter().map(|listener| listener.addr).collect();
-    tags.insert(tag::LISTENERS.to_owned(), listeners_tag(&sockets, TAG_BYTES.saturating_sub(used)));
+    tags.insert(tag::LISTENERS.to_owned(), listeners_tag(&sockets, MAX_TAG_BYTES.saturating_sub(used)));
     tags
 }
 

@@ -85,11 +85,11 @@ pub(super) fn response_headers(plan: &Plan) -> Result<Vec<(::http::HeaderName, :
 
 /// Maximum size of a request's headers, in bytes; 0 selects the default.
 pub(super) fn max_header_bytes(plan: &Plan) -> Result<usize, ConfigError> {
-    let most = plan.settings.bounded(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
-    Ok(match usize::try_from(most).unwrap_or(0) {
+    let max = plan.settings.bounded(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
+    Ok(match usize::try_from(max).unwrap_or(0) {
         0 => api::Limits::default().max_header_bytes,
         // Go adds 4 KiB to the configured size; hyper needs at least 8 KiB.
-        most => (most + 4096).max(8192),
+        max => (max + 4096).max(8192),
     })
 }
 
@@ -116,16 +116,18 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
     let context = Context {
         channel: agent.channel.clone(),
         acls: agent.acls.clone(),
-        tokens: Some(shared.acl.port(&agent.views, &agent.sync)),
+        tokens: Some(shared.acl.backend(&agent.views, &agent.sync)),
         // In-process calls bypass the rate limits of the channel.
         memory: parts.server.filter(|_| !shared.limits.counts_calls()),
-        registry: Arc::new(adapters::RegistryPort { registry: agent.registry.clone(), sync: agent.sync.clone() }),
-        members: Arc::new(adapters::MembersPort(parts.gossip)),
-        views: Some(Arc::new(adapters::ViewsPort(agent.views.clone()))),
+        registry: Arc::new(adapters::RegistryAdapter { registry: agent.registry.clone(), sync: agent.sync.clone() }),
+        members: Arc::new(adapters::MembersAdapter(parts.gossip)),
+        views: Some(Arc::new(adapters::ViewsAdapter(agent.views.clone()))),
         events: agent.events.clone(),
         failover: Some(agent.failover.clone()),
-        reach: Some(agent.reach.clone()),
-        federation: parts.gateway.map(|gateway| Arc::new(gateway::GatewayPort(gateway)) as Arc<dyn FederationBackend>),
+        reach: Some(agent.tunnel.clone()),
+        federation: parts
+            .gateway
+            .map(|gateway| Arc::new(gateway::GatewayAdapter(gateway)) as Arc<dyn FederationBackend>),
         info: parts.info,
         reload: parts.reload,
         leave: parts.leave,
@@ -166,7 +168,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
                     what: format!("cannot listen on {} for HTTP (addresses.http)", path.display()),
                     source,
                 })?;
-                unix::admit(path, &plan.unix).map_err(|source| StartError::Io {
+                unix::set_owner_and_mode(path, &plan.unix).map_err(|source| StartError::Io {
                     what: format!("unix_sockets cannot be applied to {}", path.display()),
                     source,
                 })?;
@@ -174,12 +176,12 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
             }
         }
     }
-    if let (Some(material), Some(in_force)) = (&shared.materials.https, &shared.tls_rules.https) {
+    if let (Some(material), Some(current_rules)) = (&shared.materials.https, &shared.tls_rules.https) {
         for addr in &plan.https {
-            let (shown, in_force) = (material.clone(), in_force.clone());
+            let (listener_material, current_rules) = (material.clone(), current_rules.clone());
             let current = Arc::new(move || {
-                let (verify, rules) = &*in_force.read();
-                causeway_certs::tls_config::https_server_by(&shown, *verify, rules)
+                let (verify, rules) = &*current_rules.read();
+                causeway_certs::tls_config::https_server_by(&listener_material, *verify, rules)
             });
             let tls = api::Tls { current, material: material.clone() };
             listeners.push(Listener::Tls(bind(*addr, "HTTPS (ports.https)").await?, tls));
@@ -187,7 +189,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
     }
     let limits = api::Limits {
         max_connections_per_client: shared.limits.http_connections.clone(),
-        max_connections: process_limits::connections(api::Limits::default().max_connections),
+        max_connections: process_limits::max_connections(api::Limits::default().max_connections),
         handshake_timeout: plan.settings.duration(&t::LIMITS_HTTPS_HANDSHAKE_TIMEOUT),
         max_header_bytes: max_header_bytes(plan)?,
         ..api::Limits::default()

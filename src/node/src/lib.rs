@@ -56,7 +56,7 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
         Ok(level) => level,
         Err(e) => return fail(&e),
     };
-    process_limits::no_core_dumps();
+    process_limits::disable_core_dumps();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => return fail(&e),
@@ -67,7 +67,7 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     };
     let outcome = runtime.block_on(async {
         let node = start::start(plan, sources, level, large_reads.handle()).await?;
-        Ok::<_, StartError>(node.until_told_to_end().await)
+        Ok::<_, StartError>(node.run_until_shutdown().await)
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     large_reads.shutdown_background();

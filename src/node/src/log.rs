@@ -185,10 +185,10 @@ impl Syslog {
             "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON", "AUTHPRIV", "FTP", "",
             "", "", "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4", "LOCAL5", "LOCAL6", "LOCAL7",
         ];
-        let wanted = facility.to_ascii_uppercase();
+        let name = facility.to_ascii_uppercase();
         let facility = names
             .iter()
-            .position(|n| !n.is_empty() && *n == wanted)
+            .position(|n| !n.is_empty() && *n == name)
             .ok_or_else(|| UnknownFacility(facility.to_owned()))?;
         let Ok(socket) = UnixDatagram::unbound() else { return Ok(None) };
         let listens = |path: &&&str| UnixDatagram::unbound().is_ok_and(|probe| probe.connect(path).is_ok());

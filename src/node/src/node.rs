@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::agent::Agent;
 use super::reload::Reloader;
-use super::server::passing_dir;
+use super::server::temporary_data_dir;
 use super::shared::Shared;
 use super::systemd;
 use crate::datadir::DataDir;
@@ -26,7 +26,7 @@ use crate::datadir::DataDir;
 pub const END_WITH_STDIN: &str = "CAUSEWAY_END_WITH_STDIN";
 
 /// Timeout for stopping all components; a leaving server also waits until the others have removed it.
-const DRAIN: Duration = Duration::from_secs(9);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The running components.
 pub(super) struct Node {
@@ -61,7 +61,7 @@ pub(super) enum ShutdownReason {
 ///
 /// By default the only gateway does not leave, like servers: most likely it restarts, and meanwhile its datacenter is unreachable, not
 /// gone.
-fn end_by_signal(leaves: bool, is_set: bool, others: Option<bool>) -> ShutdownReason {
+fn shutdown_reason_for_signal(leaves: bool, is_set: bool, others: Option<bool>) -> ShutdownReason {
     match (leaves, others) {
         (false, _) => ShutdownReason::Stop,
         (true, Some(false)) if !is_set => ShutdownReason::Stop,
@@ -71,7 +71,7 @@ fn end_by_signal(leaves: bool, is_set: bool, others: Option<bool>) -> ShutdownRe
 }
 
 /// Whether other gateways of this datacenter are alive; `None`: this node is no gateway.
-fn others(plan: &Plan, gossip: &Gossip) -> Option<bool> {
+fn has_other_gateways(plan: &Plan, gossip: &Gossip) -> Option<bool> {
     let members = gossip.members().borrow().clone();
     let is_other =
         |member: &Member| member.name != plan.node_name && member.is_alive() && member.gateway_addr().is_some();
@@ -91,9 +91,9 @@ pub(super) fn leave_action(ended: mpsc::Sender<ShutdownReason>, gossip: Gossip) 
 
 impl Node {
     /// Runs until a signal, `leave` or (for children of `causeway dev` and tests) the end of standard input.
-    pub(super) async fn until_told_to_end(mut self) -> ExitCode {
+    pub(super) async fn run_until_shutdown(mut self) -> ExitCode {
         let mut signals = Signals::listen();
-        let end = self.wait_for_end(&mut signals).await;
+        let end = self.wait_for_shutdown(&mut signals).await;
         tracing::info!(?end, "ending");
         systemd::notify(systemd::STOPPING);
         // Before it leaves the gossip pool: from then on the other gateways take no packets from this one.
@@ -106,7 +106,7 @@ impl Node {
         // Checked again: if all gateways stop together, none may leave.
         let leave = match end {
             ShutdownReason::Leave | ShutdownReason::Left => true,
-            ShutdownReason::LeaveToOthers => others(&self.shared.plan, &self.gossip) == Some(true),
+            ShutdownReason::LeaveToOthers => has_other_gateways(&self.shared.plan, &self.gossip) == Some(true),
             ShutdownReason::Stop | ShutdownReason::Broken => false,
         };
         let gateway = self.gateway.take();
@@ -124,7 +124,7 @@ impl Node {
                 server.stop().await;
             }
         };
-        let _ = tokio::time::timeout(DRAIN + drain_time, drain).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT + drain_time, drain).await;
         self.shared.stop.cancel();
         self.shared.tasks.close();
         let _ = tokio::time::timeout(Duration::from_secs(1), self.shared.tasks.wait()).await;
@@ -132,7 +132,7 @@ impl Node {
             if let Some(watches) = self.reloader.watches.get() {
                 watches.stop().await;
             }
-            self.agent.reach.save().await;
+            self.agent.tunnel.save().await;
             self.checks.stopped().await;
             self.agent.views.stopped().await;
             self.agent.registry.flush().await;
@@ -142,7 +142,7 @@ impl Node {
             let _ = std::fs::remove_file(path);
         }
         if self.shared.plan.data_dir.is_none() && self.shared.plan.server {
-            let _ = std::fs::remove_dir_all(passing_dir(&self.data_dir.node_id));
+            let _ = std::fs::remove_dir_all(temporary_data_dir(&self.data_dir.node_id));
         }
         tracing::info!("ended");
         if end == ShutdownReason::Broken { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -156,15 +156,17 @@ impl Node {
                 ?time,
                 "closed the TCP port; forwarding for the other gateways until a load balancer has noticed"
             );
-            let _ = tokio::time::timeout(time, self.wait_for_end(signals)).await;
+            let _ = tokio::time::timeout(time, self.wait_for_shutdown(signals)).await;
         }
     }
 
-    async fn wait_for_end(&mut self, Signals { int, term, hup }: &mut Signals) -> ShutdownReason {
+    async fn wait_for_shutdown(&mut self, Signals { int, term, hup }: &mut Signals) -> ShutdownReason {
         let orphaned = orphaned();
         tokio::pin!(orphaned);
         let (plan, gossip) = (&self.shared.plan, &self.gossip);
-        let by_signal = |leaves, key| end_by_signal(leaves, plan.settings.some_on(key).is_some(), others(plan, gossip));
+        let by_signal = |leaves, key| {
+            shutdown_reason_for_signal(leaves, plan.settings.some_on(key).is_some(), has_other_gateways(plan, gossip))
+        };
         let server = self.server.as_ref();
         let broken = async {
             match server {
@@ -244,9 +246,10 @@ mod tests {
 
     #[test]
     fn the_only_gateway_of_a_datacenter_leaves_by_a_signal_where_the_settings_say_so_alone() {
-        let ends = |is_set| [None, Some(true), Some(false)].map(|others| end_by_signal(true, is_set, others));
+        let ends =
+            |is_set| [None, Some(true), Some(false)].map(|others| shutdown_reason_for_signal(true, is_set, others));
         assert_eq!(ends(false), [ShutdownReason::Leave, ShutdownReason::LeaveToOthers, ShutdownReason::Stop]);
         assert_eq!(ends(true), [ShutdownReason::Leave; 3]);
-        assert_eq!(end_by_signal(false, false, Some(true)), ShutdownReason::Stop);
+        assert_eq!(shutdown_reason_for_signal(false, false, Some(true)), ShutdownReason::Stop);
     }
 }

@@ -15,7 +15,7 @@ use causeway_util::rate::{Bucket, Rate};
 use parking_lot::Mutex;
 
 /// Consul's error for calls over a server's rate limit.
-const ELSEWHERE: &str = "rate limit exceeded, try again later or against a different server";
+const RATE_LIMIT_EXCEEDED: &str = "rate limit exceeded, try again later or against a different server";
 
 /// Timeout of calls that do not block (`limits.rpc_client_timeout`).
 pub fn call_timeout(plan: &Plan) -> Duration {
@@ -33,8 +33,8 @@ pub fn body_size(plan: &Plan, def: &Def) -> usize {
 pub fn negative_sizes(plan: &Plan) -> Vec<String> {
     let sizes = [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN, &t::LIMITS_HTTP_MAX_REQUEST_BODY_SIZE];
     let negative = sizes.into_iter().filter(|def| plan.settings.number(def) < 0);
-    let told = |def: &Def| plan.settings.error(def, format!("is negative: its default applies, {}", def.default));
-    negative.map(|def| told(def).to_string()).collect()
+    let warning = |def: &Def| plan.settings.error(def, format!("is negative: its default applies, {}", def.default));
+    negative.map(|def| warning(def).to_string()).collect()
 }
 
 /// Handling of calls over a server's rate limits.
@@ -64,9 +64,9 @@ impl LimitSettings {
     pub fn of(plan: &Plan) -> Result<Self, ConfigError> {
         let s = &plan.settings;
         // Negative numbers count as 0, as in Consul.
-        let at_most = |def: &Def, most: i64| match s.number(def) {
-            n if n <= most => Ok(n.max(0)),
-            n => Err(s.error(def, format!("is {n}; it must be at most {most}"))),
+        let at_most = |def: &Def, max: i64| match s.number(def) {
+            n if n <= max => Ok(n.max(0)),
+            n => Err(s.error(def, format!("is {n}; it must be at most {max}"))),
         };
         let connections = |def| Ok(usize::try_from(at_most(def, 1_000_000)?).unwrap_or(0));
         let number = |def: &Def| {
@@ -109,29 +109,29 @@ pub struct RateLimits {
 
 impl RateLimits {
     /// Creates the limits at startup.
-    pub fn new(wanted: &LimitSettings) -> Self {
+    pub fn new(settings: &LimitSettings) -> Self {
         let requests = Requests {
-            mode: AtomicU8::new(wanted.mode as u8),
-            reads: Mutex::new(Bucket::new(wanted.reads)),
-            writes: Mutex::new(Bucket::new(wanted.writes)),
+            mode: AtomicU8::new(settings.mode as u8),
+            reads: Mutex::new(Bucket::new(settings.reads)),
+            writes: Mutex::new(Bucket::new(settings.writes)),
         };
         Self {
-            http_connections: unbounded_at_zero(wanted.http_connections).into(),
-            rpc_connections: unbounded_at_zero(wanted.rpc_connections).into(),
+            http_connections: unbounded_at_zero(settings.http_connections).into(),
+            rpc_connections: unbounded_at_zero(settings.rpc_connections).into(),
             requests: Arc::new(requests),
         }
     }
 
     /// Applies new settings. `servers`: the client whose calls are limited, if this process is no server.
-    pub fn set(&self, wanted: &LimitSettings, servers: Option<&Servers>) {
-        self.http_connections.set(unbounded_at_zero(wanted.http_connections));
-        self.rpc_connections.set(unbounded_at_zero(wanted.rpc_connections));
-        self.requests.mode.store(wanted.mode as u8, Ordering::Release);
-        for (bucket, rate) in [(&self.requests.reads, wanted.reads), (&self.requests.writes, wanted.writes)] {
+    pub fn set(&self, settings: &LimitSettings, servers: Option<&Servers>) {
+        self.http_connections.set(unbounded_at_zero(settings.http_connections));
+        self.rpc_connections.set(unbounded_at_zero(settings.rpc_connections));
+        self.requests.mode.store(settings.mode as u8, Ordering::Release);
+        for (bucket, rate) in [(&self.requests.reads, settings.reads), (&self.requests.writes, settings.writes)] {
             bucket.lock().set(rate);
         }
         if let Some(servers) = servers {
-            servers.set_rate(wanted.calls);
+            servers.set_rate(settings.calls);
         }
     }
 
@@ -141,14 +141,14 @@ impl RateLimits {
     }
 
     /// Wraps the server's channel with the limits.
-    pub fn before(&self, channel: Channel) -> Channel {
+    pub fn wrap(&self, channel: Channel) -> Channel {
         let requests = self.requests.clone();
         Channel::from_fn(move |request: Request| {
             let refused = requests.refuses(&request);
             let channel = channel.clone();
             async move {
                 match refused {
-                    true => Ok(Reason::Overloaded.status(ELSEWHERE).into_http()),
+                    true => Ok(Reason::Overloaded.status(RATE_LIMIT_EXCEEDED).into_http()),
                     false => channel.call(request).await,
                 }
             }
@@ -157,8 +157,8 @@ impl RateLimits {
 }
 
 /// In Consul 0 means unlimited.
-fn unbounded_at_zero(most: usize) -> usize {
-    if most == 0 { usize::MAX } else { most }
+fn unbounded_at_zero(max: usize) -> usize {
+    if max == 0 { usize::MAX } else { max }
 }
 
 #[derive(Debug)]
@@ -210,23 +210,23 @@ mod tests {
         plan::plan(&settings).unwrap_or_else(|e| panic!("{e}"))
     }
 
-    fn wanted(limits: &str) -> Result<LimitSettings, String> {
+    fn limit_settings(limits: &str) -> Result<LimitSettings, String> {
         LimitSettings::of(&planned(limits)).map_err(|e| e.to_string())
     }
 
     #[test]
     fn what_files_say() {
-        let none = wanted("{}").unwrap();
+        let none = limit_settings("{}").unwrap();
         assert!(none.calls.per_second.is_infinite() && none.mode == Mode::Disabled && none.http_connections == 200);
-        let some = wanted(r#"{"rpc_rate":2.5,"rpc_max_burst":7,"http_max_conns_per_client":0}"#).unwrap();
+        let some = limit_settings(r#"{"rpc_rate":2.5,"rpc_max_burst":7,"http_max_conns_per_client":0}"#).unwrap();
         assert_eq!((some.calls, some.http_connections), (Rate::of(2.5, 7), 0));
-        for unlimited in [some, wanted(r#"{"http_max_conns_per_client":-1}"#).unwrap()] {
+        for unlimited in [some, limit_settings(r#"{"http_max_conns_per_client":-1}"#).unwrap()] {
             assert_eq!(RateLimits::new(&unlimited).http_connections.get(), usize::MAX);
         }
-        assert_eq!(wanted(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#).unwrap().calls, Rate::of(2.0, 0));
+        assert_eq!(limit_settings(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#).unwrap().calls, Rate::of(2.0, 0));
         // Release 0.1.0 started with this.
         let negative = r#"{"kv_max_value_size":-1,"txn_max_req_len":7}"#;
-        assert!(wanted(negative).is_ok());
+        assert!(limit_settings(negative).is_ok());
         let plan = planned(negative);
         assert_eq!(
             [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN].map(|of| body_size(&plan, of)),
@@ -235,7 +235,7 @@ mod tests {
         let warned = negative_sizes(&plan);
         assert!(warned.len() == 1 && warned[0].contains("limits.kv_max_value_size"), "{warned:?}");
         for (bad, says) in [(r#"{"rpc_rate":"x"}"#, "rpc_rate"), (r#"{"request_limits":{"mode":"x"}}"#, "permissive")] {
-            let e = wanted(bad).unwrap_err();
+            let e = limit_settings(bad).unwrap_err();
             assert!(e.contains(says), "{e}");
         }
     }
@@ -244,9 +244,9 @@ mod tests {
     async fn a_server_does_no_more_than_it_should() {
         let served = Channel::from_fn(|_| async { Err(TransportError::in_flight("served")) });
         let limits = |mode: &str| format!(r#"{{"request_limits":{{"mode":"{mode}","read_rate":2}}}}"#);
-        let force = RateLimits::new(&wanted(&limits("enforcing")).unwrap());
-        let channel = force.before(served);
-        let ask = async |path: &str| {
+        let force = RateLimits::new(&limit_settings(&limits("enforcing")).unwrap());
+        let channel = force.wrap(served);
+        let is_served = async |path: &str| {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = path.parse().unwrap();
             channel.call(request).await.is_err()
@@ -255,13 +255,13 @@ mod tests {
         let write = method::TABLE.iter().find(|m| m.kind == Kind::Write).unwrap().path;
         let mut served = 0;
         for _ in 0..20 {
-            served += usize::from(ask(read).await);
-            assert!(ask(write).await, "writes have no bound here");
+            served += usize::from(is_served(read).await);
+            assert!(is_served(write).await, "writes have no bound here");
         }
         assert!((2..20).contains(&served), "{served}");
-        force.set(&wanted(&limits("permissive")).unwrap(), None);
+        force.set(&limit_settings(&limits("permissive")).unwrap(), None);
         for _ in 0..20 {
-            assert!(ask(read).await);
+            assert!(is_served(read).await);
         }
     }
 }

@@ -27,34 +27,36 @@ use tokio::time::timeout;
 use super::shared::Shared;
 
 /// Timeout for a request to one datacenter.
-const TIME: Duration = Duration::from_secs(12);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Interval at which a valid certificate is checked.
-const LOOK: Duration = Duration::from_secs(3600);
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval at which the expiry notice is updated.
-const ANNOUNCE: Duration = Duration::from_secs(60);
-/// Backoff between attempts: first and longest pause.
-const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3600));
+const NOTICE_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay after the first failed attempt; it doubles with each further one.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum delay between attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Keeps the certificates of this node valid until it stops, except those issued by its servers (`auto_encrypt`). `channel`: to the servers,
 /// and to other datacenters.
 pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
     let (materials, plan) = (&shared.materials, &shared.plan);
-    let made = plan.asks.as_ref().map(|asks| &asks.file);
+    let issued_file = plan.asks.as_ref().map(|request| &request.file);
     // Several purposes may share a file.
     let mut known = BTreeSet::new();
     for material in [&materials.rpc, &materials.gateway, &materials.https].into_iter().flatten() {
-        let Some(file) = material.files().cert.filter(|file| Some(file) != made) else { continue };
+        let Some(file) = material.files().cert.filter(|file| Some(file) != issued_file) else { continue };
         // Certificates without a role in the federation are managed by other tools.
         if !material.identities().is_empty() && known.insert(file) {
-            shared.spawn(keep(Certificate::InUse(Arc::clone(material)), channel.clone()));
+            shared.spawn(renew_forever(Certificate::InUse(Arc::clone(material)), channel.clone()));
         }
     }
     if let Some(command_line) = CommandLine::of(shared) {
-        shared.spawn(keep(Certificate::CommandLine(command_line), channel.clone()));
+        shared.spawn(renew_forever(Certificate::CommandLine(command_line), channel.clone()));
     }
     let notice = Notice::default();
     let all = [&materials.rpc, &materials.gateway, &materials.https, &materials.dns].into_iter().flatten().cloned();
-    shared.spawn(announce(plan.node_name.clone(), all.collect(), shared.to_do.subscribe(), Arc::clone(&notice)));
+    shared.spawn(update_notice(plan.node_name.clone(), all.collect(), shared.to_do.subscribe(), Arc::clone(&notice)));
     notice
 }
 
@@ -101,7 +103,7 @@ enum Certificate {
 }
 
 /// Updates the notice for operators: `to_do`, otherwise the certificate that expires first.
-async fn announce(
+async fn update_notice(
     node: String,
     materials: Vec<Arc<Material>>,
     mut to_do: watch::Receiver<Option<String>>,
@@ -121,19 +123,19 @@ async fn announce(
             metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
         }
         // The sender is never dropped before the node stops.
-        let _ = timeout(ANNOUNCE, to_do.changed()).await;
+        let _ = timeout(NOTICE_UPDATE_INTERVAL, to_do.changed()).await;
     }
 }
 
-async fn keep(certificate: Certificate, channel: Channel) {
-    let (mut failures, mut told) = (0, String::new());
+async fn renew_forever(certificate: Certificate, channel: Channel) {
+    let (mut failures, mut last_error) = (0, String::new());
     loop {
         let material = match &certificate {
             Certificate::InUse(material) => Some(Arc::clone(material)),
             Certificate::CommandLine(command_line) => command_line.load().await,
         };
         let Some(material) = material else {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
             continue;
         };
         let due = renewal(material.not_before(), material.not_after());
@@ -144,21 +146,21 @@ async fn keep(certificate: Certificate, channel: Channel) {
         let left = due.duration_since(now).unwrap_or_default();
         if !left.is_zero() {
             failures = 0;
-            tokio::time::sleep(left.min(LOOK)).await;
+            tokio::time::sleep(left.min(CERTIFICATE_POLL_INTERVAL)).await;
             continue;
         }
         match renew(&material, &channel, None).await {
             Ok(()) => tracing::info!(%material, "renewed a certificate"),
             Err(reason) => {
                 let reason = reason.to_string();
-                if reason != told {
+                if reason != last_error {
                     tracing::info!(%material, why = reason, "cannot renew a certificate that is due; retrying");
                 }
-                told = reason;
+                last_error = reason;
             }
         }
         failures = u32::saturating_add(failures, 1);
-        tokio::time::sleep(backoff::pause(RETRY.0, RETRY.1, failures, rand::random())).await;
+        tokio::time::sleep(backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
     }
 }
 
@@ -199,57 +201,58 @@ pub(super) async fn renew(
     let pem = tokio::fs::read_to_string(&key).await.map_err(|e| RenewError::File(key.clone(), e))?;
     let request = KeyRequest::new(Some(&pem)).map_err(|e| RenewError::Key(key.clone(), e))?;
     let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
-    let mut renewed = ask(channel, &RenewRequest { certificate, csr: request.csr, proof }).await?;
+    let mut renewed = request_renewal(channel, &RenewRequest { certificate, csr: request.csr, proof }).await?;
     if cert == key {
         renewed.push_str(&request.key_pem);
     }
     let material = Arc::clone(material);
-    tokio::task::spawn_blocking(move || take(&material, &files, &cert, &renewed)).await?
+    tokio::task::spawn_blocking(move || install(&material, &files, &cert, &renewed)).await?
 }
 
 /// Sends the request to one datacenter after the other, starting with the own one.
-async fn ask(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
+async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
     let mut directory = DirectoryClient::new(channel.clone());
-    let sites = timeout(TIME, directory.sites(Meta::default().request(SitesRequest::default()))).await;
+    let datacenters = timeout(REQUEST_TIMEOUT, directory.sites(Meta::default().request(SitesRequest::default()))).await;
     // Without a list of datacenters, an unknown one may have the key.
-    let mut nobody = match &sites {
+    let mut is_key_missing = match &datacenters {
         Ok(Ok(_)) => true,
         Ok(Err(status)) => Reason::of(status) == Reason::NoPath,
         Err(_) => false,
     };
-    let sites = sites.ok().and_then(Result::ok).map(|reply| reply.into_inner().sites).unwrap_or_default();
-    let others = sites.into_iter().filter(|site| !site.local).filter_map(|site| Some(site.site?.datacenter));
+    let datacenters = datacenters.ok().and_then(Result::ok).map(|reply| reply.into_inner().sites).unwrap_or_default();
+    let others =
+        datacenters.into_iter().filter(|status| !status.local).filter_map(|status| Some(status.site?.datacenter));
     let mut refused = Vec::new();
     for datacenter in std::iter::once(None).chain(others.map(Some)) {
         let at = datacenter.clone().unwrap_or_else(|| "here".to_owned());
         let meta = Meta { datacenter, ..Meta::default() };
-        match timeout(TIME, directory.renew(meta.request(request.clone()))).await {
+        match timeout(REQUEST_TIMEOUT, directory.renew(meta.request(request.clone()))).await {
             Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
             Ok(Err(status)) => {
                 // Gateways of release 0.2.0 find the command line's certificate invalid.
-                nobody &= matches!(Reason::of(&status), Reason::NoPath | Reason::Invalid);
+                is_key_missing &= matches!(Reason::of(&status), Reason::NoPath | Reason::Invalid);
                 refused.push(format!("{at}: {}", status.message()));
             }
             Err(_) => {
-                nobody = false;
-                refused.push(format!("{at}: no answer within {} s", TIME.as_secs()));
+                is_key_missing = false;
+                refused.push(format!("{at}: no answer within {} s", REQUEST_TIMEOUT.as_secs()));
             }
         }
     }
     let refused = refused.join("; ");
-    Err(if nobody { RenewError::NoKey(refused) } else { RenewError::Unavailable(refused) })
+    Err(if is_key_missing { RenewError::NoKey(refused) } else { RenewError::Unavailable(refused) })
 }
 
 /// Validates the new certificate, and replaces the file.
-fn take(material: &Material, of: &Files, cert: &Path, renewed: &str) -> Result<(), RenewError> {
+fn install(material: &Material, current: &Files, cert: &Path, renewed: &str) -> Result<(), RenewError> {
     let fail = |e: std::io::Error| RenewError::File(cert.to_owned(), e);
     if std::fs::symlink_metadata(cert).map_err(fail)?.is_symlink() {
         return Err(RenewError::SymbolicLink(cert.to_owned()));
     }
     let beside = cert.with_extension(format!("{}.new", std::process::id()));
     files::replace(&beside, renewed, files::PRIVATE).map_err(fail)?;
-    let key = if of.key.as_deref() == Some(cert) { Some(beside.clone()) } else { of.key.clone() };
-    let good = material.stage(Files { ca: of.ca.clone(), cert: Some(beside.clone()), key });
+    let key = if current.key.as_deref() == Some(cert) { Some(beside.clone()) } else { current.key.clone() };
+    let good = material.stage(Files { ca: current.ca.clone(), cert: Some(beside.clone()), key });
     // Keeps the owner and group, by which other programs may read the file.
     let taken = good.map_err(RenewError::from).and_then(|_| files::update(cert, renewed).map_err(fail));
     let _ = std::fs::remove_file(&beside);
@@ -269,13 +272,13 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_has_the_key_only_where_all_that_there_are_said_so() {
-        for (sites, is_known) in [(Reason::NoPath, true), (Reason::Unreachable, false)] {
+        for (list_error, is_known) in [(Reason::NoPath, true), (Reason::Unreachable, false)] {
             let channel = Channel::from_fn(move |request: Request| async move {
-                let reason = if request.uri().path() == SITES { sites } else { Reason::NoPath };
+                let reason = if request.uri().path() == SITES { list_error } else { Reason::NoPath };
                 Ok(reason.status("").into_http())
             });
-            let error = ask(&channel, &RenewRequest::default()).await.unwrap_err();
-            assert_eq!(matches!(error, RenewError::NoKey(_)), is_known, "{sites:?}");
+            let error = request_renewal(&channel, &RenewRequest::default()).await.unwrap_err();
+            assert_eq!(matches!(error, RenewError::NoKey(_)), is_known, "{list_error:?}");
         }
     }
 
@@ -284,13 +287,13 @@ mod tests {
     fn a_renewed_file_keeps_its_group() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        let made = causeway_certs::tls_command::issue_for_dev(dir, "consul", &["dc1"]).unwrap().remove(0).agent;
-        let cert = made.cert.clone().unwrap();
+        let issued = causeway_certs::tls_command::issue_for_dev(dir, "consul", &["dc1"]).unwrap().remove(0).agent;
+        let cert = issued.cert.clone().unwrap();
         let group = 12_345;
         std::os::unix::fs::chown(&cert, None, Some(group)).expect("only root can give a file to any group");
         let renewed = std::fs::read_to_string(&cert).unwrap() + "\n";
-        let material = Material::load(made.clone(), "consul").unwrap();
-        take(&material, &made, &cert, &renewed).unwrap();
+        let material = Material::load(issued.clone(), "consul").unwrap();
+        install(&material, &issued, &cert, &renewed).unwrap();
         assert_eq!(std::fs::read_to_string(&cert).unwrap(), renewed);
         assert_eq!(std::fs::metadata(&cert).unwrap().gid(), group);
     }

@@ -32,9 +32,9 @@ use super::renewal::{CommandLine, RenewError};
 use super::{acl, gateway, renewal};
 
 /// Interval at which the gateway's authority key is checked, besides after each reload.
-const LOOK: Duration = Duration::from_secs(60);
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum size of files that are searched for secrets.
-const MAX_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reason why a step of a rotation failed at this node.
 #[derive(Debug, thiserror::Error)]
@@ -71,11 +71,11 @@ impl Rotation {
     async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), RotationError> {
         let (sources, plan) = (self.reloader.sources.clone(), self.reloader.shared.plan.clone());
         let all = move || {
-            // This node does not use them, and the unit lets it write only to its own folder.
+            // This node does not use them, and the unit lets it write only to its own directory.
             if let Err(error) = rewrite(&other_roles(&sources, &plan.datacenter), &change) {
                 tracing::warn!(%error, "settings for other roles keep what was replaced: remove them, or edit them before they are used");
             }
-            rewrite(&holders(&sources, &plan), &change)
+            rewrite(&files_with_secrets(&sources, &plan), &change)
         };
         tokio::task::spawn_blocking(all).await?
     }
@@ -101,11 +101,11 @@ impl Rotation {
             all.extend(command_line.load().await);
         }
 
-        let made = self.reloader.shared.plan.asks.as_ref().map(|asks| &asks.file);
+        let issued_file = self.reloader.shared.plan.asks.as_ref().map(|request| &request.file);
         let counts = |material: &Arc<Material>| {
             material.is_issued_by(authority)
                 && (!material.identities().is_empty() || material.trusts(authority))
-                && material.files().cert.as_ref() != made
+                && material.files().cert.as_ref() != issued_file
         };
         all.into_iter().filter(counts).collect()
     }
@@ -125,15 +125,15 @@ impl Rotation {
 
     /// Notifies operators that this node's gateway still signs with the old key and blocks the rotation: in the log, and with every
     /// command until that is resolved.
-    fn tell_of_key(&self, old: CertificateDer<'static>) {
+    fn report_old_key(&self, old: CertificateDer<'static>) {
         let shared = &self.reloader.shared;
         let key = shared.plan.gateway.as_ref().and_then(|gateway| gateway.ca_key.as_ref());
         let key = key.map_or_else(String::new, |path| path.display().to_string());
         let text = format!(
             "its gateway signs with the key of the old certificate authority, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
         );
-        let is_news = shared.to_do.send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
-        if !is_news {
+        let is_new = shared.to_do.send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
+        if !is_new {
             return;
         }
         tracing::warn!(to_do = %text, "this node needs an operator");
@@ -143,7 +143,7 @@ impl Rotation {
             // If the key is unreadable, assume the old one.
             while signs_with(&reloader, &old).await.unwrap_or(true) {
                 // Checks again after a reload or the interval.
-                let _ = timeout(LOOK, reloaded.changed()).await;
+                let _ = timeout(KEY_POLL_INTERVAL, reloaded.changed()).await;
             }
             reloader.shared.to_do.send_replace(None);
         });
@@ -157,12 +157,12 @@ impl Rotation {
         let (channel, renewing, all) = (self.channel.clone(), self.renewing.clone(), self.materials());
         let without_key = self.without_key.clone();
         self.reloader.shared.spawn(async move {
-            let (mut known, mut nobody) = (BTreeSet::new(), false);
+            let (mut known, mut is_key_missing) = (BTreeSet::new(), false);
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
                 match renewal::renew(&material, &channel, Some(&voucher)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
                     Err(reason) => {
-                        nobody |= matches!(reason, RenewError::NoKey(_));
+                        is_key_missing |= matches!(reason, RenewError::NoKey(_));
                         tracing::warn!(%material, why = %reason, "cannot renew a certificate for the new authority");
                     }
                 }
@@ -170,7 +170,7 @@ impl Rotation {
             for material in all {
                 let _ = tokio::task::spawn_blocking(move || material.reload()).await;
             }
-            without_key.store(nobody, Ordering::Release);
+            without_key.store(is_key_missing, Ordering::Release);
             renewing.store(false, Ordering::Release);
         });
     }
@@ -221,7 +221,7 @@ impl Rotation {
                 KeyringError::Settings
             })?;
             if signs {
-                self.tell_of_key(old.clone());
+                self.report_old_key(old.clone());
                 return Err(KeyringError::OldKey);
             }
         }
@@ -295,7 +295,7 @@ impl SettingsBackend for Rotation {
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
             let (sources, plan) = (self.reloader.sources.clone(), shared.plan.clone());
             let written = tokio::task::spawn_blocking(move || {
-                let texts = holders(&sources, &plan).into_iter().filter_map(|path| text(&path));
+                let texts = files_with_secrets(&sources, &plan).into_iter().filter_map(|path| text(&path));
                 texts.flat_map(|text| successor::find(&text)).collect()
             });
             let written: Vec<_> = written.await.unwrap_or_else(|error| {
@@ -329,26 +329,26 @@ fn replaced(text: &str, secrets: &[(Secret, Secret)]) -> Option<String> {
 
 /// Reads a file that may hold secrets; `None`: too large or no text.
 fn text(path: &Path) -> Option<String> {
-    let small = std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_FILE);
+    let small = std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_FILE_BYTES);
     small.then(|| std::fs::read_to_string(path).ok()).flatten()
 }
 
-/// Files and folders in a folder, without hidden ones; empty if it is unreadable.
+/// Files and subdirectories of a directory, without hidden ones; empty if it is unreadable.
 fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
     let entries = std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path());
     let hidden = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
     entries.filter(|path| !hidden(path)).partition(|path| !path.is_dir())
 }
 
-/// Files that may hold secrets of this node: its configuration, files beside and one folder below it, and files that it names.
-fn holders(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
+/// Files that may hold secrets of this node: its configuration, files beside and one directory below it, and files that it names.
+fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
     let mut all = BTreeSet::new();
     for path in &sources.paths {
         if path.is_dir() {
-            let (files, folders) = entries(path);
+            let (files, directories) = entries(path);
             all.extend(files);
             let data = plan.data_dir.as_deref().and_then(|dir| dir.canonicalize().ok());
-            let below = folders.iter().filter(|dir| dir.canonicalize().ok() != data);
+            let below = directories.iter().filter(|dir| dir.canonicalize().ok() != data);
             all.extend(below.flat_map(|dir| entries(dir).0));
         } else {
             all.insert(path.clone());
@@ -361,14 +361,15 @@ fn holders(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
         all.extend(if file.is_dir() { entries(file).0 } else { vec![file.clone()] });
     }
     all.extend(gateway.and_then(|gateway| gateway.ca_key.clone()));
-    all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::KEPT)));
+    all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::TOKENS_FILE)));
     all
 }
 
-/// Settings and authorities for a gateway, a server or an agent alone, which `federation join` writes beside the datacenter's folder.
+/// Settings and authorities for a gateway, a server or an agent alone, which `federation join` writes beside the datacenter's directory.
 fn other_roles(sources: &Sources, datacenter: &str) -> BTreeSet<PathBuf> {
-    let folders = sources.paths.iter().filter_map(|path| path.canonicalize().ok());
-    let outputs = folders.filter(|dir| dir.ends_with(datacenter)).filter_map(|dir| dir.parent().map(Path::to_owned));
+    let directories = sources.paths.iter().filter_map(|path| path.canonicalize().ok());
+    let outputs =
+        directories.filter(|dir| dir.ends_with(datacenter)).filter_map(|dir| dir.parent().map(Path::to_owned));
     let files = ["gateway.json", "ca.pem", "server/server.json", "server/ca.pem", "agent/agent.json", "agent/ca.pem"];
     let is_of_join = |out: &PathBuf| out.join("gateway.json").is_file();
     outputs.filter(is_of_join).flat_map(|out| files.map(|file| out.join(file))).collect()
@@ -421,7 +422,7 @@ mod tests {
         let plan = causeway_config::plan::plan(&settings).unwrap();
         let sources = Sources { paths: vec![dir.to_owned()], ..Sources::default() };
         let secrets = [(Secret("old=".into()), Secret("new=".into()))];
-        rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap();
+        rewrite(&files_with_secrets(&sources, &plan), |text| replaced(text, &secrets)).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
         assert_eq!((read("token").as_str(), read("agent/agent.json").contains("new=")), ("new=\n", true));
         assert!(read("server.json").contains("new=") && read("data/kept") == "old=");
@@ -430,7 +431,8 @@ mod tests {
         assert_eq!(mode & 0o777, 0o640);
         // The tool that manages a link would restore the old secret.
         std::os::unix::fs::symlink(dir.join("data/kept"), dir.join("linked.json")).unwrap();
-        let error = rewrite(&holders(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err().to_string();
+        let error =
+            rewrite(&files_with_secrets(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err().to_string();
         assert!(error.contains("linked.json") && error.contains("symbolic link"), "{error}");
     }
 }

@@ -60,7 +60,7 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
         return Ok(None);
     }
     let (members, neighbors) = (watch::Sender::new(Members::default()), Neighbors::default());
-    let world = Dependencies {
+    let dependencies = Dependencies {
         members: members.subscribe(),
         dialer: shared.dialer.clone(),
         local_gateway: plan.gateway.is_some().then(|| neighbors.gateway.channel()),
@@ -69,14 +69,14 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
         large_reads: Some(large_reads.clone()),
     };
     let acl = shared.acl.server(plan).map(|acl| Settings { proxy: proxy(|name| std::env::var(name).ok()), ..acl });
-    let server = Server::start(config(plan, &shared.node_id, acl), world).await?;
+    let server = Server::start(config(plan, &shared.node_id, acl), dependencies).await?;
     let materials = &shared.materials;
     for material in [&materials.rpc, &materials.https, &materials.gateway].into_iter().flatten() {
         material.trust_agents(server.agents());
     }
     let gossip = neighbors.gossip.clone();
     let proven: ProofCheck = Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
-    let channel = shared.limits.before(server.channel());
+    let channel = shared.limits.wrap(server.channel());
     let listen = (plan.rpc_port, "RPC (ports.server)");
     shared.serve(listen, shared.materials.rpc.as_ref(), channel, server.signing(proven)).await?;
     Ok(Some(RunningServer { server, members, neighbors }))
@@ -104,7 +104,7 @@ pub(super) fn check_entries(plan: &Plan) -> Result<(), ConfigError> {
 fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     let s = &plan.settings;
     let count = |def| u64::try_from(s.number(def)).unwrap_or(0);
-    let data_dir = plan.data_dir.clone().unwrap_or_else(|| passing_dir(node_id));
+    let data_dir = plan.data_dir.clone().unwrap_or_else(|| temporary_data_dir(node_id));
     let rpc_addr = SocketAddr::new(plan.advertise, plan.rpc_port);
     let mut config = ServerConfig {
         domain: plan.domain.clone(),
@@ -156,7 +156,7 @@ fn autopilot(plan: &Plan) -> Autopilot {
 }
 
 /// Temporary directory for the log of a server without `data_dir` (`-dev`); removed at shutdown.
-pub(super) fn passing_dir(node_id: &str) -> std::path::PathBuf {
+pub(super) fn temporary_data_dir(node_id: &str) -> std::path::PathBuf {
     std::env::temp_dir().join(format!("causeway-{node_id}"))
 }
 

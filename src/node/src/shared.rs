@@ -42,7 +42,7 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Channel for calls to this datacenter.
-    pub(super) fn home(&self, servers: &Servers) -> Channel {
+    pub(super) fn local_channel(&self, servers: &Servers) -> Channel {
         self.consul.clone().unwrap_or_else(|| servers.channel())
     }
 
@@ -68,7 +68,7 @@ impl Shared {
         let defaults = serve::Limits::default();
         let limits = serve::Limits {
             max_connections_per_ip: self.limits.rpc_connections.clone(),
-            max_connections: process_limits::connections(defaults.max_connections),
+            max_connections: process_limits::max_connections(defaults.max_connections),
             handshake_timeout: self.plan.settings.duration(&t::LIMITS_RPC_HANDSHAKE_TIMEOUT),
             ..defaults
         };

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acl::Acl;
-use super::calls::{DeferredChannel, by_way_of};
+use super::calls::{DeferredChannel, route_via_gateway};
 use super::certificates::{self, Materials, TlsRules};
 use super::consul_member::{self, ConsulMember};
 use super::error::StartError;
@@ -52,7 +52,7 @@ pub(super) async fn start(
     let mut acl = Acl::of(&plan)?;
     let naming = telemetry::naming(&plan)?;
     let sinks = Sinks::of(&plan.settings)?;
-    let wanted = LimitSettings::of(&plan)?;
+    let limit_settings = LimitSettings::of(&plan)?;
     let mut gossip_config = gossip::config(&plan, &data_dir.node_id)?;
     let agent_settings =
         agent::Settings { dns: dns::resolved(&plan).await?, coordinate_pace: agent::coordinate_pace(&plan)? };
@@ -70,7 +70,7 @@ pub(super) async fn start(
     let shared = Arc::new(Shared {
         node_id: data_dir.node_id.clone(),
         dialer: Dialer::new(materials.rpc.clone(), &plan.datacenter, &plan.domain),
-        limits: RateLimits::new(&wanted),
+        limits: RateLimits::new(&limit_settings),
         consul: member.as_ref().map(|member| member.channel.clone()),
         to_do: watch::Sender::new(None),
         stop: CancellationToken::new(),
@@ -101,32 +101,34 @@ pub(super) async fn start(
             std::future::ready(())
         }));
     }
-    let own = server.as_ref().map(|server| shared.limits.before(server.channel()));
+    let own = server.as_ref().map(|server| shared.limits.wrap(server.channel()));
     let servers = Servers::new(gossip.members(), shared.dialer.clone(), plan.datacenter.clone(), own, stop.clone());
     let calls = server.is_none().then(|| servers.clone());
-    shared.limits.set(&wanted, calls.as_ref());
-    let (services, flows) = (DeferredChannel::default(), DeferredChannel::default());
-    let asked = gateway::servers(&shared, &servers, &gossip, server.is_some());
-    let gateway = gateway::start(&shared, authority, &asked, &gossip, (services.channel(), flows.channel())).await?;
+    shared.limits.set(&limit_settings, calls.as_ref());
+    let (services, tunnel_admission) = (DeferredChannel::default(), DeferredChannel::default());
+    let gateway_servers = gateway::servers(&shared, &servers, &gossip, server.is_some());
+    let gateway =
+        gateway::start(&shared, authority, &gateway_servers, &gossip, (services.channel(), tunnel_admission.channel()))
+            .await?;
     if let (Some(member), Some(gateway)) = (&member, &gateway) {
         member.gateway.set(gateway.channel());
     }
     let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
     let agent = Arc::new(agent);
     services.set(agent.services.channel());
-    if let Some(channel) = &agent.flows {
-        flows.set(channel.clone());
+    if let Some(channel) = &agent.tunnel_admission {
+        tunnel_admission.set(channel.clone());
     }
     if let Some(neighbors) = neighbors {
         neighbors.connect(gateway.as_ref().map(|gateway| gateway.channel()), agent.events.channel(), gossip.clone());
     }
 
-    consul_member::keep_external(&shared, &agent.views)?;
+    consul_member::start_external_sync(&shared, &agent.views)?;
     shared.materials.watch(&shared.tasks, stop);
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
     let channel = match &gateway {
-        Some(gateway) if !plan.server => by_way_of(gateway.channel(), servers.channel(), &plan.datacenter),
+        Some(gateway) if !plan.server => route_via_gateway(gateway.channel(), servers.channel(), &plan.datacenter),
         _ => servers.channel(),
     };
     let notice = renewal::start(&shared, &channel);

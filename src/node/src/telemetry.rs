@@ -26,7 +26,7 @@ use super::shared::Shared;
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for the statistics of the server in this process.
-const STATS: Duration = Duration::from_secs(1);
+const STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Seconds since 1970.
 pub fn now() -> u64 {
@@ -90,15 +90,15 @@ async fn run(
     let mut known = BTreeMap::new();
     // Intervals start at multiples of ten seconds, as in Consul.
     let first = Duration::from_secs(INTERVAL - now() % INTERVAL);
-    let mut beat = tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL));
-    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL));
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     measure(server.as_ref()).await;
     loop {
-        count(&mut known, &members.borrow_and_update().clone());
+        count_member_changes(&mut known, &members.borrow_and_update().clone());
         tokio::select! {
             () = stop.cancelled() => return,
             changed = members.changed() => if changed.is_err() { return },
-            _ = beat.tick() => {
+            _ = ticks.tick() => {
                 measure(server.as_ref()).await;
                 let measured = metrics.tick(now());
                 tap.upkeep();
@@ -109,7 +109,7 @@ async fn run(
 }
 
 /// Counts changes of members since the last call.
-fn count(known: &mut BTreeMap<String, MemberStatus>, members: &Members) {
+fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Members) {
     let (mut servers, mut clients) = (0u32, 0u32);
     for member in members.iter() {
         if member.is_alive() {
@@ -152,8 +152,8 @@ async fn measure(server: Option<&Channel>) {
     metrics::gauge!("consul_runtime_num_goroutines").set(f64::from(tasks));
     let Some(channel) = server else { return };
     let mut client = StatusClient::new(channel.clone());
-    let asked = client.stats(Meta::default().request(StatsRequest {}));
-    let Ok(Ok(reply)) = tokio::time::timeout(STATS, asked).await else { return };
+    let call = client.stats(Meta::default().request(StatsRequest {}));
+    let Ok(Ok(reply)) = tokio::time::timeout(STATS_TIMEOUT, call).await else { return };
     let raft = reply.into_inner().raft;
     let number = |name: &str| raft.get(name).and_then(|text| text.parse::<f64>().ok());
     if let Some(index) = number("applied_index") {
@@ -179,8 +179,8 @@ mod tests {
             status: MemberStatus::Alive,
         };
         let mut known = BTreeMap::new();
-        count(&mut known, &Arc::new(vec![member("a"), member("b")]));
-        count(&mut known, &Arc::new(vec![member("b"), member("c")]));
+        count_member_changes(&mut known, &Arc::new(vec![member("a"), member("b")]));
+        count_member_changes(&mut known, &Arc::new(vec![member("b"), member("c")]));
         assert_eq!(known.into_keys().collect::<Vec<_>>(), ["b", "c"]);
     }
 

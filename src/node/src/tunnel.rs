@@ -1,4 +1,5 @@
-//! Connections to and from services of other datacenters: selects the gateways that carry them, and the agents that terminate them.
+//! Connects the tunnel, which carries connections (flows) to and from services of other datacenters: selects the gateways that carry
+//! the flows, and the agents that terminate them.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use super::acl::Acl;
 
 /// Number of connections to each gateway over which flows are distributed, so that a bulk transfer does not delay the others.
-const LANES: usize = 8;
+const CONNECTIONS_PER_GATEWAY: usize = 8;
 
 /// Returns the gateways of this datacenter for a new flow: `own`, the one in this process, if there is one; otherwise all, round-robin.
 pub(super) fn gateways(
@@ -27,8 +28,8 @@ pub(super) fn gateways(
     own: Option<Channel>,
     datacenter: &str,
 ) -> Gateways {
-    let (datacenter, turn) = (datacenter.to_owned(), AtomicUsize::new(0));
-    let lanes: Mutex<HashMap<(SocketAddr, usize), Channel>> = Mutex::default();
+    let (datacenter, counter) = (datacenter.to_owned(), AtomicUsize::new(0));
+    let connections: Mutex<HashMap<(SocketAddr, usize), Channel>> = Mutex::default();
     Arc::new(move || {
         if let Some(own) = &own {
             return vec![own.clone()];
@@ -36,41 +37,49 @@ pub(super) fn gateways(
         let members = members.borrow().clone();
         let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter);
         let mut addrs: Vec<SocketAddr> = alive.filter_map(|m| m.gateway_addr()).collect();
-        let turn = turn.fetch_add(1, Ordering::Relaxed);
-        let first = turn % addrs.len().max(1);
+        let counter = counter.fetch_add(1, Ordering::Relaxed);
+        let first = counter % addrs.len().max(1);
         addrs.rotate_left(first);
-        let mut lanes = lanes.lock();
-        lanes.retain(|(addr, _), _| addrs.contains(addr));
-        let lane = turn / addrs.len().max(1) % LANES;
-        let channel = |addr| lanes.entry((addr, lane)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone();
+        let mut connections = connections.lock();
+        connections.retain(|(addr, _), _| addrs.contains(addr));
+        let connection = counter / addrs.len().max(1) % CONNECTIONS_PER_GATEWAY;
+        let channel = |addr| {
+            connections.entry((addr, connection)).or_insert_with(|| dialer.separate(addr, Role::Gateway)).clone()
+        };
         addrs.into_iter().map(channel).collect()
     })
 }
 
 /// Adds the token with which the agent resolves names to its flows: whoever may look a service up may connect to it.
 pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
-    Arc::new(move || gateways().into_iter().map(|channel| acl.bearing(channel, Tokens::dns)).collect())
+    Arc::new(move || gateways().into_iter().map(|channel| acl.with_token(channel, Tokens::dns)).collect())
 }
 
 /// Distributes calls to a gateway over several connections, round-robin.
-fn spread(dialer: &Dialer, addr: SocketAddr) -> Channel {
-    let lanes: Arc<[Channel]> = (0..LANES).map(|_| dialer.separate(addr, Role::Gateway)).collect();
-    let turn = Arc::new(AtomicUsize::new(0));
+fn round_robin(dialer: &Dialer, addr: SocketAddr) -> Channel {
+    let connections: Arc<[Channel]> =
+        (0..CONNECTIONS_PER_GATEWAY).map(|_| dialer.separate(addr, Role::Gateway)).collect();
+    let counter = Arc::new(AtomicUsize::new(0));
     Channel::from_fn(move |request| {
-        let lane = lanes[turn.fetch_add(1, Ordering::Relaxed) % LANES].clone();
-        async move { lane.call(request).await }
+        let connection = connections[counter.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_GATEWAY].clone();
+        async move { connection.call(request).await }
     })
 }
 
 /// Returns the other gateways of this datacenter.
-pub(super) fn others(members: watch::Receiver<Members>, dialer: Dialer, own: &str, datacenter: &str) -> GatewaysByName {
+pub(super) fn other_gateways(
+    members: watch::Receiver<Members>,
+    dialer: Dialer,
+    own: &str,
+    datacenter: &str,
+) -> GatewaysByName {
     let (own, datacenter) = (own.to_owned(), datacenter.to_owned());
     let channels: Mutex<HashMap<SocketAddr, Channel>> = Mutex::default();
     Arc::new(move || {
         let members = members.borrow().clone();
         let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
         let mut channels = channels.lock();
-        let mut channel = |addr| channels.entry(addr).or_insert_with(|| spread(&dialer, addr)).clone();
+        let mut channel = |addr| channels.entry(addr).or_insert_with(|| round_robin(&dialer, addr)).clone();
         alive.filter_map(|m| Some((m.name.clone(), channel(m.gateway_addr()?)))).collect()
     })
 }

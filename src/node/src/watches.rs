@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full};
 
 /// Starts the watches in the configuration.
 pub fn start(plan: &Plan, api: Api) -> Watches {
-    let ask: SendRequest = Arc::new(move |path, token| {
+    let send_request: SendRequest = Arc::new(move |path, token| {
         let api = api.clone();
         Box::pin(async move {
             let mut request = Request::get(path);
@@ -25,7 +25,7 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
             Ok(Answer { status: head.status.as_u16(), index, body })
         })
     });
-    let watches = Watches::new(ask, plan.authorities.clone());
+    let watches = Watches::new(send_request, plan.authorities.clone());
     set(&watches, &plan.watching);
     watches
 }

@@ -33,13 +33,13 @@ pub async fn request(
 
 async fn send(stream: AnyStream, request: Request<Full<Bytes>>) -> Result<Response<ResponseBody>, hyper::Error> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let mut driver = JoinSet::new();
-    driver.spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         // The request fails with the connection's error.
         let _ = connection.await;
     });
     let response = sender.send_request(request).await?;
-    Ok(response.map(|body| ResponseBody { body, _connection: driver }))
+    Ok(response.map(|body| ResponseBody { body, _connection: tasks }))
 }
 
 impl Body for ResponseBody {

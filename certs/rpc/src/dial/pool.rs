@@ -6,7 +6,7 @@
 //!
 //! Not a tonic `Channel`: that reports a failed connect to one waiting call only, so that a hundred calls to a host that drops packets
 //! would wait for a hundred connect timeouts in sequence; and it adds a queue and a task between caller and connection.
-#![allow(clippy::disallowed_methods, reason = "this is the file that opens sockets and starts tasks for doors")]
+#![allow(clippy::disallowed_methods, reason = "this is the file that opens sockets and starts tasks for channels")]
 
 use std::net::Shutdown;
 use std::os::fd::AsFd;
@@ -27,52 +27,53 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tonic::body::Body;
 
-use super::{PING_EVERY, Target, handshake_hint};
+use super::{PING_INTERVAL, Target, handshake_hint};
 use crate::stream::AnyStream;
 
 /// Flow-control windows in bytes, for one response and for a connection: large enough that round trips do not limit a snapshot or the
 /// first content of a view.
-const STREAM_WINDOW: u32 = 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
+const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Maximum calls before the peer's SETTINGS arrive.
-const FIRST_STREAMS: usize = 1024;
+const INITIAL_MAX_STREAMS: usize = 1024;
 
 /// Maximum calls in flight on one connection: below the limit of our servers, which may see a call end a moment later.
-const CALLS: usize = 1000;
+const MAX_CALLS_PER_CONNECTION: usize = 1000;
 /// Maximum connections to one target.
-const LINES: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 
 pub(super) fn channel(target: Target) -> Channel {
     let scheme = if target.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
     let authority = Authority::try_from(target.addr.to_string()).ok();
     let target = Arc::new(target);
-    let line = |spare| {
-        let link = Link {
+    let entry = |is_spare| {
+        let connector = Connector {
             target: target.clone(),
             scheme: scheme.clone(),
             authority: authority.clone(),
-            live: ArcSwapOption::empty(),
+            established: ArcSwapOption::empty(),
             attempt: Mutex::new(None),
         };
-        Line { link: Arc::new(link), calls: AtomicUsize::new(0), spare }
+        PoolEntry { connector: Arc::new(connector), calls: AtomicUsize::new(0), is_spare }
     };
-    let lines: Arc<[Line]> = (0..LINES).map(|n| line(n > 0)).collect();
+    let entries: Arc<[PoolEntry]> = (0..MAX_CONNECTIONS).map(|n| entry(n > 0)).collect();
     Channel::from_fn(move |request| {
-        let place = Slot::take(&lines).ok_or_else(|| {
-            let text = format!("{} calls to {} ({})", LINES * CALLS, target.addr, target.name);
+        let slot = Slot::take(&entries).ok_or_else(|| {
+            let text =
+                format!("{} calls to {} ({})", MAX_CONNECTIONS * MAX_CALLS_PER_CONNECTION, target.addr, target.name);
             Reason::Overloaded.status(format!("{text} are in flight; try again later"))
         });
         async move {
-            let place = match place {
-                Ok(place) => place,
+            let slot = match slot {
+                Ok(slot) => slot,
                 Err(full) => return Ok(full.into_http()),
             };
-            let link = place.line().link.clone();
-            let answer = link.call(request).await?;
+            let connector = slot.entry().connector.clone();
+            let response = connector.call(request).await?;
             // The slot is held until the response body ends.
-            Ok(answer.map(|body| {
+            Ok(response.map(|body| {
                 Body::new(body.map_frame(move |frame| {
-                    let _ = &place;
+                    let _ = &slot;
                     frame
                 }))
             }))
@@ -81,73 +82,73 @@ pub(super) fn channel(target: Target) -> Channel {
 }
 
 /// A connection and its calls in flight.
-struct Line {
-    link: Arc<Link>,
+struct PoolEntry {
+    connector: Arc<Connector>,
     calls: AtomicUsize,
     /// Whether it closes with its last call; the first connection stays open.
-    spare: bool,
+    is_spare: bool,
 }
 
 /// A call's slot on a connection; released when dropped.
 struct Slot {
-    lines: Arc<[Line]>,
-    at: usize,
+    entries: Arc<[PoolEntry]>,
+    index: usize,
 }
 
 impl Slot {
     /// Takes a slot on the first connection below its limit; `None`: all are full.
-    fn take(lines: &Arc<[Line]>) -> Option<Self> {
-        let at = lines.iter().position(|line| {
-            let room = line.calls.fetch_add(1, Ordering::Relaxed) < CALLS;
-            if !room {
-                line.calls.fetch_sub(1, Ordering::Relaxed);
+    fn take(entries: &Arc<[PoolEntry]>) -> Option<Self> {
+        let index = entries.iter().position(|entry| {
+            let has_room = entry.calls.fetch_add(1, Ordering::Relaxed) < MAX_CALLS_PER_CONNECTION;
+            if !has_room {
+                entry.calls.fetch_sub(1, Ordering::Relaxed);
             }
-            room
+            has_room
         })?;
-        Some(Self { lines: lines.clone(), at })
+        Some(Self { entries: entries.clone(), index })
     }
 
-    fn line(&self) -> &Line {
-        &self.lines[self.at]
+    fn entry(&self) -> &PoolEntry {
+        &self.entries[self.index]
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let line = self.line();
+        let entry = self.entry();
         // A call that takes a slot concurrently keeps the connection alive, or makes a new one.
-        if line.calls.fetch_sub(1, Ordering::Relaxed) == 1 && line.spare {
-            line.link.leave();
+        if entry.calls.fetch_sub(1, Ordering::Relaxed) == 1 && entry.is_spare {
+            entry.connector.release();
         }
     }
 }
 
 /// An established connection.
-struct Live {
+struct Connection {
     sender: http2::SendRequest<Body>,
     /// Whether a response ever arrived on it. Until then a failure may be a rejection, which TLS 1.3 and HTTP/2 report only after the
     /// client considers itself connected.
-    heard: AtomicBool,
+    has_responded: AtomicBool,
 }
 
-type Outcome = Result<Arc<Live>, TransportError>;
+type Outcome = Result<Arc<Connection>, TransportError>;
 
 /// One target and its connection, if any.
-struct Link {
+struct Connector {
     target: Arc<Target>,
     scheme: Scheme,
     authority: Option<Authority>,
-    live: ArcSwapOption<Live>,
+    established: ArcSwapOption<Connection>,
     /// The connect attempt in progress, shared by all waiting calls.
     attempt: Mutex<Option<watch::Receiver<Option<Outcome>>>>,
 }
 
-impl Link {
+impl Connector {
     async fn call(self: Arc<Self>, request: Request) -> Result<Response, TransportError> {
         let timeout = grpc_timeout(request.headers());
         let Some(timeout) = timeout else { return self.send(request).await };
         match tokio::time::timeout(timeout, self.send(request)).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => {
                 let text = format!("no answer from {} ({}) within {timeout:?}", self.target.addr, self.target.name);
                 Ok(Reason::Deadline.status(text).into_http())
@@ -159,46 +160,50 @@ impl Link {
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(self.scheme.clone());
         uri.authority = self.authority.clone();
-        *request.uri_mut() =
-            http::Uri::from_parts(uri).map_err(|e| TransportError::unsent(self.target.explain("a call to", &e, "")))?;
+        *request.uri_mut() = http::Uri::from_parts(uri)
+            .map_err(|e| TransportError::unsent(self.target.error_message("a call to", &e, "")))?;
         *request.version_mut() = http::Version::HTTP_2;
 
-        let mut again = true;
+        let mut may_retry = true;
         loop {
-            let live = match self.live.load_full().filter(|live| !live.sender.is_closed()) {
-                Some(live) => live,
+            let established = match self.established.load_full().filter(|established| !established.sender.is_closed()) {
+                Some(established) => established,
                 None => self.connected().await?,
             };
-            match live.sender.clone().try_send_request(request).await {
-                Ok(answer) => {
-                    live.heard.store(true, Ordering::Relaxed);
-                    return Ok(answer.map(Body::new));
+            match established.sender.clone().try_send_request(request).await {
+                Ok(response) => {
+                    established.has_responded.store(true, Ordering::Relaxed);
+                    return Ok(response.map(Body::new));
                 }
                 Err(mut e) => {
                     let unsent = e.take_message();
-                    let (doing, sent) = match unsent {
+                    let (operation, sent) = match unsent {
                         // The connection had closed unnoticed: retry once on a new one.
-                        Some(unsent) if again => {
-                            again = false;
+                        Some(unsent) if may_retry => {
+                            may_retry = false;
                             request = unsent;
-                            self.forget(&live);
+                            self.forget(&established);
                             continue;
                         }
                         Some(_) => ("connection lost before a call to", false),
                         None => ("a call to", true),
                     };
-                    let hint = if live.heard.load(Ordering::Relaxed) { "" } else { self.target.never_heard() };
-                    return Err(TransportError { text: self.target.explain(doing, e.error(), hint), sent });
+                    let hint = if established.has_responded.load(Ordering::Relaxed) {
+                        ""
+                    } else {
+                        self.target.no_response_hint()
+                    };
+                    return Err(TransportError { text: self.target.error_message(operation, e.error(), hint), sent });
                 }
             }
         }
     }
 
     /// Removes this connection, unless another has replaced it.
-    fn forget(&self, live: &Arc<Live>) {
-        let current = self.live.load();
-        if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, live)) {
-            self.live.compare_and_swap(&current, None);
+    fn forget(&self, established: &Arc<Connection>) {
+        let current = self.established.load();
+        if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, established)) {
+            self.established.compare_and_swap(&current, None);
         }
     }
 
@@ -206,25 +211,27 @@ impl Link {
     async fn connected(self: &Arc<Self>) -> Outcome {
         let mut outcome = {
             let mut attempt = self.attempt.lock();
-            if let Some(live) = self.live.load_full().filter(|live| !live.sender.is_closed()) {
-                return Ok(live);
+            if let Some(established) =
+                self.established.load_full().filter(|established| !established.sender.is_closed())
+            {
+                return Ok(established);
             }
             // A finished attempt has an outcome; one whose sender is gone has lost its task.
             match attempt.as_ref().filter(|a| a.borrow().is_none() && a.has_changed().is_ok()) {
-                Some(under_way) => under_way.clone(),
+                Some(in_progress) => in_progress.clone(),
                 None => {
-                    let (tell, outcome) = watch::channel(None);
-                    let link = self.clone();
+                    let (sender, outcome) = watch::channel(None);
+                    let connector = self.clone();
                     let connect = async move {
-                        let result = link.connect().await;
-                        if let Ok(live) = &result {
-                            link.live.store(Some(live.clone()));
+                        let result = connector.connect().await;
+                        if let Ok(established) = &result {
+                            connector.established.store(Some(established.clone()));
                         }
-                        tell.send_replace(Some(result));
+                        sender.send_replace(Some(result));
                     };
                     // Bounded by the wait for a first certificate and the connect timeout.
-                    match &self.target.home {
-                        Some(home) => drop(home.spawn(connect)),
+                    match &self.target.runtime {
+                        Some(runtime) => drop(runtime.spawn(connect)),
                         None => drop(tokio::spawn(connect)),
                     }
                     *attempt = Some(outcome.clone());
@@ -232,26 +239,26 @@ impl Link {
                 }
             }
         };
-        let given_up = || {
+        let cancelled = || {
             TransportError::unsent(format!("connecting to {} ({}) was cancelled", self.target.addr, self.target.name))
         };
         match outcome.wait_for(Option::is_some).await {
-            Ok(result) => result.clone().unwrap_or_else(|| Err(given_up())),
-            Err(_) => Err(given_up()),
+            Ok(result) => result.clone().unwrap_or_else(|| Err(cancelled())),
+            Err(_) => Err(cancelled()),
         }
     }
 
     /// Releases the connection, which closes after its last call.
-    fn leave(&self) {
+    fn release(&self) {
         let mut attempt = self.attempt.lock();
         if attempt.as_ref().is_some_and(|a| a.borrow().is_some()) {
             *attempt = None;
         }
-        self.live.store(None);
+        self.established.store(None);
     }
 
     async fn connect(&self) -> Outcome {
-        if let Some(tls) = self.target.tls.as_ref().filter(|tls| tls.shows_certificate) {
+        if let Some(tls) = self.target.tls.as_ref().filter(|tls| tls.presents_certificate) {
             let until = tls.material.awaits_certificate_until(Instant::now());
             // On a timeout connect without one: the peer may not require it.
             let _ = tokio::time::timeout_at(until.into(), tls.material.first_certificate()).await;
@@ -261,13 +268,13 @@ impl Link {
             Ok(result) => result.map(Arc::new),
             Err(e) => {
                 let hint = format!("no answer within {} s", within.as_secs());
-                Err(TransportError::unsent(self.target.explain("connecting to", &e, &hint)))
+                Err(TransportError::unsent(self.target.error_message("connecting to", &e, &hint)))
             }
         }
     }
 
-    async fn handshakes(&self) -> Result<Live, TransportError> {
-        let failed = |e: std::io::Error| TransportError::unsent(self.target.explain("connecting to", &e, ""));
+    async fn handshakes(&self) -> Result<Connection, TransportError> {
+        let failed = |e: std::io::Error| TransportError::unsent(self.target.error_message("connecting to", &e, ""));
         let tcp = TcpStream::connect(self.target.addr).await.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
         match &self.target.tls {
@@ -277,7 +284,7 @@ impl Link {
                 let socket = tcp.as_fd().try_clone_to_owned().map(std::net::TcpStream::from).map_err(failed)?;
                 let stream = tls.connector.connect(tls.name.clone(), tcp).await;
                 let stream = stream.map_err(|e| {
-                    TransportError::unsent(self.target.explain("connecting with TLS to", &e, handshake_hint(&e)))
+                    TransportError::unsent(self.target.error_message("connecting with TLS to", &e, handshake_hint(&e)))
                 })?;
                 let revoked = tls.material.revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 let cut = async move {
@@ -294,23 +301,23 @@ impl Link {
         &self,
         stream: AnyStream,
         revoked: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<Live, TransportError> {
+    ) -> Result<Connection, TransportError> {
         let built = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .initial_max_send_streams(FIRST_STREAMS)
-            .keep_alive_interval(PING_EVERY)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_max_send_streams(INITIAL_MAX_STREAMS)
+            .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.target.timeouts.ping)
             .keep_alive_while_idle(true)
             // By default h2 remembers 50 reset streams for a second, and closes the connection after 1,024 responses to forgotten ones.
             // Clients that time out together are no attack by the server.
-            .max_concurrent_reset_streams(CALLS)
+            .max_concurrent_reset_streams(MAX_CALLS_PER_CONNECTION)
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
             .await;
         let (sender, connection) =
-            built.map_err(|e| TransportError::unsent(self.target.explain("connecting to", &e, "")))?;
+            built.map_err(|e| TransportError::unsent(self.target.error_message("connecting to", &e, "")))?;
         let (peer, name) = (self.target.addr.to_string(), self.target.name.to_string());
         // Ends when the connection fails, or when no channel holds the sender and all responses are complete.
         tokio::spawn(async move {
@@ -321,6 +328,6 @@ impl Link {
                 () = revoked => tracing::warn!(%peer, %name, "closed a connection: the certificate of the peer is revoked"),
             }
         });
-        Ok(Live { sender, heard: AtomicBool::new(false) })
+        Ok(Connection { sender, has_responded: AtomicBool::new(false) })
     }
 }

@@ -36,25 +36,25 @@ use tonic::body::Body;
 
 use self::dropped::{OPEN_FILES, dropped_at_limit};
 use super::prefixed::Prefixed;
-use super::{ConnectionCounts, Limits, PREFACE, SIGNING, Throttle, Tls, admit, is_tls, mismatch};
+use super::{ConnectionCounts, Limits, LogThrottle, PREFACE, SIGNING_TIMEOUT, Tls, admit, is_tls, protocol_mismatch};
 use crate::stream::AnyStream;
 
 /// Grace period for calls in flight after `stop`.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of pings to a silent peer, and timeout for their responses.
-const PING_EVERY: Duration = Duration::from_secs(10);
-/// Pause after a failed accept (most likely for lack of file descriptors), so that the loop does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay after a failed accept (most likely for lack of file descriptors), so that the loop does not spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Connections that all listeners accept in a row before they yield.
-const IN_A_ROW: usize = 4;
+const ACCEPTS_PER_YIELD: usize = 4;
 static ACCEPTED: AtomicUsize = AtomicUsize::new(0);
-const MAX_HEADERS: u32 = 16 * 1024;
-const STREAM_WINDOW: u32 = 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
+const MAX_HEADER_BYTES: u32 = 16 * 1024;
+const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Limits for streams that a peer reset before they were processed, and for those reset for its errors: a peer that exceeds them attacks
 /// (rapid reset, CVE-2023-44487), and its connection is closed.
-const PENDING_RESETS: usize = 20;
-const ERROR_RESETS: usize = 1024;
+const MAX_PENDING_RESETS: usize = 20;
+const MAX_ERROR_RESETS: usize = 1024;
 
 /// Accepts a connection. Under load it yields every few connections: tokio would accept 128 in a row and delay DNS by milliseconds.
 /// Yielding after each one would be too slow: the kernel's queue overflows, and clients retry after a second.
@@ -63,7 +63,7 @@ const ERROR_RESETS: usize = 1024;
 ///
 /// Errors of the system, most likely for lack of file descriptors; callers must pause before they retry.
 pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    if ACCEPTED.fetch_add(1, Ordering::Relaxed).is_multiple_of(IN_A_ROW) {
+    if ACCEPTED.fetch_add(1, Ordering::Relaxed).is_multiple_of(ACCEPTS_PER_YIELD) {
         tokio::task::yield_now().await;
     }
     listener.accept().await
@@ -89,7 +89,7 @@ pub async fn serve(
         }),
         channel,
         limits,
-        complaints: Mutex::default(),
+        log_throttle: Mutex::default(),
         tasks: Tasks { tracker: TaskTracker::new(), kill: kill.clone() },
         drain: CancellationToken::new(),
     });
@@ -103,7 +103,7 @@ pub async fn serve(
         };
         match accepted {
             Ok((stream, addr)) => match admit(&counts, addr.ip(), &shared.limits) {
-                Some(place) => begin(shared.clone(), stream, addr, place),
+                Some(slot) => spawn_connection(shared.clone(), stream, addr, slot),
                 None if counts.taken() >= shared.limits.max_connections => {
                     dropped_at_limit("rpc", OPEN_FILES, Some(addr.ip()))
                 }
@@ -115,7 +115,7 @@ pub async fn serve(
                 }
                 tokio::select! {
                     () = &mut stop => break,
-                    () = sleep(ACCEPT_PAUSE) => {}
+                    () = sleep(ACCEPT_RETRY_DELAY) => {}
                 }
             }
         }
@@ -123,7 +123,7 @@ pub async fn serve(
     drop(listener);
     shared.drain.cancel();
     shared.tasks.tracker.close();
-    if timeout(DRAIN, shared.tasks.tracker.wait()).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, shared.tasks.tracker.wait()).await.is_err() {
         kill.cancel();
         // Cancelled tasks end at their next poll.
         let _ = timeout(Duration::from_millis(500), shared.tasks.tracker.wait()).await;
@@ -131,11 +131,11 @@ pub async fn serve(
 }
 
 /// Spawns a task for a connection. Not async itself, so that its code is compiled once here and not in each program.
-fn begin(shared: Arc<Shared>, stream: TcpStream, addr: SocketAddr, place: QuotaGuard<IpAddr>) {
+fn spawn_connection(shared: Arc<Shared>, stream: TcpStream, addr: SocketAddr, slot: QuotaGuard<IpAddr>) {
     let tasks = shared.tasks.clone();
     tasks.spawn(async move {
         shared.connection(stream, addr).await;
-        drop(place);
+        drop(slot);
     });
 }
 
@@ -162,7 +162,7 @@ struct Shared {
     tls: Option<(TlsAcceptor, Tls)>,
     channel: Channel,
     limits: Limits,
-    complaints: Mutex<Throttle>,
+    log_throttle: Mutex<LogThrottle>,
     tasks: Tasks,
     drain: CancellationToken,
 }
@@ -176,7 +176,9 @@ impl Shared {
         };
         match outcome {
             // Allocated only now (boxed), so that connections without a call hold little memory.
-            Ok(Ok(Handshake::Clear(stream, peer))) => Box::pin(self.http2(Box::new(stream), peer, &self.channel)).await,
+            Ok(Ok(Handshake::Plaintext(stream, peer))) => {
+                Box::pin(self.http2(Box::new(stream), peer, &self.channel)).await
+            }
             Ok(Ok(Handshake::Tls(stream, peer))) => {
                 let revoked = self.revoked(&stream);
                 tokio::select! {
@@ -188,7 +190,7 @@ impl Shared {
             }
             Ok(Ok(Handshake::Signing(stream, peer, channel))) => {
                 // An agent leaves when it has its certificate; others are cut off after the timeout.
-                let _ = timeout(SIGNING, Box::pin(self.http2(stream, peer, &channel))).await;
+                let _ = timeout(SIGNING_TIMEOUT, Box::pin(self.http2(stream, peer, &channel))).await;
             }
             Ok(Ok(Handshake::Closed)) => {}
             Ok(Err(error)) if self.may_log(addr.ip()) => tracing::warn!(peer = %addr, %error, "refused a connection"),
@@ -201,8 +203,8 @@ impl Shared {
         stream.set_nodelay(true)?;
         let mut peer = Peer { addr: Some(addr), identities: Vec::new(), verified: false };
         let Some((acceptor, tls)) = &self.tls else {
-            return match preface(&mut stream, false).await? {
-                true => Ok(Handshake::Clear(stream, peer)),
+            return match read_preface(&mut stream, false).await? {
+                true => Ok(Handshake::Plaintext(stream, peer)),
                 false => Ok(Handshake::Closed),
             };
         };
@@ -211,7 +213,7 @@ impl Shared {
         match first.get(..seen) {
             // Closed without data: most likely a health check of the port.
             None | Some([]) => return Ok(Handshake::Closed),
-            Some(first) if !is_tls(first) => return Err(HandshakeError::Protocol(mismatch(first, true))),
+            Some(first) if !is_tls(first) => return Err(HandshakeError::Protocol(protocol_mismatch(first, true))),
             Some(_) => {}
         }
         let mut stream = acceptor.accept(stream).await.map_err(HandshakeError::Tls)?;
@@ -227,7 +229,7 @@ impl Shared {
             }
             None => {}
         }
-        match (preface(&mut stream, true).await?, signing) {
+        match (read_preface(&mut stream, true).await?, signing) {
             (false, _) => Ok(Handshake::Closed),
             (true, None) => Ok(Handshake::Tls(Box::new(stream), peer)),
             (true, Some(channel)) => Ok(Handshake::Signing(Box::new(stream), peer, channel)),
@@ -253,24 +255,24 @@ impl Shared {
             async move {
                 let mut request = request.map(Body::new);
                 request.extensions_mut().insert(peer);
-                let answer: Response = match channel.call(request).await {
-                    Ok(answer) => answer,
+                let response: Response = match channel.call(request).await {
+                    Ok(response) => response,
                     Err(broken) => Reason::Unreachable.status(broken.text).into_http(),
                 };
-                Ok::<_, Infallible>(answer)
+                Ok::<_, Infallible>(response)
             }
         });
         let mut connection = pin!(
             http2::Builder::new(self.tasks.clone())
                 .timer(TokioTimer::new())
                 .max_concurrent_streams(self.limits.max_streams)
-                .max_header_list_size(MAX_HEADERS)
-                .initial_stream_window_size(STREAM_WINDOW)
-                .initial_connection_window_size(CONNECTION_WINDOW)
-                .keep_alive_interval(PING_EVERY)
-                .keep_alive_timeout(PING_EVERY)
-                .max_pending_accept_reset_streams(PENDING_RESETS)
-                .max_local_error_reset_streams(ERROR_RESETS)
+                .max_header_list_size(MAX_HEADER_BYTES)
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_INTERVAL)
+                .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+                .max_local_error_reset_streams(MAX_ERROR_RESETS)
                 .serve_connection(TokioIo::new(Prefixed::new(Bytes::from_static(PREFACE), stream)), service)
         );
         let result = tokio::select! {
@@ -287,7 +289,7 @@ impl Shared {
 
     /// Whether to log a warning about this peer: at most one a minute.
     fn may_log(&self, ip: IpAddr) -> bool {
-        self.complaints.lock().allow(Instant::now(), ip)
+        self.log_throttle.lock().allow(Instant::now(), ip)
     }
 }
 
@@ -309,7 +311,7 @@ enum HandshakeError {
 
 /// Outcome of a handshake.
 enum Handshake {
-    Clear(TcpStream, Peer),
+    Plaintext(TcpStream, Peer),
     Tls(Box<TlsStream<TcpStream>>, Peer),
     /// An agent without a certificate, which may only use this signing service.
     Signing(Box<TlsStream<TcpStream>>, Peer, Channel),
@@ -319,21 +321,21 @@ enum Handshake {
 
 /// Reads the HTTP/2 preface within the handshake timeout, so that silent peers cannot hold a connection; `false`: closed without data.
 /// Reports a wrong protocol at the first differing byte, since the peer may be waiting for a response.
-async fn preface<S: AsyncRead + Unpin>(stream: &mut S, tls: bool) -> Result<bool, HandshakeError> {
+async fn read_preface<S: AsyncRead + Unpin>(stream: &mut S, tls: bool) -> Result<bool, HandshakeError> {
     let mut first = [0; PREFACE.len()];
-    let mut have = 0;
-    while let Some(rest) = first.get_mut(have..).filter(|rest| !rest.is_empty()) {
+    let mut filled = 0;
+    while let Some(rest) = first.get_mut(filled..).filter(|rest| !rest.is_empty()) {
         match stream.read(rest).await {
-            Ok(0) if have == 0 => return Ok(false),
+            Ok(0) if filled == 0 => return Ok(false),
             Ok(0) => return Err(HandshakeError::Closed),
-            Ok(n) => have += n,
+            Ok(n) => filled += n,
             // After a TLS 1.3 handshake a client reports a rejected server certificate this way.
             Err(e) if e.kind() == io::ErrorKind::InvalidData => return Err(HandshakeError::Tls(e)),
             Err(e) => return Err(e.into()),
         }
-        let seen = first.get(..have).unwrap_or_default();
+        let seen = first.get(..filled).unwrap_or_default();
         if !PREFACE.starts_with(seen) {
-            return Err(HandshakeError::Protocol(mismatch(seen, tls)));
+            return Err(HandshakeError::Protocol(protocol_mismatch(seen, tls)));
         }
     }
     Ok(true)

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 
-use super::parse::{self, Current, Raw};
+use super::parse::{self, Current, FileContents};
 use super::{Files, LoadError, Material, StagedMaterial};
 use crate::trust::expiry::ExpiryLog;
 use crate::trust::tls_builders::TlsBuilders;
 
 /// Maximum file size in bytes, in case of a wrong path.
-const MAX_FILE: u64 = 4 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Where operating systems keep their CA bundle.
 const SYSTEM_BUNDLES: &[&str] = &[
@@ -57,7 +57,7 @@ pub(super) fn load_changed(
     parse::parse(&raw, domain, own_is_trusted, SystemTime::now()).map(Some)
 }
 
-fn read(files: &Files) -> Result<Raw, LoadError> {
+fn read(files: &Files) -> Result<FileContents, LoadError> {
     let mut ca = Vec::new();
     for path in &files.ca {
         if path.is_dir() {
@@ -71,7 +71,7 @@ fn read(files: &Files) -> Result<Raw, LoadError> {
         return Err(LoadError(format!("{}: there is no certificate of an authority in it", named.join(", "))));
     }
     let one = |path: &Option<PathBuf>| path.as_ref().map(|p| read_file(p).map(|bytes| (p.clone(), bytes))).transpose();
-    Ok(Raw { ca, cert: one(&files.cert)?, key: one(&files.key)? })
+    Ok(FileContents { ca, cert: one(&files.cert)?, key: one(&files.key)? })
 }
 
 /// Reads all regular files in a directory, sorted by name. Skips sub-directories and dot files (Kubernetes keeps old versions there).
@@ -101,9 +101,9 @@ fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
     };
     let file = std::fs::File::open(path).map_err(unreadable)?;
     let mut bytes = Vec::new();
-    file.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() as u64 > MAX_FILE {
-        return Err(LoadError(format!("{}: longer than {MAX_FILE} bytes, so it is no PEM file", path.display())));
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(LoadError(format!("{}: longer than {MAX_FILE_BYTES} bytes, so it is no PEM file", path.display())));
     }
     Ok(bytes)
 }
@@ -111,18 +111,18 @@ fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
 impl Material {
     /// Loads and validates the files: the key matches the certificate, which a trusted authority signed and which has not expired.
     ///
-    /// Reads the disk. Clocks may be off by an hour ([`crate::verify::TOLERANCE`]). Expired authorities are skipped.
+    /// Reads the disk. Clocks may be off by an hour ([`crate::verify::CLOCK_SKEW_TOLERANCE`]). Expired authorities are skipped.
     pub fn load(files: Files, domain: &str) -> Result<Arc<Self>, LoadError> {
-        Self::of(files, domain, true)
+        Self::new(files, domain, true)
     }
 
     /// As [`Material::load`], for an agent whose certificate comes from its servers ([`crate::trust::agents`]): only they trust its
     /// authority.
     pub fn for_agent(files: Files, domain: &str) -> Result<Arc<Self>, LoadError> {
-        Self::of(files, domain, false)
+        Self::new(files, domain, false)
     }
 
-    fn of(files: Files, domain: &str, own_is_trusted: bool) -> Result<Arc<Self>, LoadError> {
+    fn new(files: Files, domain: &str, own_is_trusted: bool) -> Result<Arc<Self>, LoadError> {
         let current = load(&files, domain, own_is_trusted)?;
         Ok(Arc::new(Self {
             files: ArcSwap::from_pointee(files),
@@ -149,10 +149,10 @@ impl Material {
         let files = self.files.load_full();
         let known = self.current.load().digest;
         let changed = load_changed(&files, &self.domain, self.own_is_trusted, &known)?;
-        Ok(changed.is_some_and(|new| self.take(new)))
+        Ok(changed.is_some_and(|new| self.replace_current(new)))
     }
 
-    /// Loads and validates other files without using them until [`Material::adopt`], so that several materials can change together.
+    /// Loads and validates other files without using them until [`Material::commit`], so that several materials can change together.
     pub fn stage(&self, files: Files) -> Result<StagedMaterial, LoadError> {
         let current = load(&files, &self.domain, self.own_is_trusted)?;
         Ok(StagedMaterial { files, domain: self.domain.clone(), current })
@@ -162,9 +162,9 @@ impl Material {
     /// Warns from 60 days before our certificate expires.
     ///
     /// Compares contents, not modification times, which may be coarse or wrong; the files are small.
-    pub async fn watch(self: Arc<Self>, every: Duration, stop: impl Future<Output = ()> + Send) {
+    pub async fn watch(self: Arc<Self>, interval: Duration, stop: impl Future<Output = ()> + Send) {
         let mut stop = pin!(stop);
-        let mut complaint = String::new();
+        let mut last_error = String::new();
         let mut expiry = ExpiryLog::default();
         loop {
             if let Some(notice) = self.validity().and_then(|validity| expiry.due(validity, SystemTime::now())) {
@@ -172,7 +172,7 @@ impl Material {
             }
             tokio::select! {
                 () = &mut stop => return,
-                () = tokio::time::sleep(every) => {}
+                () = tokio::time::sleep(interval) => {}
             }
             let this = self.clone();
             let outcome = tokio::select! {
@@ -181,14 +181,14 @@ impl Material {
             };
             match outcome {
                 Ok(Ok(changed)) => {
-                    complaint.clear();
+                    last_error.clear();
                     if changed {
                         tracing::info!(material = %self, "certificates reloaded");
                     }
                 }
-                Ok(Err(LoadError(text))) if text != complaint => {
+                Ok(Err(LoadError(text))) if text != last_error => {
                     tracing::error!(error = %text, "cannot use the renewed certificates; keeping the current ones");
-                    complaint = text;
+                    last_error = text;
                 }
                 Ok(Err(_)) => {}
                 Err(error) => tracing::error!(%error, "cannot read certificates"),

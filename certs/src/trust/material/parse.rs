@@ -20,7 +20,7 @@ use crate::trust::revocation::RevokedCertificates;
 use crate::verify::{self, TOLERANCE};
 
 /// Contents of the files, with their paths for error messages.
-pub(super) struct Raw {
+pub(super) struct FileContents {
     pub(super) ca: Vec<(PathBuf, Vec<u8>)>,
     pub(super) cert: Option<(PathBuf, Vec<u8>)>,
     pub(super) key: Option<(PathBuf, Vec<u8>)>,
@@ -35,7 +35,7 @@ pub(crate) struct Current {
     /// The certificates in the files of authorities.
     pub(crate) pinned: Pinned,
     /// Verifies the chains of clients; `None`: no authority is trusted.
-    pub(crate) callers: Option<Arc<dyn ClientCertVerifier>>,
+    pub(crate) client_verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Revoked certificates.
     pub(crate) revoked: RevokedCertificates,
     pub(crate) identities: Vec<Identity>,
@@ -76,16 +76,21 @@ impl Current {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some(callers) = &self.callers else {
+        let Some(client_verifier) = &self.client_verifier else {
             return Err(CertificateError::UnknownIssuer.into());
         };
-        verify::with_tolerance(now, |now| callers.verify_client_cert(leaf, intermediates, now).map(drop))?;
+        verify::with_tolerance(now, |now| client_verifier.verify_client_cert(leaf, intermediates, now).map(drop))?;
         self.revoked.refuse(std::iter::once(leaf).chain(intermediates))
     }
 }
 
 /// Validates the files, and prepares the verifiers for handshakes.
-pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTime) -> Result<Current, LoadError> {
+pub(super) fn parse(
+    raw: &FileContents,
+    domain: &str,
+    own_is_trusted: bool,
+    now: SystemTime,
+) -> Result<Current, LoadError> {
     let (roots, ca_validity) = authorities(&raw.ca, now)?;
     // Intermediates may issue revocation lists, too; that of our certificate may be only in our chain.
     let mut issuers = roots.clone();
@@ -99,7 +104,7 @@ pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTi
         CertificateDer::pem_slice_iter(pem).flatten().for_each(|certificate| pinned.add(&certificate));
     }
     let roots = Arc::new(roots);
-    let callers = if roots.is_empty() {
+    let client_verifier = if roots.is_empty() {
         None
     } else {
         let built = WebPkiClientVerifier::builder_with_provider(roots.clone(), verify::provider()).build();
@@ -109,7 +114,7 @@ pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTi
         key: None,
         roots,
         pinned,
-        callers,
+        client_verifier,
         revoked,
         identities: Vec::new(),
         not_before: ca_validity.0,
@@ -125,15 +130,15 @@ pub(super) fn parse(raw: &Raw, domain: &str, own_is_trusted: bool, now: SystemTi
         (None, Some((path, _))) => {
             return Err(LoadError(format!("{}: no certificate is configured for it: set cert_file", path.display())));
         }
-        (Some(cert), Some(key)) => own(&mut current, raw, cert, key, (domain, own_is_trusted), now)?,
+        (Some(cert), Some(key)) => add_own_certificate(&mut current, raw, cert, key, (domain, own_is_trusted), now)?,
     }
     Ok(current)
 }
 
 /// Validates our certificate and key.
-fn own(
+fn add_own_certificate(
     current: &mut Current,
-    raw: &Raw,
+    raw: &FileContents,
     (cert_path, cert_pem): &(PathBuf, Vec<u8>),
     (key_path, key_pem): &(PathBuf, Vec<u8>),
     (domain, own_is_trusted): (&str, bool),
@@ -200,9 +205,9 @@ fn authority_end(files: &[(PathBuf, Vec<u8>)], chain: &[CertificateDer<'_>]) -> 
     for (_, pem) in files {
         for authority in CertificateDer::pem_slice_iter(pem).filter_map(Result::ok) {
             let Ok((_, parsed)) = X509Certificate::from_der(&authority) else { continue };
-            let issued = |shown: &CertificateDer<'_>| {
-                X509Certificate::from_der(shown)
-                    .is_ok_and(|(_, shown)| shown.issuer().as_raw() == parsed.subject().as_raw())
+            let issued = |certificate: &CertificateDer<'_>| {
+                X509Certificate::from_der(certificate)
+                    .is_ok_and(|(_, certificate)| certificate.issuer().as_raw() == parsed.subject().as_raw())
             };
             if chain.iter().any(issued) {
                 // An authority may have been renewed with the same name and key.
@@ -318,7 +323,7 @@ fn check_is_authority(path: &Path, der: &CertificateDer<'_>) -> Result<(), LoadE
     )))
 }
 
-pub(super) fn digest(raw: &Raw) -> [u8; 32] {
+pub(super) fn digest(raw: &FileContents) -> [u8; 32] {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     for (path, bytes) in raw.ca.iter().chain(&raw.cert).chain(&raw.key) {
         let path = path.to_string_lossy();
@@ -376,11 +381,12 @@ mod tests {
             let subject = Subject { kind: Kind::Server, datacenter, domain, node, additional_dns, additional_ips };
             let own = authority.issue(&subject, 365, now).unwrap();
             let (cert, key) = (own.cert_pem.into_bytes(), own.key_pem.into_bytes());
-            let raw = Raw { ca: ca(), cert: Some(("cert.pem".into(), cert)), key: Some(("key.pem".into(), key)) };
+            let raw =
+                FileContents { ca: ca(), cert: Some(("cert.pem".into(), cert)), key: Some(("key.pem".into(), key)) };
             let current = parse(&raw, "consul", true, now).unwrap();
             assert_eq!(current.authorities_end, authority.ends().unwrap());
         }
-        let without = parse(&Raw { ca: ca(), cert: None, key: None }, "consul", true, now).unwrap();
+        let without = parse(&FileContents { ca: ca(), cert: None, key: None }, "consul", true, now).unwrap();
         assert_eq!((without.authorities_end, without.not_after), (both[1].ends().unwrap(), both[1].ends().unwrap()));
     }
 
@@ -406,7 +412,7 @@ mod tests {
         let (own, other) = (issue(Kind::Server), issue(Kind::Client));
         let client = CertificateDer::from_pem_slice(other.cert_pem.as_bytes()).unwrap();
         let verify = |authorities: String| {
-            let raw = Raw {
+            let raw = FileContents {
                 ca: vec![("ca.pem".into(), authorities.into_bytes())],
                 cert: Some(("cert.pem".into(), format!("{}{pem}", own.cert_pem).into_bytes())),
                 key: Some(("key.pem".into(), own.key_pem.clone().into_bytes())),

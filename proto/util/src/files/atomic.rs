@@ -12,20 +12,20 @@ pub const PRIVATE: u32 = 0o600;
 /// Mode of a file that others may read.
 pub const PUBLIC: u32 = 0o644;
 
-/// Replaces a file atomically, or creates it and its parent folders. It is durable when this returns; on an error the old file is
+/// Replaces a file atomically, or creates it and its parent directories. It is durable when this returns; on an error the old file is
 /// unchanged. Blocks.
 pub fn replace(path: &Path, contents: impl AsRef<[u8]>, mode: u32) -> io::Result<()> {
     write(path, contents.as_ref(), mode, None)
 }
 
-/// Replaces an existing file, and keeps its owner, group and mode. If the group cannot be kept, the new one gets only the rights of
+/// Replaces an existing file, and keeps its owner, group and mode. If the group cannot be kept, the new one gets only the permissions of
 /// others. Refuses symbolic links, which other tools manage. Blocks.
 pub fn update(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
-    let there = fs::symlink_metadata(path)?;
-    if there.is_symlink() {
+    let existing = fs::symlink_metadata(path)?;
+    if existing.is_symlink() {
         return Err(io::Error::other("it is a symbolic link: change it where it comes from"));
     }
-    write(path, contents.as_ref(), there.permissions().mode() & 0o777, Some([there.uid(), there.gid()]))
+    write(path, contents.as_ref(), existing.permissions().mode() & 0o777, Some([existing.uid(), existing.gid()]))
 }
 
 fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io::Result<()> {
@@ -33,26 +33,26 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"));
     };
-    fs::create_dir_all(folder(path))?;
+    fs::create_dir_all(parent_dir(path))?;
     // Unique, so that concurrent writers of one file do not share a temporary file.
     let mut temporary = name.to_os_string();
     temporary.push(format!(".{}-{}.tmp", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)));
     let temporary = path.with_file_name(temporary);
     // Private at first: a process that opened it before the group is set could read the contents later.
-    let first = if owner.is_some() { PRIVATE } else { mode };
-    let written = OpenOptions::new().write(true).create_new(true).mode(first).open(&temporary).and_then(|mut file| {
+    let initial_mode = if owner.is_some() { PRIVATE } else { mode };
+    let written = OpenOptions::new().write(true).create_new(true).mode(initial_mode).open(&temporary).and_then(|mut file| {
         if let Some([user, group]) = owner {
             // Only root may change the owner, but members of the group may set the group. The result is checked below.
             let _ = fchown(&file, Some(user), Some(group)).or_else(|_| fchown(&file, None, Some(group)));
-            let is_kept = file.metadata()?.gid() == group;
-            if !is_kept && for_another_group(mode) != mode {
+            let has_group = file.metadata()?.gid() == group;
+            if !has_group && for_another_group(mode) != mode {
                 tracing::warn!(
                     path = %path.display(),
                     group,
                     "cannot keep the group of a file that was replaced, so that its group may not read it any more: add this user to the group, then set group and mode again"
                 );
             }
-            file.set_permissions(fs::Permissions::from_mode(if is_kept { mode } else { for_another_group(mode) }))?;
+            file.set_permissions(fs::Permissions::from_mode(if has_group { mode } else { for_another_group(mode) }))?;
         }
         file.write_all(contents)?;
         file.sync_all()?;
@@ -65,7 +65,7 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io
     written
 }
 
-/// The mode of a file whose group changed: the group gets the rights of others.
+/// The mode of a file whose group changed: the group gets the permissions of others.
 fn for_another_group(mode: u32) -> u32 {
     mode & (0o707 | ((mode & 0o007) << 3))
 }
@@ -73,12 +73,12 @@ fn for_another_group(mode: u32) -> u32 {
 /// Renames a file within its file system, durably. The contents must be synced before.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    File::open(folder(to))?.sync_all()
+    File::open(parent_dir(to))?.sync_all()
 }
 
-/// The folder of a file; the current one for a bare name.
-fn folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+/// The directory of a file; the current one for a bare name.
+fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
@@ -94,8 +94,8 @@ mod tests {
     #[test]
     fn a_file_is_replaced_whole_or_not_at_all() {
         let temp = tempfile::tempdir().unwrap();
-        let folder = temp.path();
-        let path = folder.join("below/key.pem");
+        let dir = temp.path();
+        let path = dir.join("below/key.pem");
         for contents in ["first", "second"] {
             replace(&path, contents, PRIVATE).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), contents);
@@ -105,11 +105,11 @@ mod tests {
         update(&path, "third").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "third");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
-        assert!(update(&folder.join("below/other.pem"), "").is_err(), "it is not there");
-        // Replacing a folder by a file fails, and leaves no temporary file behind.
-        assert!(replace(&folder.join("below"), "third", PRIVATE).is_err());
+        assert!(update(&dir.join("below/other.pem"), "").is_err(), "it is not there");
+        // Replacing a directory by a file fails, and leaves no temporary file behind.
+        assert!(replace(&dir.join("below"), "third", PRIVATE).is_err());
         assert!(replace(Path::new("/"), "", PRIVATE).is_err());
-        let left = |folder: &Path| fs::read_dir(folder).unwrap().map(|e| e.unwrap().file_name()).collect::<Vec<_>>();
-        assert_eq!((left(folder), left(&folder.join("below"))), (vec!["below".into()], vec!["key.pem".into()]));
+        let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name()).collect::<Vec<_>>();
+        assert_eq!((left(dir), left(&dir.join("below"))), (vec!["below".into()], vec!["key.pem".into()]));
     }
 }

@@ -4,27 +4,27 @@ use std::time::{Duration, Instant};
 
 use crate::backoff;
 
-/// Pause after the first failure; it doubles with each further one.
-const FIRST: Duration = Duration::from_secs(5);
-/// Longest pause.
-const LONGEST: Duration = Duration::from_secs(300);
+/// Delay after the first failure; it doubles with each further one.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Maximum delay between attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// Failures in a row to save a file.
 #[derive(Debug, Default)]
 pub struct SaveRetries {
     failures: u32,
-    next: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl SaveRetries {
-    /// Whether a save may start: none has failed, or the pause after the last failure is over.
+    /// Whether a save may start: none has failed, or the delay after the last failure is over.
     pub fn is_due(&self, now: Instant) -> bool {
-        self.next.is_none_or(|next| now >= next)
+        self.retry_at.is_none_or(|retry_at| now >= retry_at)
     }
 
-    /// When the pause after the last failure ends; `None`: the last save succeeded.
+    /// When the delay after the last failure ends; `None`: the last save succeeded.
     pub fn due_at(&self) -> Option<Instant> {
-        self.next
+        self.retry_at
     }
 
     /// Whether the last save failed. Only the first failure in a row is to be logged.
@@ -35,7 +35,8 @@ impl SaveRetries {
     /// Records the result of a save.
     pub fn record(&mut self, now: Instant, saved: bool) {
         self.failures = if saved { 0 } else { self.failures.saturating_add(1) };
-        self.next = self.is_failing().then(|| now + backoff::doubled(FIRST, LONGEST, self.failures));
+        self.retry_at =
+            self.is_failing().then(|| now + backoff::doubled(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, self.failures));
     }
 }
 

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn files_of_the_field() {
     let escapes = json!({"a": "\u{7}\u{8}\u{c}\n\r\t\u{b}\\\" AA\u{e9}\u{1f600}"});
-    for (text, wanted) in [
+    for (text, expected) in [
         ("", json!({})),
         ("# only a comment", json!({})),
         ("{\"a\": [1, {\"b\": null}]}", json!({"a": [1, {"b": null}]})),
@@ -48,7 +48,7 @@ fn files_of_the_field() {
         ("a = \"\\a\\b\\f\\n\\r\\t\\v\\\\\\\" \\x41\\101\\u00e9\\U0001F600\"", escapes),
         ("größe = \"ü\"", json!({"größe": "ü"})),
     ] {
-        assert_eq!(parse(text).map_err(|e| e.to_string()), Ok(wanted), "{text}");
+        assert_eq!(parse(text).map_err(|e| e.to_string()), Ok(expected), "{text}");
     }
 }
 
@@ -58,7 +58,7 @@ fn rules_are_read_as_they_were() {
     let text = |text: &str| Node::Text(text.to_owned());
     let member = |keys: &[&str], value| Member { keys: keys.iter().map(|key| (*key).to_owned()).collect(), value };
     let policy = |access| Node::Object(vec![member(&["policy"], text(access))]);
-    for (rules_text, wanted) in [
+    for (rules_text, expected) in [
         ("key \"a\" { policy = \"read\" }", vec![member(&["key", "a"], policy("read"))]),
         ("key \"a\" = { policy: \"read\" }", vec![member(&["key", "a"], policy("read"))]),
         ("key 7 { policy = \"read\" }", vec![member(&["key", "7"], policy("read"))]),
@@ -73,7 +73,7 @@ fn rules_are_read_as_they_were() {
             vec![member(&["operator"], text("write")), member(&["a"], Node::List(vec![Node::Plain(Value::Null)]))],
         ),
     ] {
-        assert_eq!(rules(rules_text), Ok(wanted), "{rules_text}");
+        assert_eq!(rules(rules_text), Ok(expected), "{rules_text}");
     }
     for (wrong, says) in [
         ("{\"a\": 1} b", "line 1, column 10: the rules end before the word b"),
@@ -88,7 +88,7 @@ fn rules_are_read_as_they_were() {
 
 #[test]
 fn errors_say_where() {
-    for (text, wanted) in [
+    for (text, expected) in [
         ("a = = b", "line 1, column 5: a value is expected here, not ="),
         ("a = 1\nb = foo", "line 2, column 5: foo is no value; text is written in double quotes"),
         ("a = null", "line 1, column 5: null is no value; text is written in double quotes"),
@@ -119,7 +119,7 @@ fn errors_say_where() {
         ("/* x", "line 1, column 1: this comment is not ended with */"),
         ("{\n\"a\" = 1}", "line 2, column 5: not JSON, which the first { says it is: expected `:`"),
     ] {
-        assert_eq!(parse(text).map_err(|e| e.to_string()), Err(wanted.to_owned()), "{text}");
+        assert_eq!(parse(text).map_err(|e| e.to_string()), Err(expected.to_owned()), "{text}");
     }
     let deep = |n: usize| format!("a = {}{}", "[".repeat(n), "]".repeat(n));
     assert!(parse(&deep(60)).is_ok());

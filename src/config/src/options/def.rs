@@ -6,10 +6,13 @@ pub enum Support {
     /// Supported; changes need a restart.
     Used,
     /// Supported and reloadable.
+    // rename-later: Reloadable
     Reloaded,
     /// An option of Consul that has nothing to change here, or that Causeway always does: accepted without a warning.
+    // rename-later: NoEffect
     Moot,
     /// An option of a feature that Causeway does not have (mesh, enterprise, cloud vendors): accepted with a warning.
+    // rename-later: Unsupported
     Foreign,
 }
 
@@ -65,6 +68,7 @@ pub struct Def {
 }
 
 /// Suggests the known word that is most similar to an unknown one.
+// rename-later: closest_match
 pub fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     known
         .map(|k| (distance(word, k), k))

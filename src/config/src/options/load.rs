@@ -13,7 +13,7 @@ use super::table::find;
 use super::{table, value};
 
 /// Keys that Consul 1.0 removed, and their successors; empty: none.
-const GONE: [(&str, &str); 14] = [
+const REMOVED_KEYS: [(&str, &str); 14] = [
     ("addresses.rpc", ""),
     ("advertise_addrs", "advertise_addr"),
     ("atlas_acl_token", ""),
@@ -31,8 +31,8 @@ const GONE: [(&str, &str); 14] = [
 ];
 
 /// Hint for an unknown key.
-fn mend(key: &str) -> String {
-    match GONE.iter().find(|(gone, _)| gone.eq_ignore_ascii_case(key)) {
+fn unknown_key_hint(key: &str) -> String {
+    match REMOVED_KEYS.iter().find(|(gone, _)| gone.eq_ignore_ascii_case(key)) {
         Some((_, "")) => return "remove it: Consul has not had it since 1.0".to_owned(),
         Some((_, now)) => return format!("it is called {now:?} since Consul 1.0"),
         None => {}
@@ -92,11 +92,11 @@ pub fn read_text_file(path: &Path) -> Result<String, ConfigError> {
     text::decode(&bytes).map(str::to_owned).map_err(|e| ConfigError::new(origin(), e.to_string()))
 }
 
-/// Placeholder for the directory of the configuration file, so that a folder can be copied anywhere.
+/// Placeholder for the directory of the configuration file, so that a directory can be copied anywhere.
 pub const CONFIG_DIR: &str = "{{ ConfigDir }}";
 
 /// Parses a file; an empty one has no values.
-fn parsed(origin: &str, text: &str, hcl: bool) -> Result<Value, ConfigError> {
+fn parse_tree(origin: &str, text: &str, hcl: bool) -> Result<Value, ConfigError> {
     if text.trim().is_empty() {
         return Ok(Value::Object(serde_json::Map::new()));
     }
@@ -107,11 +107,11 @@ fn parsed(origin: &str, text: &str, hcl: bool) -> Result<Value, ConfigError> {
 }
 
 /// Replaces [`CONFIG_DIR`] by a directory.
-fn place(value: &mut Value, dir: &str) {
+fn substitute_config_dir(value: &mut Value, dir: &str) {
     match value {
         Value::String(text) if text.contains(CONFIG_DIR) => *text = text.replace(CONFIG_DIR, dir),
-        Value::Array(items) => items.iter_mut().for_each(|item| place(item, dir)),
-        Value::Object(map) => map.values_mut().for_each(|item| place(item, dir)),
+        Value::Array(items) => items.iter_mut().for_each(|item| substitute_config_dir(item, dir)),
+        Value::Object(map) => map.values_mut().for_each(|item| substitute_config_dir(item, dir)),
         _ => {}
     }
 }
@@ -124,7 +124,7 @@ struct SourcedValue {
 }
 
 /// ACL keys from before Consul 1.4, and their successors.
-const OLD_SPELLINGS: [(&Def, &Def); 11] = [
+const LEGACY_ACL_KEYS: [(&Def, &Def); 11] = [
     (&table::LEGACY_ACL_DATACENTER, &table::PRIMARY_DATACENTER),
     (&table::LEGACY_ACL_DEFAULT_POLICY, &table::ACL_DEFAULT_POLICY),
     (&table::LEGACY_ACL_DOWN_POLICY, &table::ACL_DOWN_POLICY),
@@ -138,8 +138,8 @@ const OLD_SPELLINGS: [(&Def, &Def); 11] = [
     (&table::LEGACY_ENABLE_ACL_REPLICATION, &table::ACL_ENABLE_TOKEN_REPLICATION),
 ];
 
-/// Whether a skipped file looks like configuration, unlike certificates, keys and tokens, which are often in the same folder.
-fn is_meant(name: &str) -> bool {
+/// Whether a skipped file looks like configuration, unlike certificates, keys and tokens, which are often in the same directory.
+fn looks_like_config(name: &str) -> bool {
     let ends = ["cfg", "conf", "hcl", "json", "toml", "yaml", "yml"];
     name.split('.').skip(1).any(|part| ends.iter().any(|end| part.eq_ignore_ascii_case(end)))
 }
@@ -172,11 +172,12 @@ impl Settings {
             // Case-sensitive, as in Consul.
             let named = file.extension().and_then(|end| Format::parse(end.to_str()?));
             // Excludes certificates and keys.
-            let meant = || file.file_name().and_then(|name| name.to_str()).is_some_and(is_meant);
-            match named.or_else(|| format.filter(|_| meant())) {
+            let is_config = || file.file_name().and_then(|name| name.to_str()).is_some_and(looks_like_config);
+            match named.or_else(|| format.filter(|_| is_config())) {
                 Some(format) => self.read_file(&file, format)?,
-                None => skipped
-                    .extend(file.file_name().and_then(|name| name.to_str()).filter(|n| is_meant(n)).map(str::to_owned)),
+                None => skipped.extend(
+                    file.file_name().and_then(|name| name.to_str()).filter(|n| looks_like_config(n)).map(str::to_owned),
+                ),
             }
         }
         if !skipped.is_empty() {
@@ -190,19 +191,19 @@ impl Settings {
 
     fn read_file(&mut self, path: &Path, format: Format) -> Result<(), ConfigError> {
         let (origin, text) = (path.display().to_string(), read_text_file(path)?);
-        let mut tree = parsed(&origin, &text, format == Format::Hcl)?;
+        let mut tree = parse_tree(&origin, &text, format == Format::Hcl)?;
         if text.contains(CONFIG_DIR) {
             let whole = std::path::absolute(path)
                 .map_err(|e| ConfigError::new(&origin, format!("{CONFIG_DIR} is not known: {e}")))?;
             let dir = whole.parent().unwrap_or(&whole).display().to_string();
-            place(&mut tree, dir.trim_end_matches('/'));
+            substitute_config_dir(&mut tree, dir.trim_end_matches('/'));
         }
         self.read_tree(&origin, &tree)
     }
 
     /// Reads a text like a file. It may be empty.
     pub fn read_text(&mut self, origin: &str, text: &str, hcl: bool) -> Result<(), ConfigError> {
-        self.read_tree(origin, &parsed(origin, text, hcl)?)
+        self.read_tree(origin, &parse_tree(origin, text, hcl)?)
     }
 
     fn read_tree(&mut self, origin: &str, tree: &Value) -> Result<(), ConfigError> {
@@ -243,7 +244,7 @@ impl Settings {
                 _ if is_object => {
                     return Err(ConfigError::new(origin, format!("key {key:?} must be an object {{ ... }}")));
                 }
-                _ => unknown.push(format!("invalid config key {key:?}; {}", mend(&key))),
+                _ => unknown.push(format!("invalid config key {key:?}; {}", unknown_key_hint(&key))),
             }
         }
         Ok(())
@@ -260,6 +261,7 @@ impl Settings {
     }
 
     /// Sets an option from a flag.
+    // rename-later: set_flag
     pub fn flag(&mut self, def: &'static Def, text: &str) -> Result<(), ConfigError> {
         let origin = format!("flag -{}", def.flag.unwrap_or(def.key));
         let checked = value::from_text(def.kind, text).map_err(|e| ConfigError::new(&origin, e.to_string()))?;
@@ -279,8 +281,8 @@ impl Settings {
             return;
         }
         match (self.set.get_mut(def.key), value) {
-            (Some(SourcedValue { value: Value::Array(have), .. }), Value::Array(more)) => have.extend(more),
-            (Some(SourcedValue { value: Value::Object(have), .. }), Value::Object(more)) => have.extend(more),
+            (Some(SourcedValue { value: Value::Array(existing), .. }), Value::Array(more)) => existing.extend(more),
+            (Some(SourcedValue { value: Value::Object(existing), .. }), Value::Object(more)) => existing.extend(more),
             (_, value) => {
                 self.set.insert(def.key, SourcedValue { value, origin: origin.to_owned() });
             }
@@ -289,9 +291,10 @@ impl Settings {
 
     /// Applies ACL keys from before Consul 1.4 where the new key is not set, as Consul 1.8 does, with a warning. `acl_datacenter` also
     /// enables access control.
+    // rename-later: with_legacy_keys_applied
     pub fn spelled_anew(&self) -> Self {
         let mut new = self.clone();
-        for (old, now) in OLD_SPELLINGS {
+        for (old, now) in LEGACY_ACL_KEYS {
             let Some(set) = self.set.get(old.key) else { continue };
             new.warn(format!("{}: key {:?} is the old spelling of {:?}", set.origin, old.key, now.key));
             new.set.entry(now.key).or_insert_with(|| set.clone());
@@ -316,6 +319,7 @@ impl Settings {
     }
 
     /// Options that differ in `new` and need a restart.
+    // rename-later: changes_needing_restart
     pub fn for_the_next_start(&self, new: &Self) -> Vec<&'static Def> {
         let differs = |def: &Def| match def.kind {
             Kind::Raw => !self.raw(def).map(|(v, _)| v).eq(new.raw(def).map(|(v, _)| v)),
@@ -347,41 +351,49 @@ impl Settings {
     }
 
     /// A string; empty if neither set nor defaulted.
+    // rename-later: string
     pub fn text(&self, def: &Def) -> String {
         self.get(def).as_str().unwrap_or_default().to_owned()
     }
 
     /// A string, unless empty.
+    // rename-later: optional_string
     pub fn some_text(&self, def: &Def) -> Option<String> {
         Some(self.text(def)).filter(|t| !t.is_empty())
     }
 
     /// A string; the default if empty.
+    // rename-later: string_or_default
     pub fn text_or_default(&self, def: &Def) -> String {
         self.some_text(def).unwrap_or_else(|| def.default.to_owned())
     }
 
     /// Of several spellings of an option, the one that is set (for error messages), or the first.
+    // rename-later: first_set
     pub fn spelled<const N: usize>(&self, defs: [&'static Def; N]) -> &'static Def {
         defs.into_iter().find(|def| self.some_text(def).is_some()).unwrap_or(defs[0])
     }
 
     /// A boolean.
+    // rename-later: bool
     pub fn on(&self, def: &Def) -> bool {
         self.get(def).as_bool().unwrap_or(false)
     }
 
     /// A boolean; `None`: not set.
+    // rename-later: optional_bool
     pub fn some_on(&self, def: &Def) -> Option<bool> {
         self.is_set(def).then(|| self.on(def))
     }
 
     /// An integer.
+    // rename-later: integer
     pub fn number(&self, def: &Def) -> i64 {
         self.get(def).as_i64().unwrap_or(0)
     }
 
     /// An integer within bounds, or an error with the bounds.
+    // rename-later: integer_in
     pub fn bounded(&self, def: &Def, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
         let n = self.number(def);
         if range.contains(&n) {
@@ -434,7 +446,7 @@ mod tests {
     #[test]
     fn files_as_they_are_saved() {
         let utf16: Vec<u8> = "\u{feff}{}".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for (name, bytes, wanted) in [
+        for (name, bytes, expected) in [
             ("bom.json", b"\xef\xbb\xbf{\"datacenter\":\"a\"}".to_vec(), Ok("a")),
             ("bom.hcl", b"\xef\xbb\xbfdatacenter = \"a\"".to_vec(), Ok("a")),
             ("CONSUL.HCL", b"datacenter = \"a\"".to_vec(), Ok("a")),
@@ -452,7 +464,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             let mut settings = Settings::default();
             let read = settings.read(&path, Some(Format::Hcl)).map(|()| settings.text(&table::DATACENTER));
-            assert_eq!(read.map_err(|e| e.what), wanted.map(str::to_owned).map_err(str::to_owned), "{name}");
+            assert_eq!(read.map_err(|e| e.what), expected.map(str::to_owned).map_err(str::to_owned), "{name}");
         }
     }
 
@@ -478,11 +490,11 @@ mod tests {
         std::fs::create_dir(dir.path().join("below")).unwrap();
         let mut settings = Settings::default();
         settings.read(dir.path(), None).unwrap();
-        let wanted = format!(
+        let expected = format!(
             "skipping in {}: api.JSON, db.yaml, web.json.txt; extension must be .hcl or .json, or config format must be set",
             dir.path().display()
         );
-        assert_eq!(settings.warnings(), [wanted]);
+        assert_eq!(settings.warnings(), [expected]);
     }
 
     #[test]

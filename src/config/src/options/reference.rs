@@ -13,9 +13,9 @@ pub fn page() -> String {
 }
 
 /// A table of selected options, in Markdown.
-pub fn rows(wanted: impl Fn(&Def) -> bool) -> String {
+pub fn rows(is_selected: impl Fn(&Def) -> bool) -> String {
     let mut page = String::from("| key | type | default | flag | description |\n|---|---|---|---|---|\n");
-    for def in table::ALL.iter().filter(|def| wanted(def)) {
+    for def in table::ALL.iter().filter(|def| is_selected(def)) {
         let flag = def.flag.map(|f| format!("`-{f}`")).unwrap_or_default();
         let default = if def.default.is_empty() { String::new() } else { format!("`{}`", def.default) };
         let note = match def.support {

@@ -40,10 +40,12 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
         (Kind::Text, Value::String(_)) | (Kind::Flag, Value::Bool(_)) => Ok(value.clone()),
         (Kind::Text, Value::Number(n)) => Ok(Value::String(n.to_string())),
         (Kind::Flag, Value::String(s)) => from_text(Kind::Flag, s),
-        (Kind::Number, Value::Number(n)) => whole(n).map(Value::from).ok_or_else(|| ValueError::Fraction(n.clone())),
+        (Kind::Number, Value::Number(n)) => {
+            to_integer(n).map(Value::from).ok_or_else(|| ValueError::Fraction(n.clone()))
+        }
         (Kind::Number, Value::String(s)) => from_text(Kind::Number, s),
-        (Kind::Duration, Value::Number(n)) => match whole(n) {
-            Some(ns) if ns == 0 || ns >= LEAST_NANOS => Ok(Value::from(ns)),
+        (Kind::Duration, Value::Number(n)) => match to_integer(n) {
+            Some(ns) if ns == 0 || ns >= MIN_DURATION_NANOS => Ok(Value::from(ns)),
             _ => Err(ValueError::NoUnit(n.clone())),
         },
         (Kind::Duration, Value::String(s)) => from_text(Kind::Duration, s),
@@ -74,10 +76,10 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
 }
 
 /// Minimum for durations given as numbers: a millisecond. Smaller ones are most likely in another unit.
-const LEAST_NANOS: i64 = 1_000_000;
+const MIN_DURATION_NANOS: i64 = 1_000_000;
 
 /// An integer, written with or without a decimal point.
-fn whole(n: &Number) -> Option<i64> {
+fn to_integer(n: &Number) -> Option<i64> {
     #[allow(clippy::cast_possible_truncation, reason = "checked: beyond 2^53 a float does not say which number it is")]
     let of_float = || n.as_f64().filter(|n| n.fract() == 0.0 && n.abs() < 9e15).map(|n| n as i64);
     n.as_i64().or_else(of_float)
@@ -155,21 +157,21 @@ mod tests {
 
     #[test]
     fn durations_have_a_unit() {
-        for (number, wanted) in [
+        for (number, expected) in [
             (serde_json::json!(0), Ok(0)),
             (serde_json::json!(1_000_000_000), Ok(1_000_000_000)),
             (serde_json::json!(30), Err("is 30 without a unit; write \"30s\" for seconds")),
             (serde_json::json!(1.5), Err("is 1.5 without a unit; write \"1.5s\" for seconds")),
             (serde_json::json!(-5), Err("is -5 without a unit; write \"-5s\" for seconds")),
         ] {
-            let wanted = wanted.map(Value::from).map_err(str::to_owned);
-            assert_eq!(check(Kind::Duration, &number).map_err(|e| e.to_string()), wanted, "{number}");
+            let expected = expected.map(Value::from).map_err(str::to_owned);
+            assert_eq!(check(Kind::Duration, &number).map_err(|e| e.to_string()), expected, "{number}");
         }
     }
 
     #[test]
     fn one_text_is_a_list_of_one_and_never_of_several() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("a", None),
             ("10.0.0.1:8301", None),
             ("{{ GetInterfaceIP \"eth0\" }}", None),
@@ -177,11 +179,11 @@ mod tests {
             ("10.0.0.1, 10.0.0.2", Some(r#"["10.0.0.1","10.0.0.2"]"#)),
             ("/bin/echo hello", Some(r#"["/bin/echo","hello"]"#)),
         ] {
-            let wanted = match wanted {
+            let expected = match expected {
                 None => Ok(serde_json::json!([text])),
                 Some(list) => Err(format!("is one text, and a list is wanted: write {list}")),
             };
-            assert_eq!(check(Kind::List, &Value::from(text)).map_err(|e| e.to_string()), wanted, "{text}");
+            assert_eq!(check(Kind::List, &Value::from(text)).map_err(|e| e.to_string()), expected, "{text}");
         }
     }
 }

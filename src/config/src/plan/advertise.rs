@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use super::sockaddr::{self, Interface};
 
 /// Documentation addresses for looking up default routes; nothing is sent to them.
-const ELSEWHERE: [(IpAddr, IpAddr); 2] = [
+const ROUTE_PROBES: [(IpAddr, IpAddr); 2] = [
     (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))),
     (IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))),
 ];
@@ -26,13 +26,14 @@ pub enum AdvertiseError {
 }
 
 /// Source addresses of this host's default routes, IPv4 first. Connecting a UDP socket consults the routing table and sends nothing.
+// rename-later: default_route_sources
 pub fn outward() -> Vec<IpAddr> {
-    let ask = |(any, there): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
+    let source_address = |(any, there): (IpAddr, IpAddr)| -> std::io::Result<IpAddr> {
         let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
         socket.connect(SocketAddr::new(there, 9))?;
         Ok(socket.local_addr()?.ip())
     };
-    ELSEWHERE.into_iter().filter_map(|way| ask(way).ok()).filter(|ip| reachable(*ip)).collect()
+    ROUTE_PROBES.into_iter().filter_map(|route| source_address(route).ok()).filter(|ip| is_reachable(*ip)).collect()
 }
 
 /// Detects the address to advertise. `bind`: the configured wildcard address, if any.
@@ -41,17 +42,18 @@ pub fn find(bind: Option<IpAddr>) -> Result<IpAddr, AdvertiseError> {
     choose(bind, &outward, &sockaddr::host(outward.first().copied()))
 }
 
-/// The new address of this host if it no longer has `told`, and a suitable other one.
-pub fn moved(told: IpAddr, bind: IpAddr) -> Option<IpAddr> {
-    let here = sockaddr::host(None).iter().any(|interface| interface.ip == told);
-    if here { None } else { find(Some(bind)).ok().filter(|new| *new != told) }
+/// The new address of this host if it no longer has `advertised`, and a suitable other one.
+// rename-later: changed_address
+pub fn moved(advertised: IpAddr, bind: IpAddr) -> Option<IpAddr> {
+    let here = sockaddr::host(None).iter().any(|interface| interface.ip == advertised);
+    if here { None } else { find(Some(bind)).ok().filter(|new| *new != advertised) }
 }
 
 fn choose(bind: Option<IpAddr>, outward: &[IpAddr], interfaces: &[Interface]) -> Result<IpAddr, AdvertiseError> {
     // A socket on 0.0.0.0 receives no IPv6; one on `::` receives both.
-    let heard = |ip: &IpAddr| ip.is_ipv4() || !bind.is_some_and(|bind| bind.is_ipv4());
+    let is_receivable = |ip: &IpAddr| ip.is_ipv4() || !bind.is_some_and(|bind| bind.is_ipv4());
     let found = |fits: fn(IpAddr) -> bool| -> Option<Result<IpAddr, AdvertiseError>> {
-        let fitting = interfaces.iter().filter(|i| i.up && reachable(i.ip) && heard(&i.ip) && fits(i.ip));
+        let fitting = interfaces.iter().filter(|i| i.up && is_reachable(i.ip) && is_receivable(&i.ip) && fits(i.ip));
         let fitting: Vec<_> = fitting.collect();
         match fitting[..] {
             [] => None,
@@ -62,7 +64,7 @@ fn choose(bind: Option<IpAddr>, outward: &[IpAddr], interfaces: &[Interface]) ->
             }
         }
     };
-    let routed = |v4: bool| outward.iter().copied().find(|ip| ip.is_ipv4() == v4 && heard(ip)).map(Ok);
+    let routed = |v4: bool| outward.iter().copied().find(|ip| ip.is_ipv4() == v4 && is_receivable(ip)).map(Ok);
     routed(true)
         .or_else(|| found(|ip| ip.is_ipv4() && sockaddr::is_private(ip)))
         .or_else(|| routed(false))
@@ -72,7 +74,7 @@ fn choose(bind: Option<IpAddr>, outward: &[IpAddr], interfaces: &[Interface]) ->
         .unwrap_or(Err(AdvertiseError::None))
 }
 
-fn reachable(ip: IpAddr) -> bool {
+fn is_reachable(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !ip.is_loopback() && !sockaddr::link_local(ip)
 }
 
@@ -116,8 +118,8 @@ mod tests {
         for (bind, outward, interfaces, expected) in table {
             let outward: Vec<IpAddr> = outward.iter().map(|ip| ip.parse().unwrap()).collect();
             let chosen = choose(bind.map(|ip| ip.parse().unwrap()), &outward, &host(interfaces));
-            let said = chosen.map_or_else(|e| e.to_string(), |ip| ip.to_string());
-            assert!(said.contains(expected), "{bind:?} {outward:?} {interfaces:?}: {said}");
+            let result = chosen.map_or_else(|e| e.to_string(), |ip| ip.to_string());
+            assert!(result.contains(expected), "{bind:?} {outward:?} {interfaces:?}: {result}");
         }
     }
 }

@@ -11,7 +11,8 @@ use crate::options::{ConfigError, Settings, table as t};
 /// File in `data_dir` with the certificate and key.
 const FILE: &str = "auto-encrypt.pem";
 /// Allowed lifetimes of certificates.
-const LIVES: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(8760 * 3600);
+const CERTIFICATE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(10)..=Duration::from_secs(8760 * 3600);
 
 /// The certificate that an agent requests from the servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct CertificateRequest {
 
 /// The certificate to request; `None`: the agent has one, or does not use `auto_encrypt`. Also returns a warning if it cannot request
 /// one.
-pub fn asks(
+pub fn certificate_request(
     s: &Settings,
     server: bool,
     (datacenter, domain): (&str, &str),
@@ -52,7 +53,11 @@ pub fn asks(
 }
 
 /// Lifetime of the certificates that a server issues; `None`: it issues none. Also returns a warning if it cannot.
-pub fn signs(s: &Settings, server: bool, tls: bool) -> Result<(Option<Duration>, Option<String>), ConfigError> {
+pub fn agent_certificate_ttl(
+    s: &Settings,
+    server: bool,
+    tls: bool,
+) -> Result<(Option<Duration>, Option<String>), ConfigError> {
     if !s.on(&t::AUTO_ENCRYPT_ALLOW_TLS) {
         return Ok((None, None));
     }
@@ -62,13 +67,13 @@ pub fn signs(s: &Settings, server: bool, tls: bool) -> Result<(Option<Duration>,
             "is for servers: an agent asks for its certificate with auto_encrypt.tls",
         ));
     }
-    let life = s.duration(&t::AUTO_ENCRYPT_CERTIFICATE_TTL);
-    if !LIVES.contains(&life) {
+    let ttl = s.duration(&t::AUTO_ENCRYPT_CERTIFICATE_TTL);
+    if !CERTIFICATE_TTL_RANGE.contains(&ttl) {
         return Err(s.error(&t::AUTO_ENCRYPT_CERTIFICATE_TTL, "must be from 10s to 8760h"));
     }
     if !tls {
         let text = "needs \"ca_file\", \"cert_file\" and \"key_file\": agents are given no certificates";
         return Ok((None, Some(s.error(&t::AUTO_ENCRYPT_ALLOW_TLS, text).to_string())));
     }
-    Ok((Some(life), None))
+    Ok((Some(ttl), None))
 }

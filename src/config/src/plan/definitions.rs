@@ -32,7 +32,7 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
     let mut out = Definitions::default();
     for option in [&table::SERVICE, &table::SERVICES] {
         for (v, origin) in settings.raw(option) {
-            each(v, origin, option.key, &mut |object| {
+            for_each_object(v, origin, option.key, &mut |object| {
                 let reader = Reader::new(origin, option.key, object);
                 out.services.push(reader.service()?);
                 for (key, reason) in WITHOUT_EFFECT_IN_SERVICES.iter().filter(|(key, _)| reader.get(key).is_some()) {
@@ -44,7 +44,7 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
     }
     for option in [&table::CHECK, &table::CHECKS] {
         for (v, origin) in settings.raw(option) {
-            each(v, origin, option.key, &mut |object| {
+            for_each_object(v, origin, option.key, &mut |object| {
                 out.checks.push(Reader::new(origin, option.key, object).check(false)?);
                 Ok(())
             })?;
@@ -67,9 +67,9 @@ pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), 
     let (mut out, mut warnings) = (Vec::new(), Vec::new());
     for (v, origin) in settings.raw(&table::CONFIG_ENTRIES) {
         let key = table::CONFIG_ENTRIES.key;
-        each(v, origin, key, &mut |object| {
+        for_each_object(v, origin, key, &mut |object| {
             let fail = |e: &dyn std::fmt::Display| ConfigError::new(origin, format!("key {key:?}: {e}"));
-            let kind = Reader::new(origin, key, object).text("kind")?;
+            let kind = Reader::new(origin, key, object).string("kind")?;
             if WITHOUT_EFFECT.contains(&kind.as_str()) {
                 warnings.push(format!(
                     "{origin}: key {key:?} has an entry of kind {kind:?}; it is kept and given back, and only service-resolver has an effect"
@@ -88,10 +88,10 @@ pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), 
 pub(crate) type Visit<'a> = dyn FnMut(&Map<String, Value>) -> Result<(), ConfigError> + 'a;
 
 /// Calls `f` for an object, or for each object of a list.
-pub(crate) fn each(v: &Value, origin: &str, key: &str, f: &mut Visit<'_>) -> Result<(), ConfigError> {
+pub(crate) fn for_each_object(v: &Value, origin: &str, key: &str, f: &mut Visit<'_>) -> Result<(), ConfigError> {
     match v {
         Value::Object(object) => f(object),
-        Value::Array(items) => items.iter().try_for_each(|item| each(item, origin, key, f)),
+        Value::Array(items) => items.iter().try_for_each(|item| for_each_object(item, origin, key, f)),
         Value::Null => Ok(()),
         _ => Err(ConfigError::new(origin, format!("key {key:?} must be an object {{ ... }} or a list of them"))),
     }
@@ -104,7 +104,7 @@ pub(crate) struct Reader<'a> {
     object: &'a Map<String, Value>,
 }
 
-fn alike(a: &str, b: &str) -> bool {
+fn is_same_key(a: &str, b: &str) -> bool {
     let plain =
         |text: &'_ str| text.bytes().filter(|b| *b != b'_').map(|b| b.to_ascii_lowercase()).collect::<Vec<u8>>();
     a == b || plain(a) == plain(b)
@@ -185,13 +185,13 @@ impl<'a> Reader<'a> {
         Self { origin, path: path.to_owned(), object }
     }
 
-    pub(crate) fn fail(&self, key: &str, what: impl std::fmt::Display) -> ConfigError {
+    pub(crate) fn error(&self, key: &str, what: impl std::fmt::Display) -> ConfigError {
         ConfigError::new(self.origin, format!("key \"{}.{key}\" {what}", self.path))
     }
 
-    pub(crate) fn only(&self, known: &[&str]) -> Result<(), ConfigError> {
+    pub(crate) fn reject_unknown_keys(&self, known: &[&str]) -> Result<(), ConfigError> {
         for key in self.object.keys() {
-            if !known.iter().any(|k| alike(k, key)) {
+            if !known.iter().any(|k| is_same_key(k, key)) {
                 let hint = nearest(key, known.iter().copied())
                     .map(|k| format!("; did you mean {k:?}?"))
                     .unwrap_or_else(|| "; remove it".to_owned());
@@ -205,15 +205,15 @@ impl<'a> Reader<'a> {
     fn get(&self, key: &str) -> Option<&'a Value> {
         self.object
             .get(key)
-            .or_else(|| self.object.iter().find(|(k, _)| alike(k, key)).map(|(_, v)| v))
+            .or_else(|| self.object.iter().find(|(k, _)| is_same_key(k, key)).map(|(_, v)| v))
             .filter(|v| !v.is_null())
     }
 
     fn typed(&self, key: &str, kind: crate::options::Kind) -> Result<Option<Value>, ConfigError> {
-        self.get(key).map(|v| value::check(kind, v).map_err(|e| self.fail(key, e))).transpose()
+        self.get(key).map(|v| value::check(kind, v).map_err(|e| self.error(key, e))).transpose()
     }
 
-    pub(crate) fn text(&self, key: &str) -> Result<String, ConfigError> {
+    pub(crate) fn string(&self, key: &str) -> Result<String, ConfigError> {
         Ok(self.typed(key, crate::options::Kind::Text)?.and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default())
     }
 
@@ -231,30 +231,30 @@ impl<'a> Reader<'a> {
         .unwrap_or_default())
     }
 
-    pub(crate) fn number(&self, key: &str, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
+    pub(crate) fn integer(&self, key: &str, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
         let n = self.typed(key, crate::options::Kind::Number)?.and_then(|v| v.as_i64()).unwrap_or(0);
         if n != 0 && !range.contains(&n) {
-            return Err(self.fail(key, format!("is {n}; it must be from {} to {}", range.start(), range.end())));
+            return Err(self.error(key, format!("is {n}; it must be from {} to {}", range.start(), range.end())));
         }
         Ok(n)
     }
 
     /// A list of numbers, or a single one.
-    pub(crate) fn numbers(&self, key: &str, range: std::ops::RangeInclusive<i64>) -> Result<Vec<i64>, ConfigError> {
-        let given = match self.get(key) {
+    pub(crate) fn integers(&self, key: &str, range: std::ops::RangeInclusive<i64>) -> Result<Vec<i64>, ConfigError> {
+        let values = match self.get(key) {
             None => return Ok(Vec::new()),
             Some(Value::Array(all)) => all.as_slice(),
             Some(one) => std::slice::from_ref(one),
         };
         let number = |v: &Value| {
-            let n = value::check(crate::options::Kind::Number, v).map_err(|e| self.fail(key, e))?;
+            let n = value::check(crate::options::Kind::Number, v).map_err(|e| self.error(key, e))?;
             let n = n.as_i64().filter(|n| range.contains(n));
-            n.ok_or_else(|| self.fail(key, format!("holds {v}; it must be from {} to {}", range.start(), range.end())))
+            n.ok_or_else(|| self.error(key, format!("holds {v}; it must be from {} to {}", range.start(), range.end())))
         };
-        given.iter().map(number).collect()
+        values.iter().map(number).collect()
     }
 
-    pub(crate) fn on(&self, key: &str) -> Result<bool, ConfigError> {
+    pub(crate) fn bool(&self, key: &str) -> Result<bool, ConfigError> {
         Ok(self.typed(key, crate::options::Kind::Flag)?.and_then(|v| v.as_bool()).unwrap_or(false))
     }
 
@@ -269,7 +269,7 @@ impl<'a> Reader<'a> {
         let (Some((label, Value::Object(_) | Value::Array(_))), None) = (members.next(), members.next()) else {
             return Ok(());
         };
-        if SERVICE_KEYS.iter().any(|known| alike(known, label)) {
+        if SERVICE_KEYS.iter().any(|known| is_same_key(known, label)) {
             return Ok(());
         }
         let text = format!("key {:?} has the label {label:?}: write service {{ name = {label:?} ... }}", self.path);
@@ -278,12 +278,12 @@ impl<'a> Reader<'a> {
 
     fn service(&self) -> Result<ServiceDefinition, ConfigError> {
         self.refuse_label()?;
-        self.only(SERVICE_KEYS)?;
+        self.reject_unknown_keys(SERVICE_KEYS)?;
         let mut checks = Vec::new();
         for key in ["check", "checks"] {
             if let Some(v) = self.get(key) {
                 let path = format!("{}.{key}", self.path);
-                each(v, self.origin, &path, &mut |object| {
+                for_each_object(v, self.origin, &path, &mut |object| {
                     checks.push(Reader::new(self.origin, &path, object).check(true)?);
                     Ok(())
                 })?;
@@ -292,13 +292,13 @@ impl<'a> Reader<'a> {
         let mut tagged = BTreeMap::new();
         if let Some(v) = self.get("tagged_addresses") {
             let path = format!("{}.tagged_addresses", self.path);
-            each(v, self.origin, &path, &mut |object| {
+            for_each_object(v, self.origin, &path, &mut |object| {
                 for (name, v) in object {
-                    each(v, self.origin, &path, &mut |inner| {
+                    for_each_object(v, self.origin, &path, &mut |inner| {
                         let inner = Reader::new(self.origin, &format!("{path}.{name}"), inner);
-                        inner.only(&["address", "port"])?;
-                        let port = i32::try_from(inner.number("port", 0..=65535)?).unwrap_or(0);
-                        tagged.insert(name.clone(), ServiceAddress { address: inner.text("address")?, port });
+                        inner.reject_unknown_keys(&["address", "port"])?;
+                        let port = i32::try_from(inner.integer("port", 0..=65535)?).unwrap_or(0);
+                        tagged.insert(name.clone(), ServiceAddress { address: inner.string("address")?, port });
                         Ok(())
                     })?;
                 }
@@ -308,24 +308,24 @@ impl<'a> Reader<'a> {
         let mut ports = Vec::new();
         if let Some(v) = self.get("ports") {
             let path = format!("{}.ports", self.path);
-            each(v, self.origin, &path, &mut |object| {
+            for_each_object(v, self.origin, &path, &mut |object| {
                 let inner = Reader::new(self.origin, &path, object);
-                inner.only(&["name", "port", "default"])?;
-                let port = i32::try_from(inner.number("port", 1..=65535)?).unwrap_or(0);
-                ports.push(ServicePort { name: inner.text("name")?, port, default: inner.on("default")? });
+                inner.reject_unknown_keys(&["name", "port", "default"])?;
+                let port = i32::try_from(inner.integer("port", 1..=65535)?).unwrap_or(0);
+                ports.push(ServicePort { name: inner.string("name")?, port, default: inner.bool("default")? });
                 Ok(())
             })?;
         }
-        let port = i32::try_from(self.number("port", 0..=65535)?).unwrap_or(0);
-        service_ports::default_port(port, &ports).map_err(|text| self.fail("ports", format!("cannot be: {text}")))?;
+        let port = i32::try_from(self.integer("port", 0..=65535)?).unwrap_or(0);
+        service_ports::default_port(port, &ports).map_err(|text| self.error("ports", format!("cannot be: {text}")))?;
         let mut weights = None;
         if let Some(v) = self.get("weights") {
             let path = format!("{}.weights", self.path);
-            each(v, self.origin, &path, &mut |object| {
+            for_each_object(v, self.origin, &path, &mut |object| {
                 let inner = Reader::new(self.origin, &path, object);
-                inner.only(&["passing", "warning"])?;
+                inner.reject_unknown_keys(&["passing", "warning"])?;
                 let read = |key: &str| match inner.get(key) {
-                    Some(_) => Ok(i32::try_from(inner.number(key, 0..=65535)?).unwrap_or(1)),
+                    Some(_) => Ok(i32::try_from(inner.integer(key, 0..=65535)?).unwrap_or(1)),
                     None => Ok(1),
                 };
                 weights = Some(Weights { passing: read("passing")?, warning: read("warning")? });
@@ -335,61 +335,61 @@ impl<'a> Reader<'a> {
         let mut locality = None;
         if let Some(v) = self.get("locality") {
             let path = format!("{}.locality", self.path);
-            each(v, self.origin, &path, &mut |object| {
+            for_each_object(v, self.origin, &path, &mut |object| {
                 let inner = Reader::new(self.origin, &path, object);
-                inner.only(&["region", "zone"])?;
-                let read = Locality { region: inner.text("region")?, zone: inner.text("zone")? };
+                inner.reject_unknown_keys(&["region", "zone"])?;
+                let read = Locality { region: inner.string("region")?, zone: inner.string("zone")? };
                 locality = Some(read).filter(|read| *read != Locality::default());
                 Ok(())
             })?;
         }
-        let name = self.text("name")?;
+        let name = self.string("name")?;
         if name.is_empty() {
-            return Err(self.fail("name", "is missing: a service needs a name"));
+            return Err(self.error("name", "is missing: a service needs a name"));
         }
         Ok(ServiceDefinition {
-            id: self.text("id")?,
+            id: self.string("id")?,
             name,
             tags: self.list("tags")?,
-            address: self.text("address")?,
+            address: self.string("address")?,
             port,
             ports,
             tagged_addresses: tagged,
             meta: self.map("meta")?,
             weights,
-            enable_tag_override: self.on("enable_tag_override")?,
-            kind: self.text("kind")?,
-            socket_path: self.text("socket_path")?,
+            enable_tag_override: self.bool("enable_tag_override")?,
+            kind: self.string("kind")?,
+            socket_path: self.string("socket_path")?,
             locality,
-            token: Secret(self.text("token")?),
+            token: Secret(self.string("token")?),
             checks,
         })
     }
 
     fn check(&self, of_service: bool) -> Result<CheckDefinition, ConfigError> {
-        self.only(CHECK_KEYS)?;
-        let status = self.text("status")?;
-        let status = match status.as_str() {
-            "" => None,
-            s => Some(
-                Status::parse(s)
-                    .ok_or_else(|| self.fail("status", format!("is {s:?}; it must be passing, warning or critical")))?,
-            ),
-        };
-        let small = |key: &str| Ok::<u32, ConfigError>(u32::try_from(self.number(key, 0..=1_000_000)?).unwrap_or(0));
-        let id = match self.text("id")? {
-            id if id.is_empty() => self.text("check_id")?,
+        self.reject_unknown_keys(CHECK_KEYS)?;
+        let status = self.string("status")?;
+        let status =
+            match status.as_str() {
+                "" => None,
+                s => Some(Status::parse(s).ok_or_else(|| {
+                    self.error("status", format!("is {s:?}; it must be passing, warning or critical"))
+                })?),
+            };
+        let small = |key: &str| Ok::<u32, ConfigError>(u32::try_from(self.integer(key, 0..=1_000_000)?).unwrap_or(0));
+        let id = match self.string("id")? {
+            id if id.is_empty() => self.string("check_id")?,
             id => id,
         };
         let check = CheckDefinition {
             // For a check of the node the ID suffices.
-            name: match self.text("name")? {
+            name: match self.string("name")? {
                 name if name.is_empty() && !of_service => id.clone(),
                 name => name,
             },
             id,
-            notes: self.text("notes")?,
-            service_id: self.text("service_id")?,
+            notes: self.string("notes")?,
+            service_id: self.string("service_id")?,
             kind: self.kind()?,
             interval: self.duration("interval")?,
             timeout: self.duration("timeout")?,
@@ -400,10 +400,10 @@ impl<'a> Reader<'a> {
             failures_before_critical: small("failures_before_critical")?,
             deregister_critical_service_after: self.duration("deregister_critical_service_after")?,
             output_max_size: small("output_max_size")? as usize,
-            token: Secret(self.text("token")?),
+            token: Secret(self.string("token")?),
         };
         if !of_service && check.name.is_empty() {
-            return Err(self.fail("name", "is missing: a check needs a name"));
+            return Err(self.error("name", "is missing: a check needs a name"));
         }
         match check.kind {
             CheckKind::Ttl if check.ttl.is_zero() => Err(ConfigError::new(
@@ -415,7 +415,7 @@ impl<'a> Reader<'a> {
             )),
             CheckKind::Ttl | CheckKind::Alias { .. } => Ok(check),
             _ if check.interval.is_zero() => {
-                Err(self.fail("interval", "is missing: say how often the check runs, such as \"10s\""))
+                Err(self.error("interval", "is missing: say how often the check runs, such as \"10s\""))
             }
             _ => Ok(check),
         }
@@ -426,12 +426,12 @@ impl<'a> Reader<'a> {
             args if args.is_empty() => self.list("scriptargs")?,
             args => args,
         };
-        let (script, http, tcp) = (self.text("script")?, self.text("http")?, self.text("tcp")?);
-        let (udp, grpc) = (self.text("udp")?, self.text("grpc")?);
-        let (alias_node, alias_service) = (self.text("alias_node")?, self.text("alias_service")?);
-        let (h2ping, unit) = (self.text("h2ping")?, self.text("os_service")?);
+        let (script, http, tcp) = (self.string("script")?, self.string("http")?, self.string("tcp")?);
+        let (udp, grpc) = (self.string("udp")?, self.string("grpc")?);
+        let (alias_node, alias_service) = (self.string("alias_node")?, self.string("alias_service")?);
+        let (h2ping, unit) = (self.string("h2ping")?, self.string("os_service")?);
         let tls = |on| {
-            let (skip_verify, server_name) = (self.on("tls_skip_verify")?, self.text("tls_server_name")?);
+            let (skip_verify, server_name) = (self.bool("tls_skip_verify")?, self.string("tls_server_name")?);
             Ok::<_, ConfigError>(CheckTls { on, skip_verify, server_name })
         };
         let script = match (args.is_empty(), script.is_empty()) {
@@ -440,14 +440,14 @@ impl<'a> Reader<'a> {
             (true, true) => None,
         };
         Ok(if let Some(script) = script {
-            match self.text("docker_container_id")? {
+            match self.string("docker_container_id")? {
                 container if container.is_empty() => CheckKind::Script(script),
-                container => CheckKind::Docker { container, shell: self.text("shell")?, script },
+                container => CheckKind::Docker { container, shell: self.string("shell")?, script },
             }
         } else if !http.is_empty() {
             let mut header = BTreeMap::new();
             if let Some(v) = self.get("header") {
-                let object = v.as_object().ok_or_else(|| self.fail("header", "must be an object of lists"))?;
+                let object = v.as_object().ok_or_else(|| self.error("header", "must be an object of lists"))?;
                 let inner = Reader::new(self.origin, &format!("{}.header", self.path), object);
                 for name in object.keys() {
                     // Values may contain commas.
@@ -460,22 +460,22 @@ impl<'a> Reader<'a> {
             }
             CheckKind::Http(HttpCheck {
                 url: http,
-                method: self.text("method")?,
+                method: self.string("method")?,
                 header,
-                body: self.text("body")?,
-                tls_skip_verify: self.on("tls_skip_verify")?,
-                tls_server_name: self.text("tls_server_name")?,
-                disable_redirects: self.on("disable_redirects")?,
+                body: self.string("body")?,
+                tls_skip_verify: self.bool("tls_skip_verify")?,
+                tls_server_name: self.string("tls_server_name")?,
+                disable_redirects: self.bool("disable_redirects")?,
             })
         } else if !tcp.is_empty() {
-            CheckKind::Tcp { address: tcp, tls: tls(self.on("tcp_use_tls")?)? }
+            CheckKind::Tcp { address: tcp, tls: tls(self.bool("tcp_use_tls")?)? }
         } else if !udp.is_empty() {
             CheckKind::Udp { address: udp }
         } else if !grpc.is_empty() {
-            CheckKind::Grpc { address: grpc, tls: tls(self.on("grpc_use_tls")?)? }
+            CheckKind::Grpc { address: grpc, tls: tls(self.bool("grpc_use_tls")?)? }
         } else if !h2ping.is_empty() {
             // Unlike the others, it uses TLS by default.
-            let on = self.get("h2ping_use_tls").is_none() || self.on("h2ping_use_tls")?;
+            let on = self.get("h2ping_use_tls").is_none() || self.bool("h2ping_use_tls")?;
             CheckKind::H2Ping { address: h2ping, tls: tls(on)? }
         } else if !unit.is_empty() {
             CheckKind::OsService { unit }
@@ -570,7 +570,7 @@ mod tests {
         let Ok(CheckKind::Http(http)) = d.map(|d| d.checks[0].kind.clone()) else { panic!("no HTTP check") };
         assert_eq!(http.header["Accept"], ["text/plain, */*"]);
         assert_eq!(http.header["X"], ["1", "2"]);
-        for (text, wanted) in [
+        for (text, expected) in [
             (
                 r#"{"service":{"name":"a","check":{"ttl":30}}}"#,
                 r#"key "service.check.ttl" is 30 without a unit; write "30s" for seconds"#,
@@ -596,7 +596,7 @@ mod tests {
                 r#"key "service.ports" cannot be: one of the Ports must be marked as Default"#,
             ),
         ] {
-            assert_eq!(read_json(text).unwrap_err().what, wanted, "{text}");
+            assert_eq!(read_json(text).unwrap_err().what, expected, "{text}");
         }
     }
 
@@ -631,7 +631,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_key() {
-        for (text, wanted) in [
+        for (text, expected) in [
             (r#"{"service":{"nam":"a"}}"#, r#"x.json: invalid config key "service.nam"; did you mean "name"?"#),
             (r#"{"service":{"port":1}}"#, r#"x.json: key "service.name" is missing: a service needs a name"#),
             (
@@ -647,7 +647,7 @@ mod tests {
                 r#"x.json: key "check.ttl" "soon" is not a duration; write it as "10s", "500ms" or "1h30m""#,
             ),
         ] {
-            assert_eq!(read_json(text).unwrap_err().to_string(), wanted);
+            assert_eq!(read_json(text).unwrap_err().to_string(), expected);
         }
     }
 }

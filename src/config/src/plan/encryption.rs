@@ -34,8 +34,8 @@ pub(super) struct Encryption {
     pub(super) verify_incoming_https: bool,
     pub(super) rpc_may_be_clear: bool,
     /// `auto_encrypt`: the certificate that this agent requests, and the lifetime of those that this server issues.
-    pub(super) asks: Option<CertificateRequest>,
-    pub(super) signs: Option<Duration>,
+    pub(super) certificate_request: Option<CertificateRequest>,
+    pub(super) agent_certificate_ttl: Option<Duration>,
     /// Settings that could not be applied.
     pub(super) warnings: Vec<String>,
 }
@@ -50,16 +50,17 @@ pub(super) fn encryption(
 ) -> Result<Encryption, ConfigError> {
     let s = check.0;
     // First, since it would have provided other settings, such as certificates.
-    if s.raw(&t::AUTO_CONFIG).any(|(v, _)| switched_on(v)) {
+    if s.raw(&t::AUTO_CONFIG).any(|(v, _)| is_enabled(v)) {
         let text = "is enabled: Causeway hands no configuration to agents, and this one would run without it; write it into files";
         return Err(s.error(&t::AUTO_CONFIG, text));
     }
     let (common, rpc_files, https_files) = tls::files(s)?;
     let https = check.sockets(&t::ADDRESSES_HTTPS, check.port(&t::PORTS_HTTPS)?)?;
-    let (asks, cannot_ask) = agents::asks(s, server, of, &rpc_files, data_dir)?;
-    let (signs, cannot_sign) = agents::signs(s, server, !rpc_files.ca.is_empty() && rpc_files.cert.is_some())?;
-    let (https, no_https) = https_with(check, https, https_files.cert.is_some() || asks.is_some())?;
-    let dns = dns::encrypted(check, &common, asks.is_some())?;
+    let (certificate_request, request_warning) = agents::certificate_request(s, server, of, &rpc_files, data_dir)?;
+    let (agent_certificate_ttl, signing_warning) =
+        agents::agent_certificate_ttl(s, server, !rpc_files.ca.is_empty() && rpc_files.cert.is_some())?;
+    let (https, no_https) = https_with(check, https, https_files.cert.is_some() || certificate_request.is_some())?;
+    let dns = dns::encrypted(check, &common, certificate_request.is_some())?;
     // Without authorities a certificate suffices only for HTTPS and DNS.
     let only_https =
         (!https.is_empty() || dns.is_some()) && !s.on(&t::VERIFY_OUTGOING) && !s.on(&t::VERIFY_SERVER_HOSTNAME);
@@ -67,14 +68,14 @@ pub(super) fn encryption(
         let def = s.spelled([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
         return Err(s.error(def, "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with"));
     }
-    let (verify_incoming_rpc, verify_incoming_https) = verified(s);
+    let (verify_incoming_rpc, verify_incoming_https) = verify_incoming(s);
     let unverifiable = (verify_incoming_rpc && rpc_files.ca.is_empty())
         || (verify_incoming_https && !https.is_empty() && https_files.ca.is_empty());
     if unverifiable {
         return Err(s.error(&t::VERIFY_INCOMING, "needs \"ca_file\" (or \"ca_path\") to verify with"));
     }
     let authorities = rpc_files.ca.clone();
-    let (tls, in_clear) = rpc(s, server, verify_incoming_rpc, rpc_files)?;
+    let (tls, plaintext_warning) = rpc(s, server, verify_incoming_rpc, rpc_files)?;
     let rpc_may_be_clear = s.on(&t::BOOTSTRAP)
         && !https.is_empty()
         && !verify_incoming_rpc
@@ -89,17 +90,17 @@ pub(super) fn encryption(
         verify_incoming_rpc: verify_incoming_rpc || verifies_by_default(s),
         verify_incoming_https,
         rpc_may_be_clear,
-        asks,
-        signs,
-        warnings: [cannot_ask, cannot_sign, in_clear, no_https].into_iter().flatten().collect(),
+        certificate_request,
+        agent_certificate_ttl,
+        warnings: [request_warning, signing_warning, plaintext_warning, no_https].into_iter().flatten().collect(),
     })
 }
 
 /// Whether a block has `enabled = true`.
-fn switched_on(block: &serde_json::Value) -> bool {
+fn is_enabled(block: &serde_json::Value) -> bool {
     match block {
         serde_json::Value::Object(map) => map.iter().any(|(k, v)| k.eq_ignore_ascii_case("enabled") && *v == true),
-        serde_json::Value::Array(items) => items.iter().any(switched_on),
+        serde_json::Value::Array(items) => items.iter().any(is_enabled),
         _ => false,
     }
 }
@@ -134,7 +135,7 @@ fn verifies_by_default(s: &Settings) -> bool {
 }
 
 /// Whether RPC and HTTPS require client certificates.
-fn verified(s: &Settings) -> (bool, bool) {
+fn verify_incoming(s: &Settings) -> (bool, bool) {
     let verify = s.on(&t::VERIFY_INCOMING) || s.on(&t::TLS_DEFAULTS_VERIFY_INCOMING);
     // The newer, specific options take precedence over the general ones.
     let verifies = |own: &Def, old: &Def| s.some_on(own).unwrap_or(verify) || s.on(old);

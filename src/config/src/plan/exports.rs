@@ -9,7 +9,7 @@ pub use causeway_server::replicate::keys::Job;
 use causeway_server::replicate::keys::loops::overlap;
 use causeway_util::network;
 
-use super::definitions::{Reader, each};
+use super::definitions::{Reader, for_each_object};
 use crate::options::{ConfigError, Def, Settings, nearest, table as t};
 
 /// Keys of a block in `exports`.
@@ -31,14 +31,14 @@ const EXPORT_KEYS: &[&str] = &[
 /// Keys of a block in `imports`.
 const IMPORT_KEYS: &[&str] = &["from", "services"];
 /// Keys of a block in `kv_replication`.
-const COPY_KEYS: &[&str] = &["from", "prefix", "to_prefix", "token"];
+const KV_REPLICATION_KEYS: &[&str] = &["from", "prefix", "to_prefix", "token"];
 
 /// Permissions of other datacenters. Without configuration they may do everything but administer this one, as in Consul (see [`Policy`]).
 pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
     let mut policy = Policy::default();
     for (v, origin) in s.raw(&t::EXPORTS) {
         let (mut rules, mut connects) = (Vec::new(), false);
-        each(v, origin, t::EXPORTS.key, &mut |object| {
+        for_each_object(v, origin, t::EXPORTS.key, &mut |object| {
             let (rule, connect) = block(&Reader::new(origin, t::EXPORTS.key, object), datacenter)?;
             connects |= connect.is_some();
             rules.extend(rule);
@@ -55,15 +55,15 @@ pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
 
 /// Parses a block into permissions for calls and for connections.
 fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<Connect>), ConfigError> {
-    reader.only(EXPORT_KEYS)?;
-    let site = match reader.text("to")?.as_str() {
-        "" => return Err(reader.fail("to", "is missing: name a datacenter, or \"*\" for every one")),
+    reader.reject_unknown_keys(EXPORT_KEYS)?;
+    let caller = match reader.string("to")?.as_str() {
+        "" => return Err(reader.error("to", "is missing: name a datacenter, or \"*\" for every one")),
         "*" => "*".to_owned(),
-        text => name::datacenter(text).map_err(|e| reader.fail("to", e))?,
+        text => name::datacenter(text).map_err(|e| reader.error("to", e))?,
     };
-    if site == datacenter {
+    if caller == datacenter {
         return Err(
-            reader.fail("to", format!("is {site:?}, this datacenter itself: what it asks of itself is not limited"))
+            reader.error("to", format!("is {caller:?}, this datacenter itself: what it asks of itself is not limited"))
         );
     }
     let services = reader.list("services")?;
@@ -87,7 +87,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             "read" => read = true,
             "write" => write = true,
             CONNECT => connect = true,
-            _ => return Err(reader.fail("operations", format!("holds {text:?}; known are read, write and connect"))),
+            _ => return Err(reader.error("operations", format!("holds {text:?}; known are read, write and connect"))),
         }
     }
     let mut methods = Vec::new();
@@ -96,31 +96,31 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             let known = || Family::ALL.iter().map(|f| f.as_str());
             let hint = nearest(&text, known()).map(|k| format!("; did you mean {k:?}?")).unwrap_or_default();
             reader
-                .fail("methods", format!("holds {text:?}; known are {}{hint}", known().collect::<Vec<_>>().join(", ")))
+                .error("methods", format!("holds {text:?}; known are {}{hint}", known().collect::<Vec<_>>().join(", ")))
         })?);
     }
-    let sessions = reader.on("sessions")?;
-    let rate = u32::try_from(reader.number("rate", 1..=1_000_000)?).unwrap_or(0);
+    let sessions = reader.bool("sessions")?;
+    let rate = u32::try_from(reader.integer("rate", 1..=1_000_000)?).unwrap_or(0);
     if connect && services.is_empty() {
-        return Err(reader.fail("services", "is missing: name what may be connected to (\"*\": every service)"));
+        return Err(reader.error("services", "is missing: name what may be connected to (\"*\": every service)"));
     }
     let ports = |key| -> Result<Vec<u16>, ConfigError> {
-        Ok(reader.numbers(key, 1..=65_535)?.into_iter().filter_map(|port| u16::try_from(port).ok()).collect())
+        Ok(reader.integers(key, 1..=65_535)?.into_iter().filter_map(|port| u16::try_from(port).ok()).collect())
     };
     let parse_network = |text: &String| {
         network::parse(text)
-            .ok_or_else(|| reader.fail("networks", format!("holds {text:?}; write networks as 10.0.0.0/8")))
+            .ok_or_else(|| reader.error("networks", format!("holds {text:?}; write networks as 10.0.0.0/8")))
     };
     let connections = Connect {
-        site: site.clone(),
+        site: caller.clone(),
         services: services.clone(),
         ports: ports("ports")?,
         udp_ports: ports("udp_ports")?,
         networks: reader.list("networks")?.iter().map(parse_network).collect::<Result<_, _>>()?,
-        flows: u32::try_from(reader.number("flows", 1..=1_000_000)?).unwrap_or(0),
-        flows_per_client: u32::try_from(reader.number("flows_per_client", 1..=1_000_000)?).unwrap_or(0),
+        flows: u32::try_from(reader.integer("flows", 1..=1_000_000)?).unwrap_or(0),
+        flows_per_client: u32::try_from(reader.integer("flows_per_client", 1..=1_000_000)?).unwrap_or(0),
         rate,
-        proxy_protocol: reader.on("proxy_protocol")?,
+        proxy_protocol: reader.bool("proxy_protocol")?,
     };
     let limits = [
         ("ports", !connections.ports.is_empty()),
@@ -131,25 +131,27 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
         ("proxy_protocol", connections.proxy_protocol),
     ];
     if let Some((key, _)) = limits.iter().find(|(_, set)| *set && !connect) {
-        return Err(reader.fail(key, "has no effect without \"connect\" in \"operations\""));
+        return Err(reader.error(key, "has no effect without \"connect\" in \"operations\""));
     }
     let connects = connect.then_some(connections);
     if connect && !read && !write {
         let unused = [("kv", !kv.is_empty()), ("sessions", sessions), ("methods", !methods.is_empty())];
         if let Some((key, _)) = unused.iter().find(|(_, set)| *set) {
             return Err(reader
-                .fail(key, "has no effect where \"operations\" is connect alone: write a block of its own for it"));
+                .error(key, "has no effect where \"operations\" is connect alone: write a block of its own for it"));
         }
         return Ok((None, connects));
     }
     // The default is read access.
-    Ok((Some(Rule { site, services, kv, sessions, read: read || !write, write, methods, rate }), connects))
+    Ok((Some(Rule { site: caller, services, kv, sessions, read: read || !write, write, methods, rate }), connects))
 }
 
 fn check_services(reader: &Reader<'_>, services: &[String]) -> Result<(), ConfigError> {
     let bad = |text: &&String| text.is_empty() || text.trim_end_matches('*').contains('*') || text.ends_with("**");
     match services.iter().find(bad) {
-        Some(text) => Err(reader.fail("services", format!("holds {text:?}; write a name, or its beginning and one *"))),
+        Some(text) => {
+            Err(reader.error("services", format!("holds {text:?}; write a name, or its beginning and one *")))
+        }
         None => Ok(()),
     }
 }
@@ -160,16 +162,16 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
     for (v, origin) in s.raw(&t::IMPORTS) {
         // An empty list accepts no other datacenter.
         let Imports { rules } = imports.get_or_insert_default();
-        each(v, origin, t::IMPORTS.key, &mut |object| {
+        for_each_object(v, origin, t::IMPORTS.key, &mut |object| {
             let reader = Reader::new(origin, t::IMPORTS.key, object);
-            reader.only(IMPORT_KEYS)?;
-            let from = match reader.text("from")?.as_str() {
-                "" => return Err(reader.fail("from", "is missing: name a datacenter, or \"*\" for every one")),
+            reader.reject_unknown_keys(IMPORT_KEYS)?;
+            let from = match reader.string("from")?.as_str() {
+                "" => return Err(reader.error("from", "is missing: name a datacenter, or \"*\" for every one")),
                 "*" => "*".to_owned(),
-                text => name::datacenter(text).map_err(|e| reader.fail("from", e))?,
+                text => name::datacenter(text).map_err(|e| reader.error("from", e))?,
             };
             if from == datacenter {
-                return Err(reader.fail("from", format!("is {from:?}, this datacenter itself")));
+                return Err(reader.error("from", format!("is {from:?}, this datacenter itself")));
             }
             let services = reader.list("services")?;
             check_services(&reader, &services)?;
@@ -181,36 +183,36 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
 }
 
 /// Key prefixes to replicate from other datacenters.
-pub fn copies(s: &Settings, datacenter: &str) -> Result<Vec<Job>, ConfigError> {
+pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, ConfigError> {
     let mut jobs: Vec<Job> = Vec::new();
     for (v, origin) in s.raw(&t::KV_REPLICATION) {
-        each(v, origin, t::KV_REPLICATION.key, &mut |object| {
+        for_each_object(v, origin, t::KV_REPLICATION.key, &mut |object| {
             let reader = Reader::new(origin, t::KV_REPLICATION.key, object);
-            reader.only(COPY_KEYS)?;
-            let from = match reader.text("from")?.as_str() {
-                "" => return Err(reader.fail("from", "is missing: name the datacenter that has the keys")),
-                text => name::datacenter(text).map_err(|e| reader.fail("from", e))?,
+            reader.reject_unknown_keys(KV_REPLICATION_KEYS)?;
+            let from = match reader.string("from")?.as_str() {
+                "" => return Err(reader.error("from", "is missing: name the datacenter that has the keys")),
+                text => name::datacenter(text).map_err(|e| reader.error("from", e))?,
             };
             if from == datacenter {
                 return Err(
-                    reader.fail("from", format!("is {from:?}, this datacenter itself: keys are copied from others"))
+                    reader.error("from", format!("is {from:?}, this datacenter itself: keys are copied from others"))
                 );
             }
-            let source = reader.text("prefix")?;
+            let source = reader.string("prefix")?;
             if source.is_empty() {
-                return Err(reader.fail("prefix", "is missing: write the beginning of the keys, such as \"shared/\""));
+                return Err(reader.error("prefix", "is missing: write the beginning of the keys, such as \"shared/\""));
             }
-            let target = Some(reader.text("to_prefix")?).filter(|p| !p.is_empty()).unwrap_or_else(|| source.clone());
+            let target = Some(reader.string("to_prefix")?).filter(|p| !p.is_empty()).unwrap_or_else(|| source.clone());
             if let Some(other) = jobs.iter().find(|other| overlap(&other.target, &target)) {
                 let text = format!(
                     "copies to {target:?}, which overlaps {:?}, the copy from {}: each key can have one source",
                     other.target, other.from
                 );
-                return Err(reader.fail("prefix", text));
+                return Err(reader.error("prefix", text));
             }
-            let token = reader.text("token")?;
+            let token = reader.string("token")?;
             if !Secret::fits(&token) {
-                return Err(reader.fail("token", "holds characters that a token cannot have"));
+                return Err(reader.error("token", "holds characters that a token cannot have"));
             }
             jobs.push(Job { from, source, target, token: token.into() });
             Ok(())
@@ -294,9 +296,9 @@ mod tests {
         assert!(unused.is_err_and(|e| e.contains("exports.kv") && e.contains("has no effect")));
         let more = " ports = [4567, 4568]\n flows = 200\n flows_per_client = 20\n rate = 50\n}";
         let galera = read(&alone.replace('}', more)).unwrap();
-        let wanted =
+        let expected =
             Connect { ports: vec![4567, 4568], flows: 200, flows_per_client: 20, rate: 50, ..connect[0].clone() };
-        assert_eq!(galera.connect, [wanted]);
+        assert_eq!(galera.connect, [expected]);
         let idle = read(r#"{"exports":{"to":"dc2","services":["db"],"ports":[4567]}}"#);
         assert!(idle.is_err_and(|e| e.contains("exports.ports") && e.contains("has no effect")));
         let external = read(&alone.replace('}', " networks = [\"10.2.0.0/16\"]\n}")).unwrap();
@@ -309,7 +311,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_key_and_the_mend() {
-        for (text, wanted) in [
+        for (text, expected) in [
             (r#"{"services":["web"]}"#, r#"key "exports.to" is missing: name a datacenter, or "*" for every one"#),
             (r#"{"to":"dc1"}"#, "this datacenter itself"),
             (r#"{"to":"d c"}"#, "only a-z"),
@@ -321,9 +323,9 @@ mod tests {
             (r#"{"to":"*","methods":["heath"]}"#, r#"did you mean "health"?"#),
         ] {
             let error = exports(&settings(&format!(r#"{{"exports":{text}}}"#)), "dc1").unwrap_err().to_string();
-            assert!(error.contains(wanted), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
-        for (text, wanted) in [
+        for (text, expected) in [
             (r#"[{"prefix":"a/"}]"#, r#"key "kv_replication.from" is missing"#),
             (r#"[{"from":"DC1","prefix":"a/"}]"#, "this datacenter itself"),
             (r#"[{"from":"dc2"}]"#, r#"key "kv_replication.prefix" is missing"#),
@@ -331,8 +333,9 @@ mod tests {
             (r#"[{"from":"dc2","prefix":"a/","token":"a b"}]"#, "characters that a token cannot have"),
             (r#"[{"from":"dc2","prefix":"a/"},{"from":"dc3","prefix":"b/","to_prefix":"a/"}]"#, "overlaps \"a/\""),
         ] {
-            let error = copies(&settings(&format!(r#"{{"kv_replication":{text}}}"#)), "dc1").unwrap_err().to_string();
-            assert!(error.contains(wanted), "{error}");
+            let error =
+                kv_replication(&settings(&format!(r#"{{"kv_replication":{text}}}"#)), "dc1").unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
         let error = servers_only(&settings(r#"{"exports":[]}"#), false).unwrap_err().to_string();
         assert!(error.contains("on servers only"), "{error}");
@@ -348,21 +351,21 @@ mod tests {
             read("imports {\n from = \"DC2\"\n services = [\"web\", \"api-*\"]\n}"),
             Ok(Some(Imports { rules }))
         );
-        for (text, wanted) in [
+        for (text, expected) in [
             (r#"{"services":["web"]}"#, r#"key "imports.from" is missing"#),
             (r#"{"from":"dc1"}"#, "this datacenter itself"),
             (r#"{"from":"*","services":["*web"]}"#, "its beginning and one *"),
             (r#"{"from":"*","kv":["a"]}"#, r#"invalid config key "imports.kv""#),
         ] {
             let error = read(&format!(r#"{{"imports":{text}}}"#)).unwrap_err();
-            assert!(error.contains(wanted), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
     fn copies_keep_or_change_the_name() {
         let text = r#"{"kv_replication":[{"from":"dc2","prefix":"a/"},{"from":"dc2","prefix":"b/","to_prefix":"from-dc2/b/"}]}"#;
-        let jobs = copies(&settings(text), "dc1").unwrap();
+        let jobs = kv_replication(&settings(text), "dc1").unwrap();
         assert_eq!((jobs[0].target.as_str(), jobs[1].target.as_str()), ("a/", "from-dc2/b/"));
         assert_eq!(jobs[0].token.get(), None);
     }
@@ -370,7 +373,7 @@ mod tests {
     #[test]
     fn a_copy_has_a_token_of_its_own_that_is_not_shown() {
         let text = r#"{"kv_replication":[{"from":"dc2","prefix":"a/","token":"s3cret"}]}"#;
-        let jobs = copies(&settings(text), "dc1").unwrap();
+        let jobs = kv_replication(&settings(text), "dc1").unwrap();
         assert_eq!(jobs[0].token.get(), Some("s3cret"));
         assert!(!format!("{jobs:?}").contains("s3cret"));
     }

@@ -57,6 +57,6 @@ fn is_of_consul(dir: &Path) -> bool {
         let mut first = [0];
         fs::File::open(file.path()).and_then(|mut file| file.read_exact(&mut first)).is_ok() && first == *b"{"
     };
-    let has_json = |folder: &str| fs::read_dir(dir.join(folder)).is_ok_and(|files| files.flatten().any(is_json));
+    let has_json = |name: &str| fs::read_dir(dir.join(name)).is_ok_and(|files| files.flatten().any(is_json));
     dir.join("serf/local.snapshot").exists() || ["services", "checks", "checks/state"].into_iter().any(has_json)
 }

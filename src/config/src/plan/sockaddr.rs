@@ -32,7 +32,7 @@ pub enum TemplateError {
     Nothing(String),
 }
 
-fn wrong<T>(what: impl Into<String>) -> Result<T, TemplateError> {
+fn invalid<T>(what: impl Into<String>) -> Result<T, TemplateError> {
     Err(TemplateError::Wrong(what.into()))
 }
 
@@ -62,9 +62,9 @@ pub fn host(outward: Option<IpAddr>) -> Vec<Interface> {
 /// Expands the templates in a text.
 pub fn expand(text: &str, interfaces: &[Interface]) -> Result<String, TemplateError> {
     let mut out = String::new();
-    let left = fill(text, interfaces, interfaces, 0, &mut out)?;
+    let left = expand_until_end(text, interfaces, interfaces, 0, &mut out)?;
     if left.is_some() {
-        return wrong("has an {{ end }} without its {{ range }}");
+        return invalid("has an {{ end }} without its {{ range }}");
     }
     let out = out.trim();
     if text.contains("{{") && out.is_empty() {
@@ -78,7 +78,7 @@ pub fn expand(text: &str, interfaces: &[Interface]) -> Result<String, TemplateEr
 const MAX_DEPTH: usize = 4;
 
 /// Expands templates up to the matching `end`; returns the text after it, or `None` at the end of the text. `dot`: value of `.`.
-fn fill<'a>(
+fn expand_until_end<'a>(
     text: &'a str,
     all: &[Interface],
     dot: &[Interface],
@@ -88,27 +88,27 @@ fn fill<'a>(
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         out.push_str(before);
-        let Some((inner, after)) = after.split_once("}}") else { return wrong("has a {{ without }}") };
+        let Some((inner, after)) = after.split_once("}}") else { return invalid("has a {{ without }}") };
         let inner = inner.trim_matches('-').trim();
         rest = after;
         if inner == "end" {
             return Ok(Some(rest));
         }
         let Some(of) = inner.strip_prefix("range").filter(|of| of.starts_with(char::is_whitespace)) else {
-            out.push_str(&pipeline(inner, all, dot)?);
+            out.push_str(&evaluate_to_text(inner, all, dot)?);
             continue;
         };
         if depth >= MAX_DEPTH {
-            return wrong(format!("has more than {MAX_DEPTH} {{{{ range }}}} in each other"));
+            return invalid(format!("has more than {MAX_DEPTH} {{{{ range }}}} in each other"));
         }
-        let Some(Item::Interfaces(each)) = piped(of, all, dot)? else {
-            return wrong("ranges over a text: it can be over interfaces");
+        let Some(Item::Interfaces(each)) = evaluate(of, all, dot)? else {
+            return invalid("ranges over a text: it can be over interfaces");
         };
         let open = || TemplateError::Wrong("has a {{ range }} without its {{ end }}".to_owned());
         // A dry run finds the end, since there may be no interface.
-        let behind = fill(rest, all, &[], depth + 1, &mut String::new())?.ok_or_else(open)?;
+        let behind = expand_until_end(rest, all, &[], depth + 1, &mut String::new())?.ok_or_else(open)?;
         for one in each {
-            fill(rest, all, &[one], depth + 1, out)?;
+            expand_until_end(rest, all, &[one], depth + 1, out)?;
         }
         rest = behind;
     }
@@ -122,7 +122,7 @@ enum Item {
     Text(String),
 }
 
-fn piped(text: &str, all: &[Interface], dot: &[Interface]) -> Result<Option<Item>, TemplateError> {
+fn evaluate(text: &str, all: &[Interface], dot: &[Interface]) -> Result<Option<Item>, TemplateError> {
     let mut item = None;
     for words in commands(text)? {
         item = Some(command(&words, item, all, dot)?);
@@ -130,13 +130,13 @@ fn piped(text: &str, all: &[Interface], dot: &[Interface]) -> Result<Option<Item
     Ok(item)
 }
 
-fn pipeline(text: &str, all: &[Interface], dot: &[Interface]) -> Result<String, TemplateError> {
-    match piped(text, all, dot)? {
+fn evaluate_to_text(text: &str, all: &[Interface], dot: &[Interface]) -> Result<String, TemplateError> {
+    match evaluate(text, all, dot)? {
         Some(Item::Text(text)) => Ok(text),
         Some(Item::Interfaces(_)) => {
-            wrong("gives interfaces: end it with | attr \"address\" or | join \"address\" \" \"")
+            invalid("gives interfaces: end it with | attr \"address\" or | join \"address\" \" \"")
         }
-        None => wrong("has an empty {{ }}"),
+        None => invalid("has an empty {{ }}"),
     }
 }
 
@@ -158,10 +158,10 @@ fn commands(text: &str) -> Result<Vec<Vec<String>>, TemplateError> {
                             Some(escaped @ ('"' | '\\')) => word.push(escaped),
                             // Part of a pattern, such as `\.`.
                             Some(other) => word.extend(['\\', other]),
-                            None => return wrong("has a text without its end"),
+                            None => return invalid("has a text without its end"),
                         },
                         Some(other) => word.push(other),
-                        None => return wrong("has a text without its end"),
+                        None => return invalid("has a text without its end"),
                     }
                 }
                 last.push(word);
@@ -186,24 +186,24 @@ fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Inte
         ["GetAllInterfaces"] => Some(Item::Interfaces(all.to_vec())),
         ["."] => Some(Item::Interfaces(dot.to_vec())),
         ["GetDefaultInterfaces"] => Some(Item::Interfaces(all.iter().filter(|i| i.default).cloned().collect())),
-        ["GetPrivateInterfaces"] => Some(Item::Interfaces(forwarded(all, true))),
-        ["GetPublicInterfaces"] => Some(Item::Interfaces(forwarded(all, false))),
-        ["GetPrivateIP"] => Some(first(forwarded(all, true))),
-        ["GetPrivateIPs"] => Some(ips(forwarded(all, true))),
-        ["GetPublicIP"] => Some(first(forwarded(all, false))),
-        ["GetPublicIPs"] => Some(ips(forwarded(all, false))),
-        ["GetInterfaceIP", name] => Some(first(named(all, name)?)),
-        ["GetInterfaceIPs", name] => Some(ips(named(all, name)?)),
-        [] => return wrong("has an empty step"),
+        ["GetPrivateInterfaces"] => Some(Item::Interfaces(forwardable_interfaces(all, true))),
+        ["GetPublicInterfaces"] => Some(Item::Interfaces(forwardable_interfaces(all, false))),
+        ["GetPrivateIP"] => Some(first(forwardable_interfaces(all, true))),
+        ["GetPrivateIPs"] => Some(ips(forwardable_interfaces(all, true))),
+        ["GetPublicIP"] => Some(first(forwardable_interfaces(all, false))),
+        ["GetPublicIPs"] => Some(ips(forwardable_interfaces(all, false))),
+        ["GetInterfaceIP", name] => Some(first(interfaces_named(all, name)?)),
+        ["GetInterfaceIPs", name] => Some(ips(interfaces_named(all, name)?)),
+        [] => return invalid("has an empty step"),
         _ => None,
     };
     if let Some(source) = source {
-        return if input.is_none() { Ok(source) } else { wrong(format!("has {} after a |", words.join(" "))) };
+        return if input.is_none() { Ok(source) } else { invalid(format!("has {} after a |", words.join(" "))) };
     }
     let mut list = match input {
         Some(Item::Interfaces(list)) => list,
-        Some(Item::Text(_)) => return wrong(format!("gives text to {}, which takes interfaces", words.join(" "))),
-        None => return wrong(format!("begins with {}, which Causeway does not know", words.join(" "))),
+        Some(Item::Text(_)) => return invalid(format!("gives text to {}, which takes interfaces", words.join(" "))),
+        None => return invalid(format!("begins with {}, which Causeway does not know", words.join(" "))),
     };
     let count = |n: &str| n.parse::<usize>().map_err(|_| TemplateError::Wrong(format!("has {n:?} for a number")));
     Ok(Item::Interfaces(match *words.as_slice() {
@@ -240,7 +240,7 @@ fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Inte
             list
         }
         _ => {
-            return wrong(format!(
+            return invalid(format!(
                 "has {}; after a | come include, exclude, sort, limit, offset, unique, attr and join",
                 words.join(" ")
             ));
@@ -253,26 +253,26 @@ fn join(list: &[Interface], what: impl Fn(&Interface) -> String, between: &str) 
 }
 
 /// Forwardable addresses, either private or public. Sorted by default route, IPv4 before IPv6, large networks first.
-fn forwarded(all: &[Interface], private: bool) -> Vec<Interface> {
-    let fits = |i: &&Interface| i.up && forwardable(i.ip) && is_of("6890", i.ip) == Some(private);
-    let mut list: Vec<Interface> = all.iter().filter(fits).cloned().collect();
+fn forwardable_interfaces(all: &[Interface], private: bool) -> Vec<Interface> {
+    let is_match = |i: &&Interface| i.up && forwardable(i.ip) && is_reserved_by("6890", i.ip) == Some(private);
+    let mut list: Vec<Interface> = all.iter().filter(is_match).cloned().collect();
     list.sort_by(|a, b| {
         b.default.cmp(&a.default).then(a.ip.is_ipv6().cmp(&b.ip.is_ipv6())).then_with(|| by_size(a, b))
     });
     list
 }
 
-fn named(all: &[Interface], name: &str) -> Result<Vec<Interface>, TemplateError> {
-    let fits = pattern(name)?;
+fn interfaces_named(all: &[Interface], name: &str) -> Result<Vec<Interface>, TemplateError> {
+    let matcher = pattern(name)?;
     let mut list: Vec<Interface> =
-        all.iter().filter(|i| fits.is_match(&i.name) && forwardable_or_only(all, i, &fits)).cloned().collect();
+        all.iter().filter(|i| matcher.is_match(&i.name) && forwardable_or_only(all, i, &matcher)).cloned().collect();
     list.sort_by(|a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()).then_with(|| by_size(a, b)));
     Ok(list)
 }
 
 /// Excludes addresses that are not forwardable, unless the interface has no others, such as loopback.
-fn forwardable_or_only(all: &[Interface], one: &Interface, fits: &regex::Regex) -> bool {
-    forwardable(one.ip) || !all.iter().any(|i| fits.is_match(&i.name) && forwardable(i.ip))
+fn forwardable_or_only(all: &[Interface], one: &Interface, matcher: &regex::Regex) -> bool {
+    forwardable(one.ip) || !all.iter().any(|i| matcher.is_match(&i.name) && forwardable(i.ip))
 }
 
 fn by_size(a: &Interface, b: &Interface) -> Ordering {
@@ -288,9 +288,8 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
         });
     }
     // Addresses and sizes have an order only within a family. So families go first, since `sort_by` may panic without a total order.
-    let first = |wanted: &[&str]| {
-        names.iter().position(|(_, name)| wanted.iter().any(|wanted| name.eq_ignore_ascii_case(wanted)))
-    };
+    let first =
+        |keys: &[&str]| names.iter().position(|(_, name)| keys.iter().any(|key| name.eq_ignore_ascii_case(key)));
     let (family, within) = (first(&["type"]), first(&["address", "size"]));
     if let Some(at) = within.filter(|at| family.is_none_or(|family| family > *at)) {
         let key = family.map_or((false, "type"), |family| names[family]);
@@ -302,10 +301,10 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
             "address" => |a, b| if a.ip.is_ipv4() == b.ip.is_ipv4() { a.ip.cmp(&b.ip) } else { Ordering::Equal },
             "default" => |a, b| b.default.cmp(&a.default),
             "name" => |a, b| a.name.cmp(&b.name),
-            "private" => |a, b| is_of("6890", b.ip).cmp(&is_of("6890", a.ip)),
+            "private" => |a, b| is_reserved_by("6890", b.ip).cmp(&is_reserved_by("6890", a.ip)),
             "size" => by_size,
             "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
-            _ => return wrong(format!("sorts by {name:?}; it can be address, default, name, private, size or type")),
+            _ => return invalid(format!("sorts by {name:?}; it can be address, default, name, private, size or type")),
         };
         keys.push((down, compare));
     }
@@ -326,7 +325,7 @@ fn attribute(name: &str) -> Result<Attribute, TemplateError> {
         "mask_bits" => |i| i.bits.to_string(),
         "network" => |i| Network::new(i.ip, i.bits).map(|own| own.trunc().to_string()).unwrap_or_default(),
         "string" => |i| format!("{}/{}", i.ip, i.bits),
-        _ => return wrong(format!("asks for {name:?}; it can be address, name, network, mask_bits, string or type")),
+        _ => return invalid(format!("asks for {name:?}; it can be address, name, network, mask_bits, string or type")),
     })
 }
 
@@ -336,12 +335,12 @@ fn selector(by: &str, what: &str) -> Result<Selector, TemplateError> {
     let each = || what.split('|').map(|w| w.trim().to_ascii_lowercase());
     Ok(match by.to_ascii_lowercase().as_str() {
         "name" => {
-            let fits = pattern(what)?;
-            Box::new(move |i| fits.is_match(&i.name))
+            let matcher = pattern(what)?;
+            Box::new(move |i| matcher.is_match(&i.name))
         }
         "address" => {
-            let fits = pattern(what)?;
-            Box::new(move |i| fits.is_match(&format!("{}/{}", i.ip, i.bits)) || fits.is_match(&i.ip.to_string()))
+            let matcher = pattern(what)?;
+            Box::new(move |i| matcher.is_match(&format!("{}/{}", i.ip, i.bits)) || matcher.is_match(&i.ip.to_string()))
         }
         "network" => {
             let nets: Vec<Network> = each().map(|net| network(&net)).collect::<Result<_, _>>()?;
@@ -350,27 +349,27 @@ fn selector(by: &str, what: &str) -> Result<Selector, TemplateError> {
         "rfc" | "rfcs" => {
             let rfcs: Vec<String> = each().collect();
             if let Some(unknown) = rfcs.iter().find(|rfc| networks_of(rfc).is_none()) {
-                return wrong(format!("names RFC {unknown:?}; it can be 1918, 3927, 4193, 6598 or 6890"));
+                return invalid(format!("names RFC {unknown:?}; it can be 1918, 3927, 4193, 6598 or 6890"));
             }
-            Box::new(move |i| rfcs.iter().any(|rfc| is_of(rfc, i.ip) == Some(true)))
+            Box::new(move |i| rfcs.iter().any(|rfc| is_reserved_by(rfc, i.ip) == Some(true)))
         }
         "type" => {
             let types: Vec<String> = each().collect();
             if let Some(unknown) = types.iter().find(|t| !matches!(t.as_str(), "ip" | "ipv4" | "ipv6" | "unix")) {
-                return wrong(format!("names the type {unknown:?}; it can be ip, ipv4 or ipv6"));
+                return invalid(format!("names the type {unknown:?}; it can be ip, ipv4 or ipv6"));
             }
             let own = |i: &Interface| if i.ip.is_ipv4() { "ipv4" } else { "ipv6" };
             Box::new(move |i| types.iter().any(|t| t == "ip" || t == own(i)))
         }
         "size" => {
-            let bits: u8 = what.parse().or_else(|_| wrong(format!("has {what:?} for the bits of a network")))?;
+            let bits: u8 = what.parse().or_else(|_| invalid(format!("has {what:?} for the bits of a network")))?;
             Box::new(move |i| i.bits == bits)
         }
         "flag" | "flags" => {
             let tests = each().map(|flag| flag_test(&flag)).collect::<Result<Vec<_>, _>>()?;
             Box::new(move |i| tests.iter().any(|test| test(i)))
         }
-        _ => return wrong(format!("selects by {by:?}; it can be address, flag, name, network, rfc, size or type")),
+        _ => return invalid(format!("selects by {by:?}; it can be address, flag, name, network, rfc, size or type")),
     })
 }
 
@@ -385,7 +384,7 @@ fn flag_test(flag: &str) -> Result<fn(&Interface) -> bool, TemplateError> {
             |i| !(i.ip.is_loopback() || i.ip.is_unspecified() || i.ip.is_multicast() || link_local(i.ip))
         }
         _ => {
-            return wrong(format!(
+            return invalid(format!(
                 "names the flag {flag:?}; it can be up, down, loopback, forwardable, global unicast or link-local unicast"
             ));
         }
@@ -396,7 +395,7 @@ fn pattern(text: &str) -> Result<regex::Regex, TemplateError> {
     regex::RegexBuilder::new(text)
         .size_limit(1 << 20)
         .build()
-        .or_else(|_| wrong(format!("has {text:?}, which is no regular expression")))
+        .or_else(|_| invalid(format!("has {text:?}, which is no regular expression")))
 }
 
 /// A single address is a network of its own.
@@ -408,7 +407,7 @@ fn network(text: &str) -> Result<Network, TemplateError> {
 
 /// Whether an address is private (RFC 1918, RFC 4193).
 pub fn is_private(ip: IpAddr) -> bool {
-    ["1918", "4193"].iter().any(|rfc| is_of(rfc, ip) == Some(true))
+    ["1918", "4193"].iter().any(|rfc| is_reserved_by(rfc, ip) == Some(true))
 }
 
 /// Whether an address is link-local.
@@ -476,16 +475,16 @@ fn networks_of(rfc: &str) -> Option<&'static [&'static str]> {
     })
 }
 
-fn among(networks: &[&str], ip: IpAddr) -> bool {
+fn is_in_any(networks: &[&str], ip: IpAddr) -> bool {
     networks.iter().filter_map(|net| network(net).ok()).any(|net| net.contains(&ip))
 }
 
 fn forwardable(ip: IpAddr) -> bool {
-    !among(NOT_FORWARDED, ip)
+    !is_in_any(NOT_FORWARDED, ip)
 }
 
-fn is_of(rfc: &str, ip: IpAddr) -> Option<bool> {
-    Some(among(networks_of(rfc)?, ip))
+fn is_reserved_by(rfc: &str, ip: IpAddr) -> Option<bool> {
+    Some(is_in_any(networks_of(rfc)?, ip))
 }
 
 #[cfg(test)]
@@ -530,7 +529,7 @@ mod tests {
 
     #[test]
     fn what_files_of_the_field_say() {
-        for (template, wanted) in [
+        for (template, expected) in [
             ("10.0.0.1", "10.0.0.1"),
             ("{{ GetPrivateIP }}", "10.1.2.3"),
             ("{{GetPublicIP}}", "8.8.4.4"),
@@ -567,13 +566,13 @@ mod tests {
             ),
             (r#"a {{ range GetPublicInterfaces }}{{ range . }}{{ . | attr "name" }}{{ end }}{{ end }} b"#, "a eth2 b"),
         ] {
-            assert_eq!(expand(template, &machine()).as_deref(), Ok(wanted), "{template}");
+            assert_eq!(expand(template, &machine()).as_deref(), Ok(expected), "{template}");
         }
     }
 
     #[test]
     fn what_cannot_be_filled_in_says_why() {
-        for (template, wanted) in [
+        for (template, expected) in [
             ("{{ GetPrivateIP", "without }}"),
             ("{{ }}", "empty"),
             ("{{ GetFoo }}", "GetFoo"),
@@ -594,7 +593,7 @@ mod tests {
             (r#"{{ GetInterfaceIP "eth9" }}"#, "10.1.2.3 (eth0)"),
         ] {
             let error = expand(template, &machine()).unwrap_err().to_string();
-            assert!(error.contains(wanted) && !error.contains('\n'), "{template}: {error}");
+            assert!(error.contains(expected) && !error.contains('\n'), "{template}: {error}");
         }
         assert!(expand("{{ GetPublicIP }}", &[]).unwrap_err().to_string().ends_with("has none"));
     }

@@ -13,6 +13,7 @@ pub struct Sources {
     /// Format of files without a known extension.
     pub format: Option<Format>,
     /// Pieces of HCL (`-hcl`).
+    // rename-later: inline_hcl
     pub pieces: Vec<String>,
     /// Flags of options, with their values.
     pub flags: Vec<(&'static str, String)>,
@@ -27,8 +28,8 @@ impl Sources {
         for path in &self.paths {
             settings.read(path, self.format)?;
         }
-        for piece in &self.pieces {
-            settings.read_text("flag -hcl", piece, true)?;
+        for text in &self.pieces {
+            settings.read_text("flag -hcl", text, true)?;
         }
         for (name, value) in &self.flags {
             if let Some(def) = find_flag(name) {

@@ -60,7 +60,7 @@ fn an_agent_and_a_server() {
 
 #[test]
 fn what_makes_no_sense_is_one_clear_line() {
-    for (text, wanted) in [
+    for (text, expected) in [
         ("{}", "data_dir"),
         (r#"{"data_dir":"/d","datacenter":"a.b"}"#, "datacenter"),
         (r#"{"data_dir":"/d","bind_addr":"nohost"}"#, "bind_addr"),
@@ -93,7 +93,7 @@ fn what_makes_no_sense_is_one_clear_line() {
         (r#"{"data_dir":"/d","unix_sockets":{"mode":"abc"}}"#, "octal"),
     ] {
         let e = plan_of(text).err().unwrap().to_string();
-        assert!(e.contains(wanted) && !e.contains('\n'), "{text}: {e}");
+        assert!(e.contains(expected) && !e.contains('\n'), "{text}: {e}");
     }
 }
 
@@ -189,14 +189,14 @@ fn certificates_of_agents() {
     assert_eq!(p.signs, Some(std::time::Duration::from_secs(72 * 3600)));
     let p = of(r#""server":true,"auto_encrypt":{"allow_tls":true}"#).unwrap_or_else(|e| panic!("{e}"));
     assert!(p.signs.is_none() && p.settings.warnings().iter().any(|w| w.contains("cert_file")));
-    for (text, wanted) in [
+    for (text, expected) in [
         (format!(r#"{server},"auto_encrypt":{{"tls":true}}"#), "no servers"),
         (r#""auto_encrypt":{"allow_tls":true}"#.to_owned(), "is for servers"),
         (format!(r#"{server},"auto_encrypt":{{"allow_tls":true,"certificate_ttl":"1s"}}"#), "10s"),
         (r#""auto_encrypt":{"tls":true,"dns_san":["server.dc1.consul"]}"#.to_owned(), "domain consul"),
     ] {
         let e = of(&text).err().unwrap().to_string();
-        assert!(e.contains(wanted) && !e.contains('\n'), "{text}: {e}");
+        assert!(e.contains(expected) && !e.contains('\n'), "{text}: {e}");
     }
 }
 

@@ -65,12 +65,13 @@ pub(crate) fn https_rules(s: &mut Settings) -> Result<HttpsRules, ConfigError> {
     }
     let suites = [&t::TLS_HTTPS_TLS_CIPHER_SUITES, &t::TLS_DEFAULTS_TLS_CIPHER_SUITES, &t::TLS_CIPHER_SUITES];
     if let Some(def) = first(suites) {
-        let (found, without) = tls_config::suites(&s.text(def)).map_err(|e| s.error(def, e))?;
+        let (found, unsupported) = tls_config::suites(&s.text(def)).map_err(|e| s.error(def, e))?;
         if found.is_empty() && !rules.only_13 {
             return Err(s.error(def, "names only suites that Causeway does not have: use those with GCM or CHACHA20"));
         }
-        if !without.is_empty() {
-            let line = s.error(def, format!("names {}, which Causeway does not have", without.join(", "))).to_string();
+        if !unsupported.is_empty() {
+            let line =
+                s.error(def, format!("names {}, which Causeway does not have", unsupported.join(", "))).to_string();
             s.warn(line);
         }
         rules.suites = found;

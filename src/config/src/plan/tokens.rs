@@ -6,7 +6,7 @@ pub use causeway_server::access::acl::InitialToken;
 use causeway_server::access::names::is_name;
 use causeway_util::uuid;
 
-use super::definitions::{Reader, each};
+use super::definitions::{Reader, for_each_object};
 use crate::options::{ConfigError, Settings, table as t};
 
 const KEYS: &[&str] = &["name", "secret", "rules", "datacenters"];
@@ -16,25 +16,25 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
     let mut all: Vec<InitialToken> = Vec::new();
     let first = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER].into_iter().find_map(|def| s.some_text(def));
     for (v, origin) in s.raw(&t::ACL_INITIAL_TOKENS) {
-        each(v, origin, t::ACL_INITIAL_TOKENS.key, &mut |object| {
+        for_each_object(v, origin, t::ACL_INITIAL_TOKENS.key, &mut |object| {
             let reader = Reader::new(origin, t::ACL_INITIAL_TOKENS.key, object);
-            reader.only(KEYS)?;
-            let (name, secret, rules) = (reader.text("name")?, reader.text("secret")?, reader.text("rules")?);
+            reader.reject_unknown_keys(KEYS)?;
+            let (name, secret, rules) = (reader.string("name")?, reader.string("secret")?, reader.string("rules")?);
             if !is_name(&name, 128) || all.iter().any(|other| other.name == name) {
                 return Err(
-                    reader.fail("name", "is missing, in use already, or has more than letters, digits, - and _")
+                    reader.error("name", "is missing, in use already, or has more than letters, digits, - and _")
                 );
             }
             if !uuid::is_valid(&secret)
                 || first.as_ref() == Some(&secret)
                 || all.iter().any(|other| other.secret.0 == secret)
             {
-                return Err(reader.fail("secret", "must be a UUID that no other token has"));
+                return Err(reader.error("secret", "must be a UUID that no other token has"));
             }
-            Ruleset::parse(&rules).map_err(|e| reader.fail("rules", format!("make no sense: {e}")))?;
+            Ruleset::parse(&rules).map_err(|e| reader.error("rules", format!("make no sense: {e}")))?;
             let datacenters = reader.list("datacenters")?;
             let datacenters = datacenters.iter().map(|dc| name::datacenter(dc));
-            let datacenters = datacenters.collect::<Result<_, _>>().map_err(|e| reader.fail("datacenters", e))?;
+            let datacenters = datacenters.collect::<Result<_, _>>().map_err(|e| reader.error("datacenters", e))?;
             all.push(InitialToken { name, secret: Secret(secret), rules, datacenters });
             Ok(())
         })?;
@@ -67,7 +67,7 @@ mod tests {
         assert!(!format!("{made:?}").contains("9f2b"), "{made:?}");
         let same = one.replace("0002", "0001");
         let unread = one.replace("acl = ", "acl ");
-        for (tokens, more, wanted) in [
+        for (tokens, more, expected) in [
             (format!("[{one}]"), "", "needs acl.tokens.initial_management"),
             (format!("[{one},{one}]"), FIRST, "acl.initial_tokens.name"),
             (format!("[{same}]"), FIRST, "acl.initial_tokens.secret"),
@@ -75,7 +75,7 @@ mod tests {
             (r#"[{"name":"a","token":"b"}]"#.to_owned(), FIRST, "acl.initial_tokens.token"),
         ] {
             let error = read(&tokens, more).unwrap_err();
-            assert!(error.contains(wanted) && !error.contains("9f2b"), "{error}");
+            assert!(error.contains(expected) && !error.contains("9f2b"), "{error}");
         }
     }
 }

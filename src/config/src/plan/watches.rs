@@ -4,7 +4,7 @@ use causeway_api::watch::{Plan, PlanError};
 use causeway_util::redact;
 use serde_json::Value;
 
-use super::definitions::each;
+use super::definitions::for_each_object;
 use crate::options::{ConfigError, Settings, table as t};
 
 /// The watches in the files.
@@ -21,7 +21,7 @@ pub fn read(settings: &Settings) -> Result<WatchPlans, ConfigError> {
     let mut out = WatchPlans::default();
     for (v, origin) in settings.raw(&t::WATCHES) {
         let key = t::WATCHES.key;
-        each(v, origin, key, &mut |object| {
+        for_each_object(v, origin, key, &mut |object| {
             if object.contains_key("handler") {
                 out.warnings.push(format!(
                     "{origin}: key \"watches.handler\" is Consul's old spelling; write the command in \"args\""
@@ -63,6 +63,7 @@ const HARMLESS: &[&str] = &[
 
 /// A watch, or a list of them, as it may be shown. Every value that is not known to be harmless is hidden: tokens, headers, the
 /// arguments of commands, and all of a URL but its host.
+// rename-later: redacted
 pub fn shown(watch: &Value) -> Value {
     let field = |(key, value): (&String, &Value)| {
         let shown = match (key.as_str(), value) {

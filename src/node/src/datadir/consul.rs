@@ -11,7 +11,7 @@ use causeway_util::files;
 use super::DataDirError;
 
 /// The file that marks the takeover as complete. It keeps a service that is deregistered later from coming back.
-const DONE: &str = "taken-over";
+const COMPLETION_FILE: &str = "taken-over";
 
 fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> DataDirError + use<> {
     let path = path.to_owned();
@@ -20,7 +20,7 @@ fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> DataDirE
 
 /// Copies Consul's registrations and persisted tokens into `own`, unless that was done. `keyring`: also copy its gossip keys.
 pub(super) fn take_over(consul: &Path, own: &Path, node: &str, keyring: bool) -> Result<(), DataDirError> {
-    let done = own.join(DONE);
+    let done = own.join(COMPLETION_FILE);
     if done.exists() {
         return Ok(());
     }

@@ -8,8 +8,8 @@ use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 
-/// Sends flows to `flows`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
-pub(super) fn guarded(gateway: Channel, flows: Channel, datacenter: &str) -> Channel {
+/// Sends flows to `tunnel_admission`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
+pub(super) fn guarded(gateway: Channel, tunnel_admission: Channel, datacenter: &str) -> Channel {
     let datacenter: Arc<str> = datacenter.into();
     let refusal = Channel::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
     Channel::from_fn(move |request: Request| {
@@ -17,7 +17,7 @@ pub(super) fn guarded(gateway: Channel, flows: Channel, datacenter: &str) -> Cha
             peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.is(role, &datacenter))
         };
         let channel = match request.uri().path() {
-            tunnel::OPEN => flows.clone(),
+            tunnel::OPEN => tunnel_admission.clone(),
             EXAMINE if request.extensions().get::<Peer>().is_some_and(is_agent) => refusal.clone(),
             _ => gateway.clone(),
         };
@@ -36,7 +36,7 @@ mod tests {
     async fn agents_pass_no_check_by_calling_the_gateway_themselves() {
         let channel =
             guarded(Channel::closed(Reason::NoPath.status("")), Channel::closed(Reason::Overloaded.status("")), "dc1");
-        for (role, path, wanted) in [
+        for (role, path, expected) in [
             (Role::Agent, tunnel::OPEN, Reason::Overloaded),
             (Role::Agent, EXAMINE, Reason::Denied),
             (Role::Agent, SITES, Reason::NoPath),
@@ -47,7 +47,7 @@ mod tests {
             let identities = vec![Identity { role, datacenter: "dc1".into(), domain: "consul".into() }];
             request.extensions_mut().insert(Peer { identities, ..Peer::in_process() });
             let status = tonic::Status::from_header_map(channel.call(request).await.unwrap().headers()).unwrap();
-            assert_eq!(Reason::of(&status), wanted, "{role:?} calls {path}");
+            assert_eq!(Reason::of(&status), expected, "{role:?} calls {path}");
         }
     }
 }

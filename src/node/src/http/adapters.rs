@@ -15,14 +15,14 @@ use causeway_proto::member::Members;
 use futures::future::BoxFuture;
 
 /// Adapter for the registry. Changes return when the catalog has them, as in Consul.
-pub struct RegistryPort {
+pub struct RegistryAdapter {
     /// This agent's services and checks.
     pub registry: Registry,
     /// Synchronises them with the catalog.
     pub sync: Arc<AntiEntropy>,
 }
 
-impl RegistryPort {
+impl RegistryAdapter {
     /// Applies a change and waits until the catalog has it.
     async fn write<T, E>(&self, change: impl Future<Output = Result<T, E>>) -> Result<(), E> {
         self.write_by(self.sync.writer(&self.registry), change).await
@@ -35,14 +35,14 @@ impl RegistryPort {
     }
 }
 
-fn refused(e: RegisterError) -> BackendError {
+fn register_error(e: RegisterError) -> BackendError {
     match e {
         RegisterError::Invalid(_) => BackendError::Invalid(e.to_string()),
         RegisterError::Refused(_) | RegisterError::Disk(_) => BackendError::Failed(e.to_string()),
     }
 }
 
-fn unchanged(e: ChangeError) -> BackendError {
+fn change_error(e: ChangeError) -> BackendError {
     match e {
         ChangeError::NoService(_) | ChangeError::NoCheck(_) => BackendError::NotFound(e.to_string()),
         ChangeError::NotRun(_) => BackendError::Invalid(e.to_string()),
@@ -50,7 +50,7 @@ fn unchanged(e: ChangeError) -> BackendError {
     }
 }
 
-impl LocalRegistry for RegistryPort {
+impl LocalRegistry for RegistryAdapter {
     fn snapshot(&self) -> Arc<Local> {
         self.registry.snapshot()
     }
@@ -67,40 +67,42 @@ impl LocalRegistry for RegistryPort {
         Box::pin(async move {
             let id = if definition.id.is_empty() { &definition.name } else { &definition.id };
             let writer = self.sync.writer(&self.registry).registers_service(id.clone());
-            self.write_by(writer, self.registry.add_service(definition, Source::Api, replace)).await.map_err(refused)
+            self.write_by(writer, self.registry.add_service(definition, Source::Api, replace))
+                .await
+                .map_err(register_error)
         })
     }
 
     fn remove_service(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.write(self.registry.remove_service(&id)).await.map_err(unchanged) })
+        Box::pin(async move { self.write(self.registry.remove_service(&id)).await.map_err(change_error) })
     }
 
     fn add_check(&self, definition: CheckDefinition) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             let id = if definition.id.is_empty() { &definition.name } else { &definition.id };
             let writer = self.sync.writer(&self.registry).registers_check(id.clone());
-            self.write_by(writer, self.registry.add_check(definition, Source::Api)).await.map_err(refused)
+            self.write_by(writer, self.registry.add_check(definition, Source::Api)).await.map_err(register_error)
         })
     }
 
     fn remove_check(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.write(self.registry.remove_check(&id)).await.map_err(unchanged) })
+        Box::pin(async move { self.write(self.registry.remove_check(&id)).await.map_err(change_error) })
     }
 
     fn update_ttl(&self, id: String, status: Status, output: String) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            self.write(async { self.registry.update_ttl(&id, status, &output) }).await.map_err(unchanged)
+            self.write(async { self.registry.update_ttl(&id, status, &output) }).await.map_err(change_error)
         })
     }
 
     fn run_check(&self, id: String) -> BoxFuture<'_, Result<(Status, String), BackendError>> {
-        Box::pin(async move { self.registry.run_check(&id).await.map_err(unchanged) })
+        Box::pin(async move { self.registry.run_check(&id).await.map_err(change_error) })
     }
 
     fn node_maintenance(&self, reason: Option<String>, token: Secret) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             let text = reason.as_deref().unwrap_or_default();
-            self.write(self.registry.set_node_maintenance(reason.is_some(), text, token)).await.map_err(unchanged)
+            self.write(self.registry.set_node_maintenance(reason.is_some(), text, token)).await.map_err(change_error)
         })
     }
 
@@ -113,15 +115,15 @@ impl LocalRegistry for RegistryPort {
         Box::pin(async move {
             let text = reason.as_deref().unwrap_or_default();
             let change = self.registry.set_service_maintenance(&id, reason.is_some(), text, token);
-            self.write(change).await.map_err(unchanged)
+            self.write(change).await.map_err(change_error)
         })
     }
 }
 
 /// Adapter for LAN gossip.
-pub struct MembersPort(pub Gossip);
+pub struct MembersAdapter(pub Gossip);
 
-impl LocalMembers for MembersPort {
+impl LocalMembers for MembersAdapter {
     fn members(&self) -> Members {
         self.0.members().borrow().clone()
     }
@@ -155,9 +157,9 @@ impl LocalMembers for MembersPort {
 }
 
 /// Adapter for views.
-pub struct ViewsPort(pub Views);
+pub struct ViewsAdapter(pub Views);
 
-impl CachedReads for ViewsPort {
+impl CachedReads for ViewsAdapter {
     fn service<'a>(
         &'a self,
         datacenter: Option<&'a str>,

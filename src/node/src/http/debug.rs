@@ -8,7 +8,7 @@ use causeway_util::redact;
 use serde_json::Value;
 
 /// Fields that are the value of an option.
-const SAME: &[(&str, &Def)] = &[
+const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("ACLDisabledTTL", &t::ACL_DISABLED_TTL),
     ("ACLEnableKeyListPolicy", &t::ACL_ENABLE_KEY_LIST_POLICY),
     ("ACLEnableTokenPersistence", &t::ACL_ENABLE_TOKEN_PERSISTENCE),
@@ -125,7 +125,7 @@ const SAME: &[(&str, &Def)] = &[
 ];
 
 /// Secrets, always shown as "hidden", whether set or not.
-const HIDDEN: &[&str] = &[
+const SECRET_FIELDS: &[&str] = &[
     "ACLAgentMasterToken",
     "ACLAgentToken",
     "ACLMasterToken",
@@ -136,7 +136,7 @@ const HIDDEN: &[&str] = &[
 ];
 
 /// Fields without a counterpart in Causeway, with Consul's values for unset ones.
-const NONE: &[(&str, Setting)] = &[
+const UNSUPPORTED_FIELDS: &[(&str, Setting)] = &[
     ("AutoConfig", Setting::Map(Vec::new())),
     ("Cache", Setting::Map(Vec::new())),
     ("ConnectCAConfig", Setting::Map(Vec::new())),
@@ -189,19 +189,19 @@ fn texts<'a>(all: impl IntoIterator<Item = &'a String>) -> Setting {
     Setting::List(all.into_iter().map(text).collect())
 }
 
-fn go(duration: std::time::Duration) -> Setting {
+fn go_duration(duration: std::time::Duration) -> Setting {
     Setting::Text(causeway_util::duration::format(duration))
 }
 
 /// Converts a JSON value.
-fn written(value: &Value) -> Setting {
+fn from_json(value: &Value) -> Setting {
     match value {
         Value::Null => Setting::Null,
         Value::Bool(on) => Setting::Bool(*on),
         Value::Number(n) => n.as_i64().map_or_else(|| text(n.to_string()), Setting::Int),
         Value::String(s) => text(s),
-        Value::Array(all) => Setting::List(all.iter().map(written).collect()),
-        Value::Object(all) => Setting::Map(all.iter().map(|(k, v)| (k.clone(), written(v))).collect()),
+        Value::Array(all) => Setting::List(all.iter().map(from_json).collect()),
+        Value::Object(all) => Setting::Map(all.iter().map(|(k, v)| (k.clone(), from_json(v))).collect()),
     }
 }
 
@@ -222,8 +222,8 @@ fn blocks(settings: &Settings, def: &Def, shown: fn(&Value) -> Value) -> Setting
     let mut all = Vec::new();
     for (value, _) in settings.raw(def) {
         match value {
-            Value::Array(values) => all.extend(values.iter().map(|value| written(&shown(value)))),
-            value => all.push(written(&shown(value))),
+            Value::Array(values) => all.extend(values.iter().map(|value| from_json(&shown(value)))),
+            value => all.push(from_json(&shown(value))),
         }
     }
     Setting::List(all)
@@ -231,17 +231,17 @@ fn blocks(settings: &Settings, def: &Def, shown: fn(&Value) -> Value) -> Setting
 
 fn check(check: &CheckDefinition) -> Setting {
     map(vec![
-        ("DeregisterCriticalServiceAfter", go(check.deregister_critical_service_after)),
+        ("DeregisterCriticalServiceAfter", go_duration(check.deregister_critical_service_after)),
         ("FailuresBeforeCritical", Setting::Int(check.failures_before_critical.into())),
         ("ID", text(&check.id)),
-        ("Interval", go(check.interval)),
+        ("Interval", go_duration(check.interval)),
         ("Name", text(&check.name)),
         ("Notes", text(&check.notes)),
         ("OutputMaxSize", Setting::Int(i64::try_from(check.output_max_size).unwrap_or(i64::MAX))),
         ("ServiceID", text(&check.service_id)),
         ("SuccessBeforePassing", Setting::Int(check.success_before_passing.into())),
-        ("TTL", go(check.ttl)),
-        ("Timeout", go(check.timeout)),
+        ("TTL", go_duration(check.ttl)),
+        ("Timeout", go_duration(check.timeout)),
         ("Token", text("hidden")),
     ])
 }
@@ -266,9 +266,9 @@ fn service(service: &ServiceDefinition) -> Setting {
 pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting)> {
     let s = &plan.settings;
     let mut all: std::collections::BTreeMap<String, Setting> =
-        SAME.iter().map(|(name, def)| ((*name).to_owned(), value(s, def))).collect();
-    all.extend(HIDDEN.iter().map(|name| ((*name).to_owned(), Setting::Text("hidden".into()))));
-    all.extend(NONE.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+        OPTION_FIELDS.iter().map(|(name, def)| ((*name).to_owned(), value(s, def))).collect();
+    all.extend(SECRET_FIELDS.iter().map(|name| ((*name).to_owned(), Setting::Text("hidden".into()))));
+    all.extend(UNSUPPORTED_FIELDS.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
     let named = |pairs: &[(&'static str, &Def)]| map(pairs.iter().map(|(k, def)| (*k, value(s, def))).collect());
     let tcp = |ip: std::net::IpAddr, port: u16| text(format!("tcp://{}", std::net::SocketAddr::new(ip, port)));
     // As in the catalog: `lan` and `wan`, and both by address family.
@@ -453,7 +453,7 @@ mod tests {
         );
         let of =
             |name: &str| shown.iter().find(|(known, _)| known == name).map(|(_, value)| format!("{value:?}")).unwrap();
-        for (name, piece) in [
+        for (name, fragment) in [
             ("EncryptKey", "hidden"),
             ("SessionTTLMin", "20s"),
             ("GossipLANProbeInterval", "2s"),
@@ -467,7 +467,7 @@ mod tests {
             ("Telemetry", "\"BlockedPrefixes\", List([Text(\"b\")])"),
             ("TaggedAddresses", "\"lan_ipv4\", Text(\"127.0.0.1\")"),
         ] {
-            assert!(of(name).contains(piece), "{name}: {}", of(name));
+            assert!(of(name).contains(fragment), "{name}: {}", of(name));
         }
         let all = format!("{shown:?}");
         assert!(!all.contains("s3cret") && !all.contains("pUqJ"), "{all}");

@@ -88,8 +88,8 @@ fn mesh_is_off(settings: &Settings) -> bool {
         Value::Array(blocks) => blocks.as_slice(),
         block => std::slice::from_ref(block),
     });
-    let said = blocks.filter_map(Value::as_object).flatten().filter(|(key, _)| key.eq_ignore_ascii_case("enabled"));
-    said.last().is_some_and(|(_, on)| *on == Value::Bool(false))
+    let enabled = blocks.filter_map(Value::as_object).flatten().filter(|(key, _)| key.eq_ignore_ascii_case("enabled"));
+    enabled.last().is_some_and(|(_, on)| *on == Value::Bool(false))
 }
 
 #[cfg(test)]

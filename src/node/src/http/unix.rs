@@ -17,18 +17,18 @@ pub fn remove_stale(path: &Path) {
 }
 
 /// Resolves the configured user and group; fails if one does not exist.
-pub fn owner(wanted: &UnixPlan) -> Result<(Option<u32>, Option<u32>)> {
-    Ok((id(&wanted.user, "/etc/passwd", "user")?, id(&wanted.group, "/etc/group", "group")?))
+pub fn owner(plan: &UnixPlan) -> Result<(Option<u32>, Option<u32>)> {
+    Ok((id(&plan.user, "/etc/passwd", "user")?, id(&plan.group, "/etc/group", "group")?))
 }
 
 /// Sets the owner, group and mode of a socket.
-pub fn admit(path: &Path, wanted: &UnixPlan) -> Result<()> {
-    let (user, group) = owner(wanted)?;
+pub fn set_owner_and_mode(path: &Path, plan: &UnixPlan) -> Result<()> {
+    let (user, group) = owner(plan)?;
     if user.is_some() || group.is_some() {
         chown(path, user, group)?;
     }
     // After the owner, since chown clears the set-user-ID bits.
-    if let Some(mode) = wanted.mode {
+    if let Some(mode) = plan.mode {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
     }
     Ok(())
@@ -93,7 +93,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("http.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        admit(&path, &UnixPlan { mode: Some(0o702), ..UnixPlan::default() }).unwrap();
+        set_owner_and_mode(&path, &UnixPlan { mode: Some(0o702), ..UnixPlan::default() }).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o702);
         drop(listener);
     }

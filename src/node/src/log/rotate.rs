@@ -72,7 +72,7 @@ pub struct LogFile {
     file: File,
     path: PathBuf,
     written: u64,
-    began: SystemTime,
+    created_at: SystemTime,
 }
 
 fn create(path: &Path) -> io::Result<File> {
@@ -88,24 +88,24 @@ impl LogFile {
     pub fn open(setting: &str, rotation: Rotation) -> io::Result<Self> {
         let names = Names::of(setting);
         std::fs::create_dir_all(&names.dir)?;
-        let began = SystemTime::now();
-        let path = names.path(began.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
+        let created_at = SystemTime::now();
+        let path = names.path(created_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
         let file = create(&path)?;
-        let this = Self { names, rotation, file, path, written: 0, began };
+        let this = Self { names, rotation, file, path, written: 0, created_at };
         this.prune();
         Ok(this)
     }
 
     fn is_due(&self, now: SystemTime) -> bool {
-        let full = self.rotation.bytes.is_some_and(|most| self.written >= most);
-        full || now.duration_since(self.began).unwrap_or_default() >= self.rotation.age
+        let full = self.rotation.bytes.is_some_and(|max| self.written >= max);
+        full || now.duration_since(self.created_at).unwrap_or_default() >= self.rotation.age
     }
 
     /// Starts the next file; if that fails, the current one continues.
     fn rotate(&mut self, now: SystemTime) {
         let path = self.names.path(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
         let Ok(file) = create(&path) else { return };
-        (self.file, self.path, self.written, self.began) = (file, path, 0, now);
+        (self.file, self.path, self.written, self.created_at) = (file, path, 0, now);
         self.prune();
     }
 

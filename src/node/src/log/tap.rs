@@ -20,9 +20,9 @@ use tracing_subscriber::layer::{Context, Filter};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Queue length of a follower, in lines.
-const BEHIND: usize = 512;
+const MAX_QUEUED_LINES: usize = 512;
 /// Maximum number of followers.
-const MAX: usize = 16;
+const MAX_FOLLOWERS: usize = 16;
 
 /// Registry of followers; clones share it.
 #[derive(Clone, Default)]
@@ -32,7 +32,7 @@ pub struct Tap(Arc<Followers>);
 struct Followers {
     all: RwLock<Vec<Follower>>,
     /// The most verbose level of all followers, by [`rank`]; 0: no followers.
-    most: AtomicU8,
+    max_rank: AtomicU8,
 }
 
 struct Follower {
@@ -72,27 +72,27 @@ impl Tap {
 
     /// Adds a follower until the receiver is dropped; `None`: too many followers.
     pub fn follow(&self, level: Level, json: bool) -> Option<mpsc::Receiver<Bytes>> {
-        let (lines, follower) = mpsc::channel(BEHIND);
+        let (lines, follower) = mpsc::channel(MAX_QUEUED_LINES);
         {
             let mut all = self.0.all.write();
             all.retain(|follower| !follower.lines.is_closed());
-            if all.len() >= MAX {
+            if all.len() >= MAX_FOLLOWERS {
                 return None;
             }
             all.push(Follower { level, json, lines, dropped: AtomicU64::new(0) });
         }
-        self.settle();
+        self.remove_closed();
         Some(follower)
     }
 
     /// Removes followers that left.
-    fn settle(&self) {
-        let most = {
+    fn remove_closed(&self) {
+        let max_rank = {
             let mut all = self.0.all.write();
             all.retain(|follower| !follower.lines.is_closed());
             all.iter().map(|follower| rank(follower.level)).max().unwrap_or(0)
         };
-        if self.0.most.swap(most, Ordering::AcqRel) != most {
+        if self.0.max_rank.swap(max_rank, Ordering::AcqRel) != max_rank {
             // Each call site caches whether it is enabled.
             tracing::callsite::rebuild_interest_cache();
         }
@@ -100,8 +100,8 @@ impl Tap {
 
     /// Removes followers that left while nothing was logged. Call it regularly.
     pub fn upkeep(&self) {
-        if self.0.most.load(Ordering::Acquire) > 0 {
-            self.settle();
+        if self.0.max_rank.load(Ordering::Acquire) > 0 {
+            self.remove_closed();
         }
     }
 }
@@ -109,11 +109,11 @@ impl Tap {
 impl<S> Filter<S> for Tap {
     fn enabled(&self, meta: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         // Also answers `tracing::enabled!`.
-        !meta.is_span() && wants(self.0.most.load(Ordering::Acquire), meta)
+        !meta.is_span() && wants(self.0.max_rank.load(Ordering::Acquire), meta)
     }
 
     fn callsite_enabled(&self, meta: &'static Metadata<'static>) -> Interest {
-        if !meta.is_span() && wants(self.0.most.load(Ordering::Acquire), meta) {
+        if !meta.is_span() && wants(self.0.max_rank.load(Ordering::Acquire), meta) {
             Interest::always()
         } else {
             Interest::never()
@@ -121,7 +121,7 @@ impl<S> Filter<S> for Tap {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(match self.0.most.load(Ordering::Acquire) {
+        Some(match self.0.max_rank.load(Ordering::Acquire) {
             0 => LevelFilter::OFF,
             1 => LevelFilter::ERROR,
             2 => LevelFilter::WARN,
@@ -152,14 +152,14 @@ impl Follower {
     fn send(&self, line: &Bytes) {
         let lost = self.dropped.load(Ordering::Acquire);
         if lost > 0 {
-            let told = Line {
+            let warning = Line {
                 level: Level::WARN,
                 target: "causeway::monitor".into(),
                 message: "lines were dropped, this follower is too slow".into(),
                 fields: vec![("count", serde_json::Value::from(lost))],
             };
-            let told = if self.json { told.json() } else { told.text() };
-            if self.lines.capacity() < 2 || self.lines.try_send(told).is_err() {
+            let warning = if self.json { warning.json() } else { warning.text() };
+            if self.lines.capacity() < 2 || self.lines.try_send(warning).is_err() {
                 self.dropped.fetch_add(1, Ordering::AcqRel);
                 return;
             }
@@ -224,7 +224,7 @@ impl Line {
         out
     }
 
-    fn part(&self) -> String {
+    fn module_name(&self) -> String {
         self.target.replace("::", ".")
     }
 
@@ -237,7 +237,7 @@ impl Line {
             Level::DEBUG => "[DEBUG]",
             Level::TRACE => "[TRACE]",
         };
-        let mut out = format!("{} {level} {}: {}", Self::time(), self.part(), self.message.trim_end());
+        let mut out = format!("{} {level} {}: {}", Self::time(), self.module_name(), self.message.trim_end());
         for (at, (name, value)) in self.fields.iter().enumerate() {
             let before = if at == 0 { ":" } else { "" };
             let _ = match value.as_str() {
@@ -255,7 +255,7 @@ impl Line {
         let mut map = serde_json::Map::new();
         map.insert("@level".into(), self.level.to_string().to_lowercase().into());
         map.insert("@message".into(), self.message.as_str().into());
-        map.insert("@module".into(), self.part().into());
+        map.insert("@module".into(), self.module_name().into());
         map.insert("@timestamp".into(), Self::time().into());
         for (name, value) in &self.fields {
             map.insert((*name).into(), value.clone());
@@ -299,7 +299,7 @@ mod tests {
             assert!(text(info.try_recv().unwrap()).ends_with(": seen: name=web\\rforged\n"));
             drop((info, all));
             tap.upkeep();
-            assert_eq!(tap.0.most.load(Ordering::Acquire), 0, "nothing is computed for nobody");
+            assert_eq!(tap.0.max_rank.load(Ordering::Acquire), 0, "nothing is computed for nobody");
         });
     }
 
@@ -309,20 +309,20 @@ mod tests {
         let subscriber = tracing_subscriber::Registry::default().with(tap.layer());
         tracing::subscriber::with_default(subscriber, || {
             let mut slow = tap.follow(Level::INFO, false).unwrap();
-            for n in 0..BEHIND + 7 {
+            for n in 0..MAX_QUEUED_LINES + 7 {
                 tracing::info!(target: "causeway::slow", n, "line");
             }
             let mut seen = 0;
             while slow.try_recv().is_ok() {
                 seen += 1;
             }
-            assert_eq!(seen, BEHIND);
+            assert_eq!(seen, MAX_QUEUED_LINES);
             tracing::info!(target: "causeway::slow", "again");
-            let told = text(slow.try_recv().unwrap());
-            assert!(told.contains("[WARN]") && told.ends_with("count=7\n"), "{told}");
+            let warning = text(slow.try_recv().unwrap());
+            assert!(warning.contains("[WARN]") && warning.ends_with("count=7\n"), "{warning}");
             assert!(text(slow.try_recv().unwrap()).ends_with("causeway.slow: again\n"));
-            let followers: Vec<_> = (0..MAX).map(|_| tap.follow(Level::INFO, false)).collect();
-            assert!(followers.last().unwrap().is_none() && followers[MAX - 2].is_some());
+            let followers: Vec<_> = (0..MAX_FOLLOWERS).map(|_| tap.follow(Level::INFO, false)).collect();
+            assert!(followers.last().unwrap().is_none() && followers[MAX_FOLLOWERS - 2].is_some());
         });
     }
 }

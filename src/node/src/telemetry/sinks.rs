@@ -12,11 +12,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, lookup_host};
 
 /// Maximum datagram size, which fits an Ethernet frame, as in Consul.
-const DATAGRAM: usize = 1400;
+const MAX_DATAGRAM_BYTES: usize = 1400;
 /// Prefix of addresses of UNIX sockets.
-const UNIX: &str = "unix://";
+const UNIX_PREFIX: &str = "unix://";
 /// Timeout for one collector.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Format of lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Sinks {
             text => Ok(text),
         };
         let dogstatsd = match s.some_text(&t::TELEMETRY_DOGSTATSD_ADDR) {
-            Some(text) if text.strip_prefix(UNIX).is_some_and(|path| path.starts_with('/')) => Some(text),
+            Some(text) if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| path.starts_with('/')) => Some(text),
             Some(text) if !named(&text) => {
                 let text = format!("is {text:?}; write host:port or unix:///path");
                 return Err(s.error(&t::TELEMETRY_DOGSTATSD_ADDR, text));
@@ -64,27 +64,28 @@ impl Sinks {
     pub async fn send(&self, measured: &[Measurement]) {
         let plain = || lines(measured, Style::Plain, &[]);
         if let Some(to) = &self.statsd {
-            told("telemetry.statsd_address", to, datagrams(to, &plain())).await;
+            send_logged("telemetry.statsd_address", to, send_datagrams(to, &plain())).await;
         }
         if let Some(to) = &self.dogstatsd {
-            told("telemetry.dogstatsd_addr", to, datagrams(to, &lines(measured, Style::Tags, &self.tags))).await;
+            send_logged("telemetry.dogstatsd_addr", to, send_datagrams(to, &lines(measured, Style::Tags, &self.tags)))
+                .await;
         }
         if let Some(to) = &self.statsite {
-            told("telemetry.statsite_address", to, stream(to, plain().concat())).await;
+            send_logged("telemetry.statsite_address", to, send_stream(to, plain().concat())).await;
         }
     }
 }
 
-async fn told(key: &str, to: &str, sent: impl Future<Output = std::io::Result<()>>) {
-    match tokio::time::timeout(PATIENCE, sent).await {
+async fn send_logged(key: &str, to: &str, sent: impl Future<Output = std::io::Result<()>>) {
+    match tokio::time::timeout(SEND_TIMEOUT, sent).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(key, to, %error, "cannot send metrics"),
         Err(_) => tracing::debug!(key, to, "sending metrics timed out"),
     }
 }
 
-async fn datagrams(to: &str, lines: &[String]) -> std::io::Result<()> {
-    if let Some(path) = to.strip_prefix(UNIX) {
+async fn send_datagrams(to: &str, lines: &[String]) -> std::io::Result<()> {
+    if let Some(path) = to.strip_prefix(UNIX_PREFIX) {
         let socket = UnixDatagram::unbound()?;
         for packet in packets(lines) {
             socket.send_to(packet.as_bytes(), path).await?;
@@ -100,7 +101,7 @@ async fn datagrams(to: &str, lines: &[String]) -> std::io::Result<()> {
     Ok(())
 }
 
-async fn stream(to: &str, text: String) -> std::io::Result<()> {
+async fn send_stream(to: &str, text: String) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(text.as_bytes()).await?;
     stream.shutdown().await
@@ -111,7 +112,7 @@ fn packets(lines: &[String]) -> Vec<String> {
     let mut packets: Vec<String> = Vec::new();
     for line in lines {
         match packets.last_mut() {
-            Some(last) if last.len() + line.len() <= DATAGRAM => last.push_str(line),
+            Some(last) if last.len() + line.len() <= MAX_DATAGRAM_BYTES => last.push_str(line),
             _ => packets.push(line.clone()),
         }
     }
@@ -248,8 +249,12 @@ mod tests {
     fn datagrams_are_full_and_no_fuller() {
         let lines: Vec<String> = (0..100).map(|n| format!("consul.raft.apply.number.{n:04}:1.000000|c\n")).collect();
         let packets = packets(&lines);
-        let fewest = lines.concat().len().div_ceil(DATAGRAM);
-        assert!(packets.iter().all(|p| p.len() <= DATAGRAM) && packets.len() <= fewest + 1, "{}", packets.len());
+        let fewest = lines.concat().len().div_ceil(MAX_DATAGRAM_BYTES);
+        assert!(
+            packets.iter().all(|p| p.len() <= MAX_DATAGRAM_BYTES) && packets.len() <= fewest + 1,
+            "{}",
+            packets.len()
+        );
         assert_eq!(packets.concat(), lines.concat());
     }
 

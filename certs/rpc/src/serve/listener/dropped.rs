@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::serve::Throttle;
+use crate::serve::LogThrottle;
 
 /// Name of the limit on all connections of a listener, which is a share of the process's open files.
 pub const OPEN_FILES: &str = "open files";
@@ -21,7 +21,7 @@ pub fn dropped_at_limit(listener: &'static str, limit: &'static str, client: Opt
 
     let now = Instant::now();
     let mut logged = LOGGED.lock();
-    if logged.get(&(listener, limit)).is_some_and(|last| now.saturating_duration_since(*last) < Throttle::EVERY) {
+    if logged.get(&(listener, limit)).is_some_and(|last| now.saturating_duration_since(*last) < LogThrottle::INTERVAL) {
         return;
     }
     logged.insert((listener, limit), now);
