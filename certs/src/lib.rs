@@ -1,10 +1,20 @@
-//! Certificates and TLS: authorities, names in certificates, TLS configurations, and gRPC connections that use them.
+//! Certificates and TLS configurations.
 //!
-//! Every connection within a federation verifies the peer's name, `role.datacenter.domain` ([`causeway_proto::peer::Identity`]).
+//! Every connection within a federation that uses TLS verifies the peer's name,
+//! `role.datacenter.domain` ([`causeway_proto::peer::Identity`]).
 //!
-//! [`material`] holds the certificate, key and trusted authorities of a process, and reloads them; [`tls_config`] builds a TLS configuration
-//! for each kind of connection from it; [`verify`] has the rules for names and validity. [`authority`], [`certificates`] and [`requests`]
-//! issue certificates. [`causeway_rpc::dial`] makes channels to other processes, [`causeway_rpc::serve`] accepts their calls.
+//! * **TLS configurations.** [`tls_config`] builds the rustls configuration for each kind of
+//!   connection. [`verify`] and [`issue_time`] have the rules for a peer's names and validity.
+//! * **Certificates in use.** [`material`] holds the certificate, the key, the trusted certificate
+//!   authorities (CAs) and the revocation lists of a process, and reloads them.
+//! * **Issuing.** [`authority`] is the CA. It issues [`certificates`] for each role, signs
+//!   certificate signing [`requests`], and renews and revokes certificates. [`agents`] has the rules
+//!   for the certificates that servers issue to agents (`auto_encrypt`).
+//! * **Signatures.** [`signed_statement`] signs and verifies data with these keys, and [`succession`]
+//!   uses that for the rotation of the CA.
+//! * **The `causeway tls` command.** [`tls_command`] creates the files of CAs and certificates.
+//!
+//! This crate opens no sockets. `causeway-rpc` and `causeway-gateway` make the connections.
 
 mod error;
 mod issue;

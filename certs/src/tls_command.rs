@@ -1,5 +1,7 @@
 //! Implements `causeway tls ca create`, `causeway tls cert create` and `causeway tls cert revoke`, with Consul's file names, numbers and
 //! texts.
+//!
+//! The TLS configurations of connections are in [`crate::tls_config`].
 
 mod disk;
 

@@ -1,7 +1,24 @@
-//! TLS configurations, one function for each kind of connection.
+//! TLS configurations (rustls' `ServerConfig` and `ClientConfig`), one function for each kind of
+//! connection.
 //!
-//! All of them read the [`Material`] at each handshake, so reloaded files apply to the next connection and configurations never expire.
-//! None resumes sessions, since that would skip the verification of the peer.
+//! | connection | listener | client |
+//! |---|---|---|
+//! | gRPC within a datacenter | [`rpc_server`] | [`rpc_client`] |
+//! | an agent that requests its certificate | [`rpc_server_with`] | [`signing_client`] |
+//! | links between gateways | [`wan_server`] | [`wan_client`] |
+//! | a datacenter that joins | [`join::wan_server`] | [`join::client`] |
+//! | HTTPS | [`https_server`] | [`https_client`], [`https_client_unverified`] |
+//! | DNS over TLS, HTTPS and QUIC | [`dns_server`] | [`dns_client`] |
+//!
+//! The first four use TLS 1.3 only; HTTPS and DNS also accept TLS 1.2. [`verifier`] checks the
+//! certificates of peers.
+//!
+//! The configurations read the [`Material`] at each handshake, so reloaded files apply to the next
+//! connection, and a configuration never expires. Only the DNS listener resumes sessions; elsewhere
+//! that would skip the verification of the peer.
+//!
+//! The options that select the files are read in `src/config/src/plan/tls.rs`, and the `causeway tls`
+//! command is [`crate::tls_command`].
 
 pub mod join;
 pub mod verifier;

@@ -1,10 +1,22 @@
-//! Protocol of Causeway: messages, the method table, names, and rules that both ends of a call share.
+//! The protocol of Causeway: its messages, and the rules that both ends of a call share.
 //!
-//! This crate does no I/O and knows no role. The prost messages serve as values in the store, in views and on the wire, so that there is
-//! one conversion only, from and to JSON, in `client-agent/http/src`.
+//! This crate does no I/O and depends on no role (server, agent or gateway). The prost messages
+//! serve as values in the store, in views and on the wire, so that there is only one conversion, from
+//! and to JSON, in `causeway-api`.
 //!
-//! A call carries its [`meta`] (datacenter, token, consistency, index, wait, deadline) in headers only, so that routers and gateways
-//! never decode a body. A [`channel`] is anything that takes a request for a method.
+//! * **Messages.** Each protobuf package in `schema/` is a module with its gRPC client and server,
+//!   such as [`catalog`], [`kv`] and [`federation`].
+//! * **Calls.** A [`channel`] takes gRPC requests, whether they go to this process, to a server or to
+//!   a gateway. A call carries its metadata ([`meta`]: datacenter, token, consistency, index, wait,
+//!   deadline) and its [`trace`] context in headers only, and the [`method`] table classifies it by
+//!   its path, so that routers and gateways forward a body without decoding it. [`rejection`] has the
+//!   errors, and [`peer`] the identity of the caller. [`tunnel`] has the paths and headers with which
+//!   the tunnel carries connections between datacenters.
+//! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names, [`imports`]
+//!   the datacenters that may answer for a service, [`member`] the gossip tags, [`kinds`] the kinds of
+//!   config entries, [`registration`] the fields that older servers drop, and [`vivaldi`] the network
+//!   coordinates.
+//! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 
 pub mod access;
 mod call;

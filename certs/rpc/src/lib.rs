@@ -1,5 +1,15 @@
-//! gRPC over TCP and mutual TLS between the processes of a datacenter: [`dial`] makes channels to other processes, and [`serve`] accepts
-//! their calls. `causeway-certs` supplies the TLS configurations.
+//! The gRPC transport between the processes of a datacenter: HTTP/2 over TCP, with mutual TLS where
+//! certificates are configured.
+//!
+//! * [`dial`] is the client. It turns an address and the expected role of the peer into a
+//!   [`causeway_proto::channel::Channel`] with a pool of connections. [`dial::http1`] sends single
+//!   HTTP/1 requests.
+//! * [`serve`] is the server. It accepts connections within its limits, and passes each request to a
+//!   channel, together with the identity of the peer.
+//! * [`stream`] gives TCP, TLS and UNIX streams one type.
+//!
+//! Neither side decodes messages. The TLS configurations are in [`causeway_certs::tls_config`], and
+//! links between datacenters in `causeway-gateway`.
 
 pub mod dial;
 pub mod serve;

@@ -1,8 +1,8 @@
-#![allow(clippy::disallowed_methods, reason = "this file reads the clocks")]
 //! Time that counts suspensions of the machine. The clock of [`std::time::Instant`] and of timers stops meanwhile, so data that it dates seems
 //! current when the machine resumes.
 //!
 //! Reads the clocks: Linux has one that counts suspensions and one that does not. On other systems none is noticed.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clocks")]
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

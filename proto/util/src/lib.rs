@@ -1,9 +1,15 @@
-//! Small building blocks that know nothing of Causeway's protocol.
+//! Small building blocks that know nothing of Causeway's protocol. This crate depends on no other
+//! crate of the workspace.
 //!
-//! * Text formats that are compatible with Go and Consul: [`base64`], [`boolean`], [`duration`], [`filter`], [`hcl`], [`network`],
-//!   [`percent`], [`redact`], [`text`], [`time`] and [`uuid`].
-//! * Limits that callers share: [`backoff`], [`bound`], [`quota`], [`rate`] and [`response_budget`].
-//! * The operating system: atomic [`files`], owned [`tasks`], Unix time ([`clock`]) and a clock that counts suspensions ([`boot_clock`]).
+//! * Parsers and formatters that are compatible with Go and Consul: [`base64`], [`boolean`],
+//!   [`duration`], [`filter`] expressions, [`hcl`], CIDR notation ([`network`]), [`percent`]-encoding,
+//!   RFC 3339 ([`time`]) and [`uuid`]. They do no I/O, and return an error for invalid input.
+//! * Text for users: [`text`] decodes files, and [`redact`] removes secrets from URLs and options.
+//! * Limits: exponential [`backoff`], a token bucket ([`rate`]), a [`quota`] for each holder of a
+//!   resource, a [`response_budget`] for slow clients, and a limit that a reload can change
+//!   ([`bound`]).
+//! * The operating system: atomic replacement of [`files`], tracked [`tasks`], Unix time ([`clock`]),
+//!   and a clock that counts suspensions ([`boot_clock`]).
 
 pub mod backoff;
 pub mod base64;

@@ -1,4 +1,15 @@
-//! Runs a node: builds the components that a plan requires, connects them, and stops them in order. No other module sees all of them.
+//! A running node: this crate builds the components that a plan requires, connects them, and stops
+//! them in order. No other crate runs the server, the agent and the gateway together.
+//!
+//! * **Lifecycle.** [`main`] runs the process. `start` validates everything before it writes to the
+//!   [`datadir`], and then starts the components. `reload` applies a changed configuration, and
+//!   `node` waits for a signal and shuts down. `check` validates a configuration without starting.
+//! * **Components.** `server`, `gossip`, `gateway`, `agent`, `dns` and `http` each convert the plan to
+//!   the configuration of one component; they start in this order. `calls` and `tunnel` connect them,
+//!   and `shared` holds what several of them need.
+//! * **Certificates and secrets.** `certificates` loads the files, `auto_encrypt` and `renewal` keep
+//!   them valid, `acl` holds the agent's tokens, and `rotation` replaces secrets and the CA.
+//! * **Operation.** [`log`], `telemetry`, `rate_limits`, `process_limits` and `systemd`.
 #![allow(clippy::disallowed_methods, reason = "it connects the components to the world")]
 #![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 

@@ -1,4 +1,6 @@
 //! Options for certificates and TLS, in old and new spelling.
+//!
+//! [`causeway_certs::tls_config`] builds the TLS configurations from them.
 
 use std::path::PathBuf;
 

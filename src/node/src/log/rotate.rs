@@ -1,6 +1,6 @@
-#![allow(clippy::disallowed_methods, reason = "files of the log and the clock that names them")]
 //! The log file and its rotation, as in Consul: `log_file` is a prefix, each file name has its creation time in nanoseconds, and a new
 //! file starts when the current one exceeds its size or age.
+#![allow(clippy::disallowed_methods, reason = "files of the log and the clock that names them")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
