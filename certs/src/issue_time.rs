@@ -23,7 +23,8 @@ const HEAD: [u8; 4] = [0x30, 0x11, 0x80, 0x0f];
 /// Encodes the extension. `now`: since 1970.
 pub(crate) fn encode(now: Duration) -> Vec<u8> {
     let time = rcgen::date_time_ymd(1970, 1, 1) + now;
-    let (month, day) = (u8::from(time.month()), time.day());
+    let month = u8::from(time.month());
+    let day = time.day();
     let text =
         format!("{:04}{month:02}{day:02}{:02}{:02}{:02}Z", time.year(), time.hour(), time.minute(), time.second());
     [&HEAD[..], text.as_bytes()].concat()

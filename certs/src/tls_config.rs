@@ -169,7 +169,8 @@ pub struct UnknownCipherSuite(pub String);
 /// not supported.
 // rename-later: parse_cipher_suites
 pub fn suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), UnknownCipherSuite> {
-    let (mut found, mut unsupported) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut unsupported = Vec::new();
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         let provider = verify::provider();
         // Go's names of the ChaCha20 suites lack the hash.

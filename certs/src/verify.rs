@@ -206,6 +206,7 @@ pub(crate) fn verify_names(
             format!("gateway.{}.{domain}", datacenter.as_deref().unwrap_or("<datacenter>"))
         }
     };
+
     let error = NameMismatch { has: dns_names(leaf).join(", "), needed };
     Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
 }

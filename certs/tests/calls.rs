@@ -79,7 +79,8 @@ async fn in_clear() {
 
 #[tokio::test]
 async fn with_tls_the_peer_is_known() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     let server = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), true)).await;
     for (kind, name) in [(Kind::Client, "agent.dc1.consul"), (Kind::Gateway, "gateway.dc1.consul")] {
         let dialer = dialer(Some(material(&dir, &ours, kind, "dc1")));
@@ -91,7 +92,10 @@ async fn with_tls_the_peer_is_known() {
 /// Each error names the address and the reason, and comes at once.
 #[tokio::test]
 async fn whom_we_do_not_want_we_do_not_call() {
-    let (dir, ours, elsewhere, other) = (temp_dir(), authority(), temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
+    let elsewhere = temp_dir();
+    let other = authority();
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     for (listener, needle) in [
         (material(&dir, &ours, Kind::Client, "dc1"), "server.dc1.consul is required"),
@@ -127,7 +131,8 @@ fn frames(bytes: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 /// `TransportError::sent` decides whether a write may be retried elsewhere.
 #[tokio::test]
 async fn a_door_knows_whether_anything_was_sent() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     // Bound without listening: connections are refused, and no other process gets the port.
     let refuses = tokio::net::TcpSocket::new_v4().unwrap();
     refuses.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -158,7 +163,10 @@ async fn a_door_knows_whether_anything_was_sent() {
 
 #[tokio::test]
 async fn whom_we_do_not_want_cannot_call_us() {
-    let (dir, ours, elsewhere, other) = (temp_dir(), authority(), temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
+    let elsewhere = temp_dir();
+    let other = authority();
     let server = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), true)).await;
     let stranger = files(&elsewhere, &other, &subject(Kind::Server, "dc1"), SystemTime::now());
     let both = write(&dir, "both.pem", format!("{}{}", ours.cert_pem(), other.cert_pem()));
@@ -175,7 +183,8 @@ async fn whom_we_do_not_want_cannot_call_us() {
 
 #[tokio::test]
 async fn clear_text_and_tls_do_not_mix() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     let with_tls = Server::start(tls(&material(&dir, &ours, Kind::Server, "dc1"), false)).await;
     let text = leader(&dialer(None).channel(with_tls.addr, Role::Server)).await.unwrap_err().to_string();
     assert!(text.contains("the peer may require TLS") && text.contains(&with_tls.addr.to_string()), "{text}");
@@ -190,7 +199,8 @@ async fn clear_text_and_tls_do_not_mix() {
 
 #[tokio::test]
 async fn a_server_that_restarts_is_found_again() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     let one = material(&dir, &ours, Kind::Server, "dc1");
     for tls in [None, tls(&one, true)] {
         let channel = dialer(tls.as_ref().map(|t| t.material.clone()));
@@ -211,7 +221,8 @@ async fn a_server_that_restarts_is_found_again() {
 
 #[tokio::test]
 async fn renewed_files_count_without_a_restart() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     let one = material(&dir, &ours, Kind::Server, "dc1");
     let server = Server::start(tls(&one, true)).await;
     let stop = CancellationToken::new();
@@ -265,7 +276,8 @@ async fn a_revoked_certificate_ends_its_connections_and_no_others() {
     let ((one, _), (two, its)) = (of(&dirs[1]), of(&dirs[2]));
     leader(&one).await.unwrap();
     leader(&two).await.unwrap();
-    let (of_one, of_two) = (waits(&one), waits(&two));
+    let of_one = waits(&one);
+    let of_two = waits(&two);
     revoke(&dirs[0], &dirs[1], "dc1-client.pem");
     assert!(shown.reload().unwrap());
     tokio::time::timeout(TEST_TIMEOUT, of_one).await.unwrap().unwrap().unwrap_err();
@@ -361,16 +373,18 @@ async fn a_panic_in_one_call_harms_no_other() {
 /// A stopping server waits for calls in flight. One without any does not wait: it ends first, though it was stopped later.
 #[tokio::test]
 async fn stopping_ends_open_calls_after_a_while_and_idle_connections_at_once() {
-    let (busy, idle) = (Server::start(None).await, Server::start(None).await);
-    let (to_busy, to_idle) =
-        (dialer(None).channel(busy.addr, Role::Server), dialer(None).channel(idle.addr, Role::Server));
+    let busy = Server::start(None).await;
+    let idle = Server::start(None).await;
+    let to_busy = dialer(None).channel(busy.addr, Role::Server);
+    let to_idle = dialer(None).channel(idle.addr, Role::Server);
     let mut client = StatusClient::new(to_busy.clone());
     let open = tokio::spawn(async move { client.stats(StatsRequest {}).await });
     // Sent after the open call, on the same connection.
     leader(&to_busy).await.unwrap();
     leader(&to_idle).await.unwrap();
     let _silent = TcpStream::connect(idle.addr).await.unwrap();
-    let (busy, idle) = (tokio::spawn(busy.end()), tokio::spawn(idle.end()));
+    let busy = tokio::spawn(busy.end());
+    let idle = tokio::spawn(idle.end());
     busy.await.unwrap();
     assert!(idle.is_finished(), "an idle connection held up the stop");
     let ended = tokio::time::timeout(TEST_TIMEOUT, open).await.unwrap().unwrap();
@@ -380,7 +394,8 @@ async fn stopping_ends_open_calls_after_a_while_and_idle_connections_at_once() {
 #[tokio::test]
 async fn who_says_nothing_loses_its_place() {
     let limits = Limits { handshake_timeout: Duration::from_millis(200), ..Limits::default() };
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     for tls in [None, tls(&material(&dir, &ours, Kind::Server, "dc1"), false)] {
         let server = Server::at("127.0.0.1:0".parse().unwrap(), tls, limits.clone()).await;
         for word in [&b""[..], b"PRI * HTTP", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n"] {
@@ -403,7 +418,8 @@ async fn a_host_that_is_silent_costs_one_timeout() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
     let addr = listener.local_addr().unwrap();
-    let (mut filling, mut in_vain) = (Vec::new(), 0);
+    let mut filling = Vec::new();
+    let mut in_vain = 0;
     // A single connection may be pending only because this machine is slow.
     while in_vain < 3 {
         match tokio::time::timeout(Duration::from_millis(300), TcpStream::connect(addr)).await {
@@ -439,7 +455,8 @@ async fn a_connection_that_falls_silent_is_given_up() {
     let addr = listener.local_addr().unwrap();
     let cut = CancellationToken::new();
     let between = tokio::spawn({
-        let (target, cut) = (server.addr, cut.clone());
+        let target = server.addr;
+        let cut = cut.clone();
         async move {
             let (mut one, _) = listener.accept().await.unwrap();
             let mut two = TcpStream::connect(target).await.unwrap();
@@ -467,7 +484,8 @@ async fn pass(
     (counted, count): (u8, watch::Sender<usize>),
     mut open: watch::Receiver<bool>,
 ) {
-    let (mut bytes, mut whole) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut whole = 0;
     loop {
         tokio::select! {
             read = from.read_buf(&mut bytes) => if !matches!(read, Ok(1..)) { return },
@@ -494,11 +512,16 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
     let server = Server::start(None).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
-    let (open, always) = (watch::Sender::new(true), watch::Sender::new(true));
-    let (responses, resets) = (watch::Sender::new(0), watch::Sender::new(0));
-    let (mut responded, mut reset) = (responses.subscribe(), resets.subscribe());
+    let open = watch::Sender::new(true);
+    let always = watch::Sender::new(true);
+    let responses = watch::Sender::new(0);
+    let resets = watch::Sender::new(0);
+    let mut responded = responses.subscribe();
+    let mut reset = resets.subscribe();
     let between = tokio::spawn({
-        let (target, open, always) = (server.addr, open.subscribe(), always.subscribe());
+        let target = server.addr;
+        let open = open.subscribe();
+        let always = always.subscribe();
         async move {
             // Only one connection is accepted.
             let (mut from_client, to_client) = listener.accept().await.unwrap().0.into_split();

@@ -18,7 +18,10 @@ fn reason(files: Files) -> String {
 
 #[test]
 fn every_refusal_names_the_file_and_what_to_do() {
-    let (dir, ours, elsewhere, other) = (temp_dir(), authority(), temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
+    let elsewhere = temp_dir();
+    let other = authority();
     let now = SystemTime::now();
     let good = files(&dir, &ours, &subject(Kind::Server, "dc1"), now);
     let strange = files(&elsewhere, &other, &subject(Kind::Server, "dc1"), now);
@@ -58,9 +61,10 @@ fn every_refusal_names_the_file_and_what_to_do() {
 
 #[test]
 fn authorities_may_lie_in_a_directory_and_old_ones_beside_new() {
-    let (dir, cas) = (temp_dir(), temp_dir());
-    let (old, new) =
-        (Authority::create(1, &[], SystemTime::now() - Duration::from_secs(86_400 * 9)).unwrap(), authority());
+    let dir = temp_dir();
+    let cas = temp_dir();
+    let old = Authority::create(1, &[], SystemTime::now() - Duration::from_secs(86_400 * 9)).unwrap();
+    let new = authority();
     write(&cas, "old.pem", old.cert_pem());
     write(&cas, "new.pem", new.cert_pem());
     write(&cas, ".hidden", "rubbish");
@@ -87,7 +91,8 @@ fn the_systems_authorities_can_be_used() {
 
 #[test]
 fn nothing_secret_is_shown() {
-    let (dir, ours) = (temp_dir(), authority());
+    let dir = temp_dir();
+    let ours = authority();
     let material = common::material(&dir, &ours, Kind::Server, "dc1");
     let issued = ours.issue(&subject(Kind::Server, "dc1"), 1, SystemTime::now()).unwrap();
     for (text, key) in [

@@ -57,8 +57,10 @@ fn nameless(dir: &TempDir, ca: &str) -> Arc<Material> {
 
 #[test]
 fn rpc_proves_role_and_datacenter() {
-    let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (temp_dir(), temp_dir());
+    let ours = authority();
+    let other = authority();
+    let dir = temp_dir();
+    let elsewhere = temp_dir();
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     let expect = tls_config::rpc_client(&agent, &identity(Role::Server, "dc1"));
     // (kind of the server, issued by our authority, accepted)
@@ -84,8 +86,10 @@ fn rpc_proves_role_and_datacenter() {
 
 #[test]
 fn rpc_listeners_verify_those_who_call() {
-    let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (temp_dir(), temp_dir());
+    let ours = authority();
+    let other = authority();
+    let dir = temp_dir();
+    let elsewhere = temp_dir();
     let server = material(&dir, &ours, Kind::Server, "dc1");
     let agent = material(&dir, &ours, Kind::Client, "dc1");
     let stranger_files = files(&elsewhere, &other, &subject(Kind::Server, "dc1"), SystemTime::now());
@@ -122,8 +126,10 @@ fn rpc_listeners_verify_those_who_call() {
 
 #[test]
 fn only_gateways_link_sites() {
-    let (ours, other) = (authority(), authority());
-    let (dir, elsewhere) = (temp_dir(), temp_dir());
+    let ours = authority();
+    let other = authority();
+    let dir = temp_dir();
+    let elsewhere = temp_dir();
     let one = material(&dir, &ours, Kind::Gateway, "dc1");
     let two = material(&dir, &ours, Kind::Gateway, "dc2");
     let server = material(&dir, &ours, Kind::Server, "dc2");
@@ -151,12 +157,15 @@ fn only_gateways_link_sites() {
 
 #[test]
 fn who_is_on_a_revocation_list_is_refused_by_every_link() {
-    let (ours, other) = (authority(), authority());
+    let ours = authority();
+    let other = authority();
     // The verifying and the revoked party.
-    let (verifier_dir, peer_dir) = (temp_dir(), temp_dir());
+    let verifier_dir = temp_dir();
+    let peer_dir = temp_dir();
     let now = SystemTime::now();
     for kind in [Kind::Server, Kind::Client, Kind::Gateway] {
-        let (one, two) = (material(&verifier_dir, &ours, kind, "dc1"), material(&peer_dir, &ours, kind, "dc1"));
+        let one = material(&verifier_dir, &ours, kind, "dc1");
+        let two = material(&peer_dir, &ours, kind, "dc1");
         let name = format!("{}.dc1.consul", if kind == Kind::Client { "agent" } else { kind.as_str() });
         let meet = |one: &Arc<Material>, two: &Arc<Material>| match kind {
             Kind::Gateway => shake(&tls_config::wan_client(one, None), &tls_config::wan_server(two), &name),
@@ -207,8 +216,10 @@ fn who_is_on_a_revocation_list_is_refused_by_every_link() {
 #[test]
 fn certificates_from_before_a_readmission_are_refused_by_every_link() {
     let ours = authority();
-    let (dir, elsewhere) = (temp_dir(), temp_dir());
-    let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+    let dir = temp_dir();
+    let elsewhere = temp_dir();
+    let now = SystemTime::now();
+    let hour = Duration::from_secs(3600);
     let readmitted = now - hour;
     let unix = readmitted.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let of = |kind, datacenter, issued| {
@@ -295,7 +306,8 @@ fn certificates_of_consuls_own_cli_are_accepted() {
         };
         Material::load(files, "consul").unwrap()
     };
-    let (server, client) = (load("dc1-server-consul-0"), load("dc1-client-consul-0"));
+    let server = load("dc1-server-consul-0");
+    let client = load("dc1-client-consul-0");
     assert_eq!(server.identities(), [identity(Role::Server, "dc1")]);
     assert_eq!(client.identities(), [], "Consul knows no name for agents");
     let expect = tls_config::rpc_client(&client, &identity(Role::Server, "dc1"));
@@ -307,7 +319,8 @@ fn certificates_of_consuls_own_cli_are_accepted() {
 #[test]
 fn listeners_refuse_certificates_of_other_datacenters() {
     let ours = authority();
-    let (dir, callers) = (temp_dir(), temp_dir());
+    let dir = temp_dir();
+    let callers = temp_dir();
     let server = material(&dir, &ours, Kind::Server, "dc1");
     server.serve_in("dc1");
     let load = |subject: &causeway_certs::certificates::Subject| {

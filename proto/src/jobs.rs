@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_job_is_listed_with_its_past() {
-        let (began, second) = (Instant::now(), Duration::from_secs(1));
+        let began = Instant::now();
+        let second = Duration::from_secs(1);
         let one = job("test-past", "tested", 7);
         let new = JobStatus {
             name: "test-past",
@@ -202,8 +203,10 @@ mod tests {
 
     #[test]
     fn one_name_is_one_job() {
-        let (a, b) = (job("test-one", "", 0), job("test-one", "", 0));
-        let (first, second) = (a.begin(), b.begin());
+        let a = job("test-one", "", 0);
+        let b = job("test-one", "", 0);
+        let first = a.begin();
+        let second = b.begin();
         drop(first);
         assert_eq!(status_of("test-one", Instant::now()).state, "running");
         drop(second);

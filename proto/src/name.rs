@@ -74,7 +74,8 @@ pub fn datacenter(name: &str) -> Result<String, NameError> {
 /// Validates a node's name: up to 128 bytes without control characters and `/`, with spaces only between words. Names that are no DNS
 /// labels are allowed, as in Consul, but DNS cannot find them.
 pub fn node(name: &str) -> Result<(), NameError> {
-    let (what, rule) = ("node name", "no space but between words, no control characters and no /");
+    let what = "node name";
+    let rule = "no space but between words, no control characters and no /";
     check(what, name, 128, rule, |c| (c == ' ' || !c.is_whitespace()) && !c.is_control() && c != '/')?;
     if name.trim() == name { Ok(()) } else { Err(NameError::Character { what, name: name.to_owned(), rule }) }
 }

@@ -68,7 +68,8 @@ fn reduce_service(service: &mut Service) {
 
 fn reduce_check(check: &mut Check) {
     if let Some(d) = &mut check.definition {
-        (d.tcp_use_tls, d.grpc_use_tls) = (false, false);
+        d.tcp_use_tls = false;
+        d.grpc_use_tls = false;
         for text in [&mut d.tls_server_name, &mut d.os_service, &mut d.session_name] {
             text.clear();
         }

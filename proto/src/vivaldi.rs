@@ -127,15 +127,19 @@ impl Vivaldi {
         if rtt > MAX_RTT {
             return Err(CoordinateError::TooLong);
         }
+
         let rtt = self.filtered(node, rtt.as_secs_f64());
         self.update_position(other, rtt, &mut random);
+
         // The adjustment covers the error of the distance without adjustments.
         self.adjustment_samples[self.next_sample] = rtt - raw_distance(&self.coord, other);
         self.next_sample = (self.next_sample + 1) % ADJUSTMENT_WINDOW;
         self.coord.adjustment = self.adjustment_samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
+
         let origin = unknown();
         let away = distance(&origin, &self.coord).unwrap_or_default();
         self.apply_force(-(away / GRAVITY_RHO).powi(2), &origin, &mut random);
+
         if check(&self.coord).is_err() {
             self.resets += 1;
             self.coord = unknown();
@@ -181,6 +185,7 @@ impl Vivaldi {
             away = (0..DIMENSIONS).map(|_| random() - 0.5).collect();
             size = length(&away);
         }
+
         if size > ZERO_THRESHOLD {
             for (own, unit) in self.coord.vec.iter_mut().zip(&away) {
                 *own += unit / size * force;
@@ -188,6 +193,7 @@ impl Vivaldi {
         } else if let Some(first) = self.coord.vec.first_mut() {
             *first += force;
         }
+
         if apart > ZERO_THRESHOLD {
             let height = (self.coord.height + other.height) * force / apart + self.coord.height;
             self.coord.height = height.max(MIN_HEIGHT);
@@ -202,6 +208,7 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
     let names: Vec<Arc<str>> = (0..places).map(|n| n.to_string().into()).collect();
     // A handful of places converges within a few hundred rounds, a hundred places within a few dozen.
     let rounds = (100_000 / rtts.len().max(1)).clamp(20, 400);
+
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = || {
         // xorshift64 is random enough for directions.
@@ -210,6 +217,7 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
         seed ^= seed << 17;
         (seed >> 11) as f64 / (1_u64 << 53) as f64
     };
+
     for _ in 0..rounds {
         for (a, b, rtt) in rtts {
             for (own, other) in [(*a, *b), (*b, *a)] {
@@ -220,6 +228,7 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
             }
         }
     }
+
     all.into_iter().map(|v| v.coord).collect()
 }
 
@@ -270,8 +279,8 @@ mod tests {
                 }
             }
             relative_error.sort_by(f64::total_cmp);
-            let (median, p95) =
-                (relative_error[relative_error.len() / 2], relative_error[relative_error.len() * 95 / 100]);
+            let median = relative_error[relative_error.len() / 2];
+            let p95 = relative_error[relative_error.len() * 95 / 100];
             println!("seed {seed}: median error {median:.3}, 95 % below {p95:.3}");
             assert!(median < 0.10 && p95 < 0.35, "seed {seed}: median error {median:.3}, 95 % {p95:.3}");
             assert!(all.iter().all(|v| v.resets() == 0 && v.coordinate().error < 0.3), "seed {seed}");

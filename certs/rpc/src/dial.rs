@@ -161,6 +161,7 @@ impl Target {
     fn error_message(&self, operation: &str, error: &(dyn Error + 'static), hint: &str) -> String {
         let how = if self.tls.is_some() { "TLS" } else { "clear text" };
         let mut text = format!("{operation} {} ({}, {how}) failed", self.addr, self.name);
+
         let mut last = String::new();
         let mut next = Some(error);
         while let Some(e) = next {
@@ -176,6 +177,7 @@ impl Target {
             }
             next = e.source();
         }
+
         if !hint.is_empty() {
             text.push_str(": ");
             text.push_str(hint);

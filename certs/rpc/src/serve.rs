@@ -139,7 +139,9 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "any instant does")]
     fn one_message_a_minute_and_peer() {
-        let (mut t, now, a) = (LogThrottle::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
+        let mut t = LogThrottle::default();
+        let now = Instant::now();
+        let a = IpAddr::from([10, 0, 0, 1]);
         assert!(t.allow(now, a));
         assert!(!t.allow(now + Duration::from_secs(59), a));
         assert!(t.allow(now, IpAddr::from([10, 0, 0, 2])));

@@ -43,6 +43,7 @@ impl Authority {
     /// for; empty: any.
     pub fn create(days: u32, permitted: &[String], now: SystemTime) -> Result<Self, IssueError> {
         let key = KeyPair::generate()?;
+
         // During a rotation the old and the new authority need different names, so that chains are built correctly.
         let fingerprint = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
         let short: String = fingerprint.as_ref().iter().take(8).map(|b| format!("{b:02x}")).collect();
@@ -62,8 +63,10 @@ impl Authority {
                 excluded_subtrees: Vec::new(),
             });
         }
+
         let cert = params.self_signed(&key)?;
-        let (cert_pem, key_pem) = (cert.pem(), key.serialize_pem());
+        let cert_pem = cert.pem();
+        let key_pem = key.serialize_pem();
         Ok(Self { der: cert.der().clone(), issuer: Issuer::new(params, key), cert_pem, key_pem })
     }
 
@@ -84,6 +87,7 @@ impl Authority {
         if !parsed.is_ca() {
             return Err(IssueError("the certificate in the CA file is not a CA certificate".to_owned()));
         }
+
         let key = match &key {
             PrivateKeyDer::Sec1(key) => {
                 let curve = parsed.public_key().algorithm.parameters.as_ref().and_then(|p| p.as_oid().ok());
@@ -96,12 +100,15 @@ impl Authority {
             key => KeyPair::try_from(key),
         }
         .map_err(|e| IssueError(format!("the CA's key cannot be used: {e}")))?;
+
         if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
             return Err(IssueError(
                 "the CA's key does not match the CA's certificate: check that -ca and -key name a pair".to_owned(),
             ));
         }
-        let (cert_pem, key_pem) = (String::from_utf8_lossy(cert_pem).into_owned(), key.serialize_pem());
+
+        let cert_pem = String::from_utf8_lossy(cert_pem).into_owned();
+        let key_pem = key.serialize_pem();
         let issuer = Issuer::from_ca_cert_der(&der, key)?;
         Ok(Self { issuer, der, cert_pem, key_pem })
     }
@@ -156,7 +163,8 @@ pub(crate) fn days(days: u32) -> Result<Duration, IssueError> {
 
 /// Sets the validity: from [`BACKDATE_DURATION`] before `now` to `lifetime` after it.
 pub(crate) fn set_validity(params: &mut CertificateParams, lifetime: Duration, now: SystemTime) {
-    let (now, epoch) = (seconds(now), rcgen::date_time_ymd(1970, 1, 1));
+    let now = seconds(now);
+    let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(SET_BACK);
     params.not_after = epoch + (now + lifetime);
 }
@@ -174,6 +182,7 @@ fn p256_sec1_to_pkcs8(sec1: &[u8]) -> Result<Vec<u8>, IssueError> {
         0x02, 0x01, 0x00, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
         0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
     ];
+
     fn length(of: usize) -> Result<Vec<u8>, IssueError> {
         match u8::try_from(of) {
             Ok(short) if short < 0x80 => Ok(vec![short]),
@@ -181,10 +190,12 @@ fn p256_sec1_to_pkcs8(sec1: &[u8]) -> Result<Vec<u8>, IssueError> {
             Err(_) => Err(IssueError("the CA's key is too long for a P-256 key".to_owned())),
         }
     }
+
     let mut inner = HEAD.to_vec();
     inner.push(0x04);
     inner.extend(length(sec1.len())?);
     inner.extend_from_slice(sec1);
+
     let mut out = vec![0x30];
     out.extend(length(inner.len())?);
     out.extend(inner);

@@ -118,11 +118,13 @@ impl Authority {
                 "the authority's own certificate does not allow this one ({e}): look at the domain, the additional names and the CA's name constraints"
             ))
         };
+
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.der.clone()).map_err(|e| unusable(&e))?;
         let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider())
             .build()
             .map_err(|e| unusable(&e))?;
+
         let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         rustls::server::danger::ClientCertVerifier::verify_client_cert(
             &*verifier,
@@ -142,18 +144,21 @@ pub(crate) fn params(subject: &Subject, lifetime: Duration, now: SystemTime) -> 
     params.distinguished_name = DistinguishedName::new();
     let common = format!("{}.{}.{}", subject.kind.as_str(), subject.datacenter, subject.domain);
     params.distinguished_name.push(DnType::CommonName, common);
+
     for name in subject.dns_names() {
         let unfit = || IssueError(format!("{name:?} is not a DNS name"));
         rustls_pki_types::DnsName::try_from(name.trim_start_matches("*.")).map_err(|_| unfit())?;
         params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into().map_err(|_| unfit())?));
     }
     params.subject_alt_names.extend(subject.ips().into_iter().map(SanType::IpAddress));
+
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = match subject.kind {
         Kind::Cli => vec![ExtendedKeyUsagePurpose::ClientAuth],
         // Servers, gateways and agents are both clients and servers.
         _ => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
     };
+
     params.use_authority_key_identifier_extension = true;
     let issued = issue_time::encode(authority::seconds(now));
     params.custom_extensions.push(CustomExtension::from_oid_content(&issue_time::OID, issued));

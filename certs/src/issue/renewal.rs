@@ -58,7 +58,8 @@ pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> 
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let subject = subject(der, &certificate, domain).ok()?;
     let plain = Subject { additional_dns: Vec::new(), additional_ips: Vec::new(), ..subject.clone() };
-    let (names, ips) = (plain.dns_names(), plain.ips());
+    let names = plain.dns_names();
+    let ips = plain.ips();
     let mut command = format!("causeway tls cert create -{} -dc {}", subject.kind.as_str(), subject.datacenter);
     if domain != "consul" {
         command.push_str(&format!(" -domain {domain}"));
@@ -83,7 +84,8 @@ fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
 
 /// Reads the subject of a certificate.
 fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: &str) -> Result<Subject, IssueError> {
-    let (mut additional_dns, mut additional_ips) = (Vec::new(), Vec::new());
+    let mut additional_dns = Vec::new();
+    let mut additional_ips = Vec::new();
     if let Ok(Some(names)) = certificate.subject_alternative_name() {
         for name in &names.value.general_names {
             match name {
@@ -103,12 +105,14 @@ fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: 
         };
         (kind, identity.datacenter)
     });
+
     let of_command_line = || {
         let is_named = |datacenter: &String| {
             additional_dns.iter().any(|name| name.eq_ignore_ascii_case(&format!("cli.{datacenter}.{domain}")))
         };
         verify::datacenters_of(der, &domain).into_iter().find(is_named).map(|datacenter| (Kind::Cli, datacenter))
     };
+
     let Some((kind, datacenter)) = of_node.or_else(of_command_line) else {
         return Err(IssueError(format!("the certificate names no server, gateway, agent or command line of {domain}")));
     };
@@ -209,8 +213,10 @@ mod tests {
         let mut all = Vec::new();
         for datacenter in ["dc1", "dc2", "dc3"] {
             for kind in [Kind::Server, Kind::Gateway, Kind::Client] {
-                let (datacenter, domain) = (datacenter.to_owned(), "consul".to_owned());
-                let (additional_dns, additional_ips) = (Vec::new(), Vec::new());
+                let datacenter = datacenter.to_owned();
+                let domain = "consul".to_owned();
+                let additional_dns = Vec::new();
+                let additional_ips = Vec::new();
                 let subject = Subject { kind, datacenter, domain, node: None, additional_dns, additional_ips };
                 let made = authority.issue(&subject, 365, start).unwrap();
                 all.push((KeyRequest::new(Some(&made.key_pem)).unwrap().csr, read(&made.cert_pem).0, 0));

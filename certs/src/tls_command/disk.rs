@@ -53,6 +53,7 @@ fn issue(dir: &Path, options: &CertOptions) -> Result<(Vec<String>, String, Stri
         additional_ips: options.additional_ipaddresses.clone(),
     };
     let issued = authority.issue(&subject, options.days, SystemTime::now())?;
+
     let mut lines = warning(options.kind);
     lines.push(format!("==> Using {} and {}", ca.display(), ca_key.display()));
     for number in 0..10_000 {
@@ -119,12 +120,14 @@ pub fn issue_for_dev(dir: &Path, domain: &str, datacenters: &[&str]) -> Result<V
         Ok(_) | Err(TlsError::Exists(_)) => {}
         Err(e) => return Err(e),
     }
+
     let make = |kind, datacenter: &str| -> Result<Files, TlsError> {
         let options =
             CertOptions { datacenter: datacenter.to_owned(), domain: domain.to_owned(), ..CertOptions::new(kind) };
         let (_, cert, key) = issue(dir, &options)?;
         Ok(Files { ca: vec![dir.join(ca_files(domain).0)], cert: Some(dir.join(cert)), key: Some(dir.join(key)) })
     };
+
     datacenters
         .iter()
         .map(|dc| {

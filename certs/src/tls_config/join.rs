@@ -122,6 +122,7 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
             let unexpected = UnexpectedIssuer { issuer: issuer(end_entity) };
             return Err(CertificateError::Other(OtherError(Arc::new(unexpected))).into());
         };
+
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
         let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
@@ -134,6 +135,7 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
                 provider().signature_verification_algorithms.all,
             )
         })?;
+
         verify::verify_names(&Rule::Gateway(Some(self.datacenter.clone())), end_entity, &self.domain, None)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -172,7 +174,8 @@ mod tests {
             let unix = UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap());
             pinned.verify_server_cert(&leaf, &chain, &name, &[], unix).map(drop).map_err(|e| e.to_string())
         };
-        let (day, minutes) = (Duration::from_secs(86_400), |n: u64| Duration::from_secs(60 * n));
+        let day = Duration::from_secs(86_400);
+        let minutes = |n: u64| Duration::from_secs(60 * n);
         // First and last second of the validity, verified by clocks that are off.
         for (time, well) in [
             (now, true),

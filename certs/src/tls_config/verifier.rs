@@ -162,7 +162,8 @@ pub struct HostVerifier {
 impl HostVerifier {
     /// Trusts the certificates in these PEM texts, as authorities and as the certificates of servers. Unreadable ones are skipped.
     pub fn trusting<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let (mut roots, mut pinned) = (RootCertStore::empty(), Pinned::default());
+        let mut roots = RootCertStore::empty();
+        let mut pinned = Pinned::default();
         for certificate in texts.into_iter().flat_map(|text| CertificateDer::pem_slice_iter(text).flatten()) {
             pinned.add(&certificate);
             roots.add_parsable_certificates([certificate]);
@@ -255,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_trusted_certificate_is_accepted_for_its_name_time_and_purpose() {
-        let (trusted, stranger) = (self_signed(Vec::new()), self_signed(Vec::new()));
+        let trusted = self_signed(Vec::new());
+        let stranger = self_signed(Vec::new());
         let of_client = self_signed(vec![ExtendedKeyUsagePurpose::ClientAuth]);
         let verifier = HostVerifier::trusting([trusted.pem().as_bytes(), of_client.pem().as_bytes()]);
 

@@ -84,6 +84,7 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
             "auto_encrypt.dns_san and ip_san together may hold {MAX_NAMES} names and addresses"
         )));
     }
+
     for name in names {
         let lower = name.trim_end_matches('.').to_ascii_lowercase();
         let under = lower == domain || lower.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
@@ -93,6 +94,7 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
             )));
         }
     }
+
     let address = |text: &String| {
         text.parse::<IpAddr>()
             .map_err(|_| IssueError(format!("auto_encrypt.ip_san names {text:?}, which is no address")))

@@ -99,7 +99,9 @@ mod tests {
     /// authority's key.
     fn announced(lifetime: u32, authority: u32, renews: bool) -> (Vec<i64>, String) {
         let mut validity = Validity { from: START, to: START + DAY * lifetime, authority: START + DAY * authority };
-        let (mut log, mut days, mut text) = (ExpiryLog::default(), Vec::new(), String::new());
+        let mut log = ExpiryLog::default();
+        let mut days = Vec::new();
+        let mut text = String::new();
         for quarter in 0..=authority * 4 {
             let now = START + DAY / 4 * quarter;
             if now > validity.end() {

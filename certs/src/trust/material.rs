@@ -174,7 +174,8 @@ impl Material {
     /// the lists of that moment.
     // rename-later: wait_until_revoked
     pub fn revoked(self: &Arc<Self>, chain: &[CertificateDer<'_>]) -> impl Future<Output = ()> + Send + use<> {
-        let (this, ids) = (self.clone(), revocation::certificate_ids(chain));
+        let this = self.clone();
+        let ids = revocation::certificate_ids(chain);
         let mut changes = this.changes();
         async move {
             while !this.current.load().revoked.any(&ids) {
@@ -227,7 +228,9 @@ impl Material {
     /// `None`: our certificate comes from the servers, and the agent renews it.
     fn validity(&self) -> Option<Validity> {
         let current = self.current.load();
-        let (from, to, authority) = (current.not_before, current.not_after, current.authorities_end);
+        let from = current.not_before;
+        let to = current.not_after;
+        let authority = current.authorities_end;
         self.own_is_trusted.then_some(Validity { from, to, authority })
     }
 
@@ -329,6 +332,7 @@ fn require(required: &Identity, has: &[Identity], files: &Files) -> Result<(), L
     if has.contains(required) {
         return Ok(());
     }
+
     let kind = match required.role {
         Role::Server => "-server",
         Role::Gateway => "-gateway",
@@ -337,6 +341,7 @@ fn require(required: &Identity, has: &[Identity], files: &Files) -> Result<(), L
     let Some(cert) = &files.cert else {
         return Err(LoadError(format!("no certificate is configured, and one for {} is needed", required.dns_name())));
     };
+
     let has: Vec<_> = has.iter().map(Identity::dns_name).collect();
     Err(LoadError(format!(
         "{}: speaks for [{}], and {} is needed: issue one with `causeway tls cert create {kind} -dc {datacenter}`",
@@ -376,7 +381,8 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn a_first_certificate_is_waited_for_once() {
         let none = Files { ca: Vec::new(), cert: None, key: None };
-        let (material, now) = (Material::for_agent(none, "consul").unwrap(), Instant::now());
+        let material = Material::for_agent(none, "consul").unwrap();
+        let now = Instant::now();
         let until = material.awaits_certificate_until(now);
         assert_eq!(until, now + FIRST_CERTIFICATE_TIMEOUT);
         assert_eq!(material.awaits_certificate_until(now + FIRST_CERTIFICATE_TIMEOUT), until);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn the_last_refusal_counts_until_a_certificate_is_accepted() {
-        let (all, at) = (RefusedCallers::default(), Duration::from_secs);
+        let all = RefusedCallers::default();
+        let at = Duration::from_secs;
         let revoked = Error::from(CertificateError::Revoked);
         all.refused("dc3".into(), at(10), &revoked);
         assert_eq!((all.reason("dc3", at(20)), all.reason("dc2", at(20))), (Some(revoked.clone()), None));

@@ -119,14 +119,18 @@ impl Authority {
         let unreadable = |what: &str, e: &dyn std::fmt::Display| IssueError(format!("{what} cannot be read: {e}"));
         let own = webpki::EndEntityCert::try_from(&self.der).map_err(|e| unreadable("the authority", &e))?;
         let name = sequence(own.subject());
-        let (mut revoked, mut number) = (Vec::<(Vec<u8>, Duration)>::new(), 0);
-        let (mut out, mut rest) = (String::new(), file);
+
+        let mut revoked = Vec::<(Vec<u8>, Duration)>::new();
+        let mut number = 0;
+        let mut out = String::new();
+        let mut rest = file;
         while let Some((before, from)) = rest.split_once(BEGIN) {
             let list = |e: &dyn std::fmt::Display| unreadable("a revocation list in the CA file", e);
             let (body, after) = from.split_once(END).ok_or_else(|| list(&"it has no end"))?;
             let pem = format!("{BEGIN}{body}{END}\n");
             out.push_str(before);
             rest = after.trim_start();
+
             let der = CertificateRevocationListDer::from_pem_slice(pem.as_bytes()).map_err(|e| list(&e))?;
             let (_, known) = CertificateRevocationList::from_der(&der).map_err(|e| list(&e))?;
             if known.tbs_cert_list.issuer.as_raw() != name {
@@ -140,6 +144,7 @@ impl Authority {
             }));
         }
         out.push_str(rest);
+
         for certificate in certificates {
             let cert = webpki::EndEntityCert::try_from(certificate).map_err(|e| unreadable("a certificate", &e))?;
             if sequence(cert.issuer()) != name {
@@ -151,6 +156,7 @@ impl Authority {
                 revoked.push((cert.serial().to_vec(), seconds(now)));
             }
         }
+
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         let of = |(serial, at): &(Vec<u8>, Duration)| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),
@@ -167,6 +173,7 @@ impl Authority {
             revoked_certs: revoked.iter().map(of).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         if !out.is_empty() && !out.ends_with('\n') {
             out.push('\n');
         }

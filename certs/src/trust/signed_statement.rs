@@ -60,7 +60,8 @@ pub fn sign_as_self(material: &Material, purpose: &str, body: &[u8]) -> Option<S
 
 /// Whether the key of this certificate signed the statement. Does not check the certificate itself: see [`verify_gateway`].
 pub fn signed_by_certificate(leaf: &CertificateDer<'_>, purpose: &str, body: &[u8], signature: &Signature) -> bool {
-    let (Some(algorithms), message) = (algorithms(signature), statement(purpose, body)) else { return false };
+    let Some(algorithms) = algorithms(signature) else { return false };
+    let message = statement(purpose, body);
     webpki::EndEntityCert::try_from(leaf)
         .is_ok_and(|cert| algorithms.iter().any(|a| cert.verify_signature(*a, &message, &signature.bytes).is_ok()))
 }

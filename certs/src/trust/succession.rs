@@ -88,7 +88,8 @@ pub fn add(text: &str, old: &CertificateDer<'_>, new: &CertificateDer<'_>, new_p
 /// Removes the old authority. `None`: it is missing, or the only one.
 pub fn remove(text: &str, old: &CertificateDer<'_>) -> Option<String> {
     let (begin, end) = find(text, old)?;
-    let (before, after) = (text.get(..begin)?, text.get(end..)?.trim_start());
+    let before = text.get(..begin)?;
+    let after = text.get(end..)?.trim_start();
     (before.contains(BEGIN) || after.contains(BEGIN)).then(|| format!("{before}{after}"))
 }
 

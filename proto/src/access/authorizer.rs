@@ -77,6 +77,7 @@ impl Authorizer {
             lengths.dedup();
             (*kind, RuleIndex { exact, prefix, lengths })
         });
+
         let is_writable = |access: Option<Access>| access == Some(Access::Write);
         Self {
             accessor: String::new(),

@@ -122,7 +122,8 @@ mod tests {
         let one = DerivedToken::new(SECRET, "dc1");
         assert_eq!(DerivedToken::parse(&one.text()), Some(one));
         assert_eq!(DerivedToken::from_bytes(one.as_bytes()), Some(one));
-        let (text, short) = (one.text(), "derived:00");
+        let text = one.text();
+        let short = "derived:00";
         for none in [SECRET, "", "derived:", short, &text[1..], &format!("{text}00"), &text.replace(':', ":x")] {
             assert_eq!(DerivedToken::parse(none), None, "{none}");
         }

@@ -71,7 +71,9 @@ fn ruleset(rules: &[Rule]) -> Ruleset {
 
 /// The rules as HCL blocks, as HCL assignments, and as JSON.
 fn notations(rules: &[Rule]) -> [String; 3] {
-    let (mut blocks, mut assignments, mut json) = (Vec::new(), Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut assignments = Vec::new();
+    let mut json = Vec::new();
     for (block, name, access) in rules.iter().map(Rule::words) {
         blocks.push(format!("{block} {name} {{ policy = {access} }}"));
         assignments.push(format!("{block} = {{ {name} = {{ policy = {access} }} }}"));

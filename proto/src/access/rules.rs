@@ -217,11 +217,13 @@ impl Ruleset {
                 return self.add_named_block(block, *kind, *prefix, &member.keys[1..], &member.value);
             }
         };
+
         let Node::Text(text) = &member.value else { return Err(RuleError::Shape(block.clone())) };
         // Empty counts as absent.
         if text.is_empty() {
             return Ok(());
         }
+
         let access = Access::parse(text, false).ok_or_else(|| RuleError::Access {
             block: block.clone(),
             name: String::new(),
@@ -267,6 +269,7 @@ impl Ruleset {
                         list,
                     })
                 };
+
                 let access = read(text("policy")?)?;
                 self.put(kind, prefix, name, access);
                 if kind == Kind::Service && !text("intentions")?.is_empty() {
@@ -412,7 +415,8 @@ mod tests {
                 }
             }
         }
-        let (mut one, other) = (Ruleset::parse("acl = \"write\"").unwrap(), Ruleset::parse("acl = \"deny\"").unwrap());
+        let mut one = Ruleset::parse("acl = \"write\"").unwrap();
+        let other = Ruleset::parse("acl = \"deny\"").unwrap();
         one.merge(&other);
         one.merge(&Ruleset::parse("acl = \"write\"").unwrap());
         assert_eq!(one.acl, Some(Access::Deny));

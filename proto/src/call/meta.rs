@@ -176,6 +176,7 @@ impl Meta {
                 }
             };
         };
+
         put(DATACENTER, self.datacenter.clone());
         put(TOKEN, self.token.clone());
         let consistency = self.consistency;
@@ -188,6 +189,7 @@ impl Meta {
         put(TRACEPARENT, self.trace.map(|t| t.to_string()));
         put(CALL, self.call.and_then(|c| c.value().to_str().ok().map(str::to_owned)));
         put(LAST_KNOWN, self.last_known.map(|age| age.as_millis().to_string()));
+
         if let Some(timeout) = self.timeout {
             // gRPC allows eight digits.
             put(GRPC_TIMEOUT, Some(format!("{}m", timeout.as_millis().min(99_999_999))));

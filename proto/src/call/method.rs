@@ -157,7 +157,8 @@ mod tests {
                     continue;
                 }
                 let text = std::fs::read_to_string(&path).unwrap();
-                let (mut package, mut service) = (String::new(), String::new());
+                let mut package = String::new();
+                let mut service = String::new();
                 for line in text.lines().map(str::trim) {
                     if let Some(rest) = line.strip_prefix("package ") {
                         package = rest.trim_end_matches(';').to_owned();

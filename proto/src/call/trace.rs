@@ -28,7 +28,8 @@ impl Trace {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let version = hex(parts.next()?, 2)?;
-        let (id, span) = (hex(parts.next()?, 32)?, hex(parts.next()?, 16)?);
+        let id = hex(parts.next()?, 32)?;
+        let span = hex(parts.next()?, 16)?;
         let flags = hex(parts.next()?, 2)?;
         // Later versions may have more fields, version 00 may not, and 255 is invalid.
         if version == 0xff || (version == 0 && parts.next().is_some()) || id == 0 || span == 0 {

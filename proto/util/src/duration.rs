@@ -30,12 +30,14 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
         Some(b'+') => (false, text.get(1..).unwrap_or_default()),
         _ => (false, text),
     };
+
     if rest == "0" {
         return Ok(0);
     }
     if rest.is_empty() {
         return Err(invalid());
     }
+
     let mut total: i64 = 0;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(rest.len());
@@ -44,6 +46,7 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(invalid());
         }
+
         let unit_end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
         let (unit, after) = tail.split_at(unit_end);
         let scale: i64 = match unit {
@@ -56,6 +59,7 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
             "h" => 3_600_000_000_000,
             _ => return Err(DurationError::Unit { unit: unit.to_owned(), text: text.to_owned() }),
         };
+
         let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
         let mut part = whole.checked_mul(scale).ok_or_else(invalid)?;
         let mut place = scale;
@@ -66,6 +70,7 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
         total = total.checked_add(part).ok_or_else(invalid)?;
         rest = after;
     }
+
     Ok(if negative { -total } else { total })
 }
 
@@ -81,16 +86,19 @@ pub fn format(duration: Duration) -> String {
     if nanos == 0 {
         return "0s".to_owned();
     }
+
     let (scale, unit): (u128, &str) = match nanos {
         1..1_000 => (1, "ns"),
         1_000..1_000_000 => (1_000, "µs"),
         1_000_000..1_000_000_000 => (1_000_000, "ms"),
         _ => (1_000_000_000, "s"),
     };
+
     let mut text = String::new();
     let mut rest = nanos;
     if unit == "s" {
-        let (hours, minutes) = (nanos / 3_600_000_000_000, nanos / 60_000_000_000 % 60);
+        let hours = nanos / 3_600_000_000_000;
+        let minutes = nanos / 60_000_000_000 % 60;
         if hours > 0 {
             text.push_str(&format!("{hours}h"));
         }
@@ -99,6 +107,7 @@ pub fn format(duration: Duration) -> String {
         }
         rest %= 60_000_000_000;
     }
+
     text.push_str(&(rest / scale).to_string());
     let fraction = rest % scale;
     if fraction > 0 {

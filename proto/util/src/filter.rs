@@ -173,6 +173,7 @@ impl Match {
                 _ => return Err(unknown_field()),
             };
         }
+
         let is_supported = match shape {
             Text => !matches!(self.op, Op::Empty | Op::NotEmpty),
             Int | Bool => matches!(self.op, Op::Equal | Op::NotEqual),
@@ -183,6 +184,7 @@ impl Match {
         if !is_supported {
             return Err(FilterError::Operator { operator: self.op.name(), selector: self.selector() });
         }
+
         let coerce = |expected| FilterError::Coerce { text: self.value.clone(), expected, selector: self.selector() };
         match shape {
             Int if self.value.parse::<i64>().is_err() => Err(coerce("number")),
@@ -320,11 +322,13 @@ impl<'a> Parser<'a> {
         if depth >= MAX_DEPTH {
             return Err(FilterError::TooDeep);
         }
+
         if self.rest().strip_prefix("not").is_some_and(|r| r.starts_with([' ', '\t', '\r', '\n', '('])) {
             self.offset += 3;
             self.skip_space();
             return Ok(Expr::Not(Box::new(self.not(depth + 1)?)));
         }
+
         if self.take("(") {
             self.skip_space();
             let expr = self.or(depth + 1)?;
@@ -335,6 +339,7 @@ impl<'a> Parser<'a> {
                 Err(self.syntax_error("\")\", \"and\", \"or\" or [ \\t\\r\\n]"))
             };
         }
+
         self.comparison().map(Expr::Match)
     }
 
@@ -354,6 +359,7 @@ impl<'a> Parser<'a> {
             }
             self.offset = start;
         }
+
         let value = self.value()?;
         let op = if self.take_words(&["in"]) {
             Op::In
@@ -362,6 +368,7 @@ impl<'a> Parser<'a> {
         } else {
             return Err(self.syntax_error("\"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]"));
         };
+
         self.skip_space();
         match self.selector()? {
             Some(path) => self.build(path, op, value),
@@ -434,6 +441,7 @@ impl<'a> Parser<'a> {
             self.offset += len + 2;
             return Ok(inner.get(..len).map(str::to_owned));
         }
+
         let Some(inner) = rest.strip_prefix('"') else { return Ok(None) };
         let mut out = String::new();
         let mut chars = inner.char_indices();

@@ -182,6 +182,7 @@ impl<'a> Lexer<'a> {
         self.skip_blank()?;
         let start = self.offset;
         let Some(c) = self.peek() else { return Ok((Token::End, start)) };
+
         let simple = match c {
             '=' => Some(Token::Assign),
             ':' => Some(Token::Colon),
@@ -196,6 +197,7 @@ impl<'a> Lexer<'a> {
             self.take();
             return Ok((token, start));
         }
+
         let token = match c {
             '"' => Token::Text(self.string()?),
             '<' => Token::Text(self.heredoc()?),
@@ -232,11 +234,13 @@ impl<'a> Lexer<'a> {
     fn string(&mut self) -> Result<String, HclError> {
         let start = self.offset;
         self.take();
+
         // Bytes, since `\x` and octal escapes denote single ones.
         let mut out: Vec<u8> = Vec::new();
         let push = |c: char, out: &mut Vec<u8>| out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
         // Inside `${ }` all characters are literal, including quotes and line ends.
         let mut braces = 0usize;
+
         loop {
             let offset = self.offset;
             let Some(c) = self.take() else {
@@ -251,6 +255,7 @@ impl<'a> Lexer<'a> {
                 push(c, &mut out);
                 continue;
             }
+
             match c {
                 '"' => break,
                 '\n' => return Err(self.error(start, "this text is not ended with a double quote on its line")),
@@ -263,6 +268,7 @@ impl<'a> Lexer<'a> {
                 c => push(c, &mut out),
             }
         }
+
         String::from_utf8(out).map_err(|_| self.error(start, "the escapes in this text make no UTF-8"))
     }
 
@@ -270,6 +276,7 @@ impl<'a> Lexer<'a> {
         let invalid_escape =
             |lexer: &Self| lexer.error(offset, "an escape is \\n, \\t, \\\", \\\\, \\xHH, \\uHHHH or of that kind");
         let c = self.take().ok_or_else(|| invalid_escape(self))?;
+
         let simple = match c {
             'a' => Some(7),
             'b' => Some(8),
@@ -285,6 +292,7 @@ impl<'a> Lexer<'a> {
             out.push(byte);
             return Ok(());
         }
+
         let (radix, digits) = match c {
             '0'..='7' => {
                 self.offset -= 1;
@@ -300,6 +308,7 @@ impl<'a> Lexer<'a> {
             out.push(u8::try_from(n).map_err(|_| invalid_escape(self))?);
             return Ok(());
         }
+
         // JSON encodes characters beyond 16 bits as surrogate pairs.
         if c == 'u' && (0xD800..0xDC00).contains(&n) && self.rest().starts_with("\\u") {
             self.offset += 2;
@@ -328,12 +337,14 @@ impl<'a> Lexer<'a> {
         let Some(rest) = self.rest().strip_prefix("<<") else {
             return Err(self.error(start, "'<' means nothing here; text of many lines begins with <<NAME"));
         };
+
         let (first, body) = rest.split_once('\n').unwrap_or((rest, ""));
         let (indented, name) = first.strip_prefix('-').map_or((false, first), |name| (true, name));
         let name = name.trim_end_matches('\r');
         if name.is_empty() || !name.chars().all(|c| c == '_' || c.is_alphanumeric()) {
             return Err(self.error(start, "<< is followed by a name and the end of the line"));
         }
+
         let mut length = 0;
         for line in body.split_inclusive('\n') {
             let bare = line.trim_end_matches(['\n', '\r']);
@@ -351,6 +362,7 @@ impl<'a> Lexer<'a> {
             // Includes the indentation before the name, as Consul does.
             return Ok(if indented { text } else { whole }.to_owned());
         }
+
         Err(self.error(start, format!("this text is not ended with a line that says {name}")))
     }
 }
@@ -499,6 +511,7 @@ fn number(text: &str) -> Option<Value> {
         [_, ..] if digits.bytes().all(|b| b.is_ascii_digit()) => Some((10, digits)),
         _ => None,
     };
+
     if let Some((radix, digits)) = radix {
         // Parsed with its sign, to accept the smallest number. A second sign is refused.
         let signed = if minus { format!("-{digits}") } else { digits.to_owned() };
@@ -506,6 +519,7 @@ fn number(text: &str) -> Option<Value> {
         let n = i64::from_str_radix(&signed, radix).ok().filter(|_| is_plain);
         return n.map(Value::from);
     }
+
     let is_plain = digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
     let n: f64 = text.parse().ok().filter(|n: &f64| is_plain && n.is_finite())?;
     // Whole numbers become integers; beyond 2^53 a float is not exact.

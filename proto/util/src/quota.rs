@@ -144,7 +144,8 @@ mod tests {
     #[test]
     fn one_datacenter_cannot_fill_the_memory_with_requests() {
         let bytes = RequestBytes::default();
-        let (one, two) = ("dc3".to_owned(), "dc2".to_owned());
+        let one = "dc3".to_owned();
+        let two = "dc2".to_owned();
         let mut requests: Vec<Option<QuotaGuard<String>>> = (0..400).map(|_| None).collect();
         let taken = requests.iter_mut().filter_map(|guard| bytes.grow(&one, 6 << 20, guard).then_some(())).count();
         assert_eq!(taken, 5, "of 32 MiB");

@@ -46,7 +46,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_tasks_are_waited_for() {
-        let (tasks, done) = (Tasks::new(), Arc::new(AtomicU32::new(0)));
+        let tasks = Tasks::new();
+        let done = Arc::new(AtomicU32::new(0));
         for _ in 0..3 {
             let done = done.clone();
             tasks.clone().spawn(async move {

@@ -46,8 +46,11 @@ impl TimeText {
         if ns == 0 {
             return Self { text: *b"0001-01-01T00:00:00Z..........", len: 20 };
         }
-        let (seconds, nanos) = (ns / 1_000_000_000, ns % 1_000_000_000);
+
+        let seconds = ns / 1_000_000_000;
+        let nanos = ns % 1_000_000_000;
         let [year, month, day, h, m, s] = date_time(seconds).map(i64::unsigned_abs);
+
         // Without `format!`, which would dominate the cost of rendering lists: each entry has four times.
         let mut text = *b"0000-00-00T00:00:00.000000000Z";
         let mut put = |place: Range<usize>, mut number: u64| {
@@ -59,6 +62,7 @@ impl TimeText {
         for (place, number) in [(0..4, year), (5..7, month), (8..10, day), (11..13, h), (14..16, m), (17..19, s)] {
             put(place, number);
         }
+
         // Most times are stored in milliseconds.
         let places = if nanos.is_multiple_of(1_000_000) {
             put(20..23, nanos / 1_000_000);
@@ -67,6 +71,7 @@ impl TimeText {
             put(20..29, nanos);
             29
         };
+
         let last = || text.iter().take(places).rposition(|digit| *digit != b'0').unwrap_or(places);
         let end = if nanos == 0 { 19 } else { 1 + last() };
         if let Some(zone) = text.get_mut(end) {
@@ -92,16 +97,24 @@ pub fn parse(text: &str) -> Option<u64> {
         let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()))?;
         digits.parse().ok().filter(|number| *number <= max)
     };
+
     let at = |at: usize, allowed: &[u8]| text.as_bytes().get(at).is_some_and(|b| allowed.contains(b));
     if !(at(4, b"-") && at(7, b"-") && at(10, b"Tt") && at(13, b":") && at(16, b":")) {
         return None;
     }
-    let (year, month, day) = (number(text.get(0..4), 9999)?, number(text.get(5..7), 12)?, number(text.get(8..10), 31)?);
+
+    let year = number(text.get(0..4), 9999)?;
+    let month = number(text.get(5..7), 12)?;
+    let day = number(text.get(8..10), 31)?;
     // Not every month has 31 days.
     if date(days_since_epoch(year, month, day)) != (year, month, day) {
         return None;
     }
-    let (h, m, s) = (number(text.get(11..13), 23)?, number(text.get(14..16), 59)?, number(text.get(17..19), 59)?);
+
+    let h = number(text.get(11..13), 23)?;
+    let m = number(text.get(14..16), 59)?;
+    let s = number(text.get(17..19), 59)?;
+
     let mut rest = text.get(19..)?;
     let mut nanos = 0_i64;
     if let Some(fraction) = rest.strip_prefix('.') {
@@ -110,14 +123,17 @@ pub fn parse(text: &str) -> Option<u64> {
         nanos = format!("{digits:0<9}").parse().ok()?;
         rest = fraction.get(len..)?;
     }
+
     let offset = match (rest, rest.get(..1)?) {
         ("Z" | "z", _) => 0,
         (_, sign @ ("+" | "-")) if rest.len() == 6 && rest.get(3..4) == Some(":") => {
-            let (h, m) = (number(rest.get(1..3), 23)?, number(rest.get(4..6), 59)?);
+            let h = number(rest.get(1..3), 23)?;
+            let m = number(rest.get(4..6), 59)?;
             (h * 3600 + m * 60) * if sign == "+" { 1 } else { -1 }
         }
         _ => return None,
     };
+
     let seconds = days_since_epoch(year, month, day) * 86_400 + h * 3600 + m * 60 + s - offset;
     u64::try_from(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?).ok()
 }

@@ -2,7 +2,10 @@
 
 /// Formats a UUID in lower case.
 pub fn format(id: u128) -> String {
-    let (a, b, c, d) = (id >> 96, id >> 80 & 0xffff, id >> 64 & 0xffff, id >> 48 & 0xffff);
+    let a = id >> 96;
+    let b = id >> 80 & 0xffff;
+    let c = id >> 64 & 0xffff;
+    let d = id >> 48 & 0xffff;
     format!("{a:08x}-{b:04x}-{c:04x}-{d:04x}-{:012x}", id & 0xffff_ffff_ffff)
 }
 

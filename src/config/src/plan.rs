@@ -184,16 +184,20 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let Identity { datacenter, node_name, node_id, data_dir } = identity::identity(s)?;
     let (bootstrap, bootstrap_expect) = self::bootstrap(s, server)?;
     s.bounded(&t::PERF_RAFT_MULTIPLIER, 1..=10)?;
+
     let Network { bind, gossip_bind, advertise, finds_address, advertise_wan, tagged_addresses, rpc_port } =
         network::network(&check)?;
     let domain = self::domain(s, &t::DOMAIN)?.unwrap_or_else(|| "consul".to_owned());
+
     let mut warned = s.clone();
     let encryption = encryption::encryption(&check, server, (&datacenter, &domain), data_dir.as_ref(), &mut warned)?;
+
     let primary_datacenter = s
         .some_text(&t::PRIMARY_DATACENTER)
         .map(|dc| causeway_proto::name::own_datacenter(&dc).map_err(|e| s.error(&t::PRIMARY_DATACENTER, e)))
         .transpose()?;
     exports::servers_only(s, server)?;
+
     let definitions = definitions::read(s)?;
     let (config_entries, mut warnings) = definitions::config_entries(s)?;
     warnings.extend(definitions.warnings.iter().cloned());
@@ -208,6 +212,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     for warning in warnings {
         warned.warn(warning);
     }
+
     Ok(Plan {
         primary_datacenter,
         config_entries,

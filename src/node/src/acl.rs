@@ -44,6 +44,7 @@ impl AgentTokens {
             (TokenKind::Dns, &t::ACL_TOKENS_DNS),
             (TokenKind::Files, &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION),
         ];
+
         let mut files = BTreeMap::new();
         for (kind, def) in sources {
             let Some(secret) = s.some_text(def) else { continue };
@@ -52,6 +53,7 @@ impl AgentTokens {
             }
             files.insert(kind, secret);
         }
+
         let persisted = file.map_or_else(|| Ok(Vec::new()), load_tokens);
         let persisted: BTreeMap<_, _> =
             persisted.map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?.into_iter().collect();
@@ -61,6 +63,7 @@ impl AgentTokens {
                 "token present in both the configuration and persisted token store, using the persisted token"
             );
         }
+
         let initial_management = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER];
         let initial_management = initial_management.into_iter().find_map(|def| s.some_text(def));
         Ok(Self { files, persisted, initial_management })
@@ -211,11 +214,15 @@ impl Acl {
 
     /// Lets the HTTP API change the tokens.
     pub(super) fn backend(&self, views: &Views, sync: &AntiEntropy) -> TokenBackend {
-        let (tokens, file, views, sync) = (self.tokens.clone(), self.file.clone(), views.clone(), sync.clone());
+        let tokens = self.tokens.clone();
+        let file = self.file.clone();
+        let views = views.clone();
+        let sync = sync.clone();
         let changed: Action = Arc::new(move || {
             views.set_token(tokens.dns().map(|token| token.to_string()));
             sync.compare_now();
-            let (tokens, file) = (tokens.clone(), file.clone());
+            let tokens = tokens.clone();
+            let file = file.clone();
             Box::pin(async move {
                 let Some(file) = file else { return Ok(()) };
                 let written = tokio::task::spawn_blocking(move || save_tokens(&tokens, &file)).await;

@@ -67,9 +67,12 @@ pub(super) async fn start(
     (gossip, events): (&Gossip, broadcast::Receiver<Arc<Event>>),
     gateway: Option<&Arc<Gateway>>,
 ) -> Result<(Agent, Checks), StartError> {
-    let (plan, acl, stop) = (&shared.plan, &shared.acl, &shared.stop);
+    let plan = &shared.plan;
+    let acl = &shared.acl;
+    let stop = &shared.stop;
     let local_channel = shared.local_channel(servers);
     let as_agent = acl.with_token(local_channel.clone(), Tokens::agent);
+
     let policy = Policy {
         enable_script_checks: plan.settings.on(&t::ENABLE_SCRIPT_CHECKS),
         enable_local_script_checks: plan.settings.on(&t::ENABLE_LOCAL_SCRIPT_CHECKS),
@@ -77,6 +80,7 @@ pub(super) async fn start(
     };
     let registry = Registry::open(plan.data_dir.clone(), &plan.node_name, policy)?;
     registry.set_discard_output(plan.settings.on(&t::DISCARD_CHECK_OUTPUT));
+
     let events =
         Events::start(Arc::new(gossip.clone()), events, plan.node_name.clone(), registry.clone(), stop.clone());
     remote_exec::start(plan, as_agent.clone(), &events, stop, &shared.tasks);
@@ -104,6 +108,7 @@ pub(super) async fn start(
             "the services and checks in this configuration are not in the catalog, which is Consul's: define them for its agent"
         );
     }
+
     let paused = sync.pause();
     define(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
     let checks_settings = checks::Settings {
@@ -134,6 +139,7 @@ pub(super) async fn start(
         }
         _ => local_channel.clone(),
     };
+
     let views = Views::start(channel.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
     views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
     views.set_token(acl.tokens.dns().map(|token| token.to_string()));
@@ -145,6 +151,7 @@ pub(super) async fn start(
     }
     sync.set_views(views.clone());
     let failover = Failover::start(acl.with_token(channel.clone(), Tokens::dns), views.clone(), stop.clone());
+
     let parts = ServicesParts {
         node: plan.node_name.clone(),
         views: views.clone(),
@@ -157,6 +164,7 @@ pub(super) async fn start(
         tunnel::local_services(&registry, gateway.is_some()),
         tunnel::other_gateways(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
     );
+
     let tunnel_admission = gateway.zip(plan.gateway.as_ref()).map(|(gateway, gateway_plan)| {
         let parts = AdmissionParts {
             gateway: gateway.channel(),
@@ -171,6 +179,7 @@ pub(super) async fn start(
         };
         admitting(parts, shared.tasks.clone(), stop.clone())
     });
+
     let gateways =
         tunnel::gateways(gossip.members(), shared.dialer.clone(), tunnel_admission.clone(), &plan.datacenter);
     let parts = TunnelParts {
@@ -183,6 +192,7 @@ pub(super) async fn start(
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
     let tunnel = Reach::start(parts, stop.clone());
+
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {
         true => None,
         false => {
@@ -195,7 +205,9 @@ pub(super) async fn start(
             Some(Dns::start(settings.dns, sources, stop.clone())?)
         }
     };
-    let (sync, checks_tls) = (Arc::new(sync), checks.tls());
+
+    let sync = Arc::new(sync);
+    let checks_tls = checks.tls();
     let agent = Agent {
         node,
         registry,
@@ -218,7 +230,8 @@ pub(super) async fn start(
 /// Registers the services and checks in the configuration files, and removes those that are no longer there.
 // rename-later: register_definitions
 pub(super) async fn define(registry: &Registry, definitions: &Definitions) -> Result<(), String> {
-    let (mut service_ids, mut check_ids) = (Vec::new(), Vec::new());
+    let mut service_ids = Vec::new();
+    let mut check_ids = Vec::new();
     for service in &definitions.services {
         let mut service = service.clone();
         service.complete();

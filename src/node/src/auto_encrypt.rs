@@ -66,13 +66,18 @@ enum RequestError {
 
 /// Keeps this agent's certificate valid until the node stops, if the servers issue it.
 pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &Gossip) {
-    let (plan, materials) = (&shared.plan, &shared.materials);
+    let plan = &shared.plan;
+    let materials = &shared.materials;
     let (Some(request), Some(rpc)) = (&plan.asks, &materials.rpc) else { return };
-    let (checks_tls, of_plan, rpc_of_checks) = (agent.checks_tls.clone(), plan.clone(), rpc.clone());
+
+    let checks_tls = agent.checks_tls.clone();
+    let of_plan = plan.clone();
+    let rpc_of_checks = rpc.clone();
     let renewed = move || match checks::tls(&of_plan, Some(rpc_of_checks.files())) {
         Ok(tls) => checks_tls.set(tls),
         Err(error) => tracing::warn!(%error, "cannot use the renewed certificate for checks"),
     };
+
     let https = materials.https.as_ref().filter(|_| plan.https_tls.as_ref().is_some_and(|h| h.files.cert.is_none()));
     let dns = materials.dns.as_ref().filter(|_| plan.encrypted_dns.as_ref().is_some_and(|d| d.files.cert.is_none()));
     let renewer = CertificateRenewer {
@@ -114,7 +119,10 @@ impl CertificateRenewer {
 
     async fn renew_forever(&self) {
         let mut members = self.gossip.members();
-        let (mut failures, mut refused, mut last_error) = (0_u32, false, String::new());
+        let mut failures = 0_u32;
+        let mut refused = false;
+        let mut last_error = String::new();
+
         loop {
             // The next change of members may add the first server.
             members.mark_unchanged();
@@ -123,14 +131,20 @@ impl CertificateRenewer {
                 tokio::time::sleep(jittered(INITIAL_RETRY_DELAY / 5)).await;
                 continue;
             }
+
             let left = self.time_until_renewal();
             if !left.is_zero() && !refused {
                 tokio::time::sleep(left.min(jittered(CERTIFICATE_POLL_INTERVAL))).await;
                 refused = self.is_refused().await;
                 continue;
             }
+
             match self.request_certificate().await {
-                Ok(()) => (failures, refused, last_error) = (0, false, String::new()),
+                Ok(()) => {
+                    failures = 0;
+                    refused = false;
+                    last_error.clear();
+                }
                 Err(error) => {
                     let reason = error.to_string();
                     // Logs each error once, and not the first failure.
@@ -217,16 +231,23 @@ async fn sign(
 /// send it with each. So the gateway requests one, which it does not use: when the first such agent connects, and after it rejected one.
 pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip) {
     let Some(material) = shared.materials.gateway.as_ref().filter(|_| !shared.plan.server) else { return };
-    let (roots, called) = (watch::Sender::new(None::<Arc<AgentRoots>>), Arc::new(Notify::new()));
-    let (known, calls) = (roots.subscribe(), called.clone());
+
+    let roots = watch::Sender::new(None::<Arc<AgentRoots>>);
+    let called = Arc::new(Notify::new());
+    let known = roots.subscribe();
+    let calls = called.clone();
     material.trust_agents(Arc::new(move || {
         calls.notify_one();
         known.borrow().clone()
     }));
-    let (servers, gossip, dialer) = (servers.clone(), gossip.clone(), shared.dialer.clone());
+
+    let servers = servers.clone();
+    let gossip = gossip.clone();
+    let dialer = shared.dialer.clone();
     let node = shared.plan.node_name.clone();
     shared.spawn(async move {
-        let (mut failures, mut last_error) = (0_u32, String::new());
+        let mut failures = 0_u32;
+        let mut last_error = String::new();
         loop {
             called.notified().await;
             if roots.borrow().as_ref().is_some_and(|roots| !roots.has_refused()) {

@@ -56,14 +56,19 @@ pub(super) fn guard_outgoing_tokens(
     own: &str,
     configured: Option<&str>,
 ) -> Channel {
-    let (own, configured): (Arc<str>, Option<Arc<str>>) = (own.into(), configured.map(Into::into));
+    let own: Arc<str> = own.into();
+    let configured: Option<Arc<str>> = configured.map(Into::into);
     Channel::from_fn(move |mut request: Request| {
-        let (channel, acls, own, configured) = (channel.clone(), acls.clone(), own.clone(), configured.clone());
+        let channel = channel.clone();
+        let acls = acls.clone();
+        let own = own.clone();
+        let configured = configured.clone();
         async move {
             let meta = Meta::read(request.headers());
             let Some(to) = meta.datacenter.filter(|dc| !dc.eq_ignore_ascii_case(&own)) else {
                 return channel.call(request).await;
             };
+
             if let Some(secret) = meta.token {
                 // A token that is unknown here may be valid there.
                 match acls.resolve(Some(&secret)).await {
@@ -75,6 +80,7 @@ pub(super) fn guard_outgoing_tokens(
                     Err(error) => return Ok(Reason::Denied.status(error.to_string()).into_http()),
                 }
             }
+
             match check_body(request, &acls, &to, configured.as_deref()).await {
                 Ok(request) => channel.call(request).await,
                 Err(refused) => Ok(refused.into_http()),
@@ -93,6 +99,7 @@ async fn check_body(
     if !BodyToken::is_possible(request.uri().path()) {
         return Ok(request);
     }
+
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     if let Some(token) = BodyToken::read(head.uri.path(), &body)? {
@@ -109,6 +116,7 @@ async fn check_body(
             return Err(token.refusal(to));
         }
     }
+
     Ok(Request::from_parts(head, Body::new(Full::new(body))))
 }
 

@@ -66,12 +66,14 @@ impl Materials {
             dns: load(plan.encrypted_dns.as_ref().map(|dns| &dns.files))?,
             gateway: plan.gateway.as_ref().map(|g| Material::load(g.tls.clone(), &plan.domain)).transpose()?,
         };
+
         if let (true, Some(material)) = (plan.server, &all.rpc) {
             material.require(Role::Server, &plan.datacenter)?;
         }
         if let Some(material) = &all.gateway {
             material.require(Role::Gateway, &plan.datacenter)?;
         }
+
         for material in [&all.rpc, &all.https, &all.gateway].into_iter().flatten() {
             material.serve_in(&plan.datacenter);
         }
@@ -99,6 +101,7 @@ impl Materials {
             staged.push((material.clone(), read));
             Ok(())
         };
+
         if let (Some(material), Some(files)) = (&self.rpc, &plan.tls) {
             read(material, files, plan.server.then_some(Role::Server))?;
         }

@@ -32,8 +32,10 @@ impl ConsulMember {
                 "each calling datacenter decides which tokens may read this Consul datacenter; set primary_datacenter to the primary of the federation"
             );
         }
+
         let denies = plan.settings.text_or_default(&t::ACL_DOWN_POLICY) == "deny";
-        let (exports, gateway) = (Exports::new(plan.exports.clone()), DeferredChannel::default());
+        let exports = Exports::new(plan.exports.clone());
+        let gateway = DeferredChannel::default();
         let settings = Settings {
             datacenter: plan.datacenter.clone(),
             primary,

@@ -128,9 +128,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     let identity = format!("node_name {}\ndatacenter {}\n", plan.node_name, plan.datacenter);
     let id_of_host = || host_id().as_deref().map(derive_node_id).filter(|_| plan.host_node_id);
     let new_id = || plan.node_id.clone().or_else(id_of_host).unwrap_or_else(|| uuid::random(rand::random()));
+
     let Some(dir) = &plan.data_dir else {
         return Ok(DataDir { dir: None, node_id: new_id(), identity, lock: None, consul: None });
     };
+
     if dir.join("raft/raft.db").exists() {
         return Err(DataDirError::Consul { path: dir.clone() });
     }
@@ -138,6 +140,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         let source = std::io::Error::from(std::io::ErrorKind::NotADirectory);
         return Err(DataDirError::Io { path: dir.clone(), what: "is no directory", source });
     }
+
     if let Some(text) = read(&dir.join("identity"))?
         && text != identity
     {
@@ -145,9 +148,11 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         let (Some(has), Some(has_dc)) = (field("node_name"), field("datacenter")) else {
             return Err(DataDirError::Damaged { path: dir.join("identity"), what: "it names no node".into() });
         };
-        let (wants, wants_dc) = (plan.node_name.clone(), plan.datacenter.clone());
+        let wants = plan.node_name.clone();
+        let wants_dc = plan.datacenter.clone();
         return Err(DataDirError::Foreign { path: dir.clone(), has, has_dc, wants, wants_dc });
     }
+
     let configured = plan.settings.some_text(&t::DATA_DIR).map(PathBuf::from);
     let consul = configured.filter(|configured| configured != dir).map(|path| ConsulDir {
         path,
@@ -159,6 +164,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         Some(consul) if !dir.join("node-id").exists() => consul.path.join("node-id"),
         _ => dir.join("node-id"),
     };
+
     let node_id = match read(&id_file)? {
         None => new_id(),
         Some(text) => {
@@ -172,6 +178,7 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
             has
         }
     };
+
     Ok(DataDir { dir: Some(dir.clone()), node_id, identity, lock: None, consul })
 }
 
@@ -188,6 +195,7 @@ impl DataDir {
             let path = path.to_owned();
             move |source| DataDirError::Io { path, what, source }
         };
+
         fs::create_dir_all(&dir).map_err(io(&dir, "cannot be created"))?;
         let lock_path = dir.join("LOCK");
         let lock = fs::OpenOptions::new()
@@ -204,6 +212,7 @@ impl DataDir {
             }
         }
         self.lock = Some(lock);
+
         for (name, text) in [("node-id", format!("{}\n", self.node_id)), ("identity", self.identity.clone())] {
             let path = dir.join(name);
             if path.exists() {

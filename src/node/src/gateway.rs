@@ -57,6 +57,7 @@ pub(super) async fn start(
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
     let (Some(gateway_plan), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
+
     let config = Config { access: shared.acl.access(plan), ..config(plan, gateway_plan) };
     let local_channel = shared.local_channel(servers);
     let dependencies =
@@ -66,6 +67,7 @@ pub(super) async fn start(
     let shared_state = is_writable.then(|| SharedState::servers(shared.acl.with_token(local_channel, Tokens::agent)));
     let extras = Extras { authority, shared_state, services: Some(services) };
     let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
+
     let listen = (gateway_plan.lan_port, "the servers of this datacenter (gateway.lan_port)");
     let channel = with_secret_replacement(gateway.channel(), gossip.keyring_channel(), &plan.datacenter);
     let channel = lan_port::guarded(channel, tunnel_admission, &plan.datacenter);
@@ -80,7 +82,8 @@ pub(super) async fn start(
 /// Tells the members of this datacenter when the gateway advertises other addresses, after a reload or a move of its host. The other
 /// gateways need them to forward its packets, to announce it, and for join tokens.
 async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
-    let (mut datacenters, mut gossiped) = (gateway.sites(), gateway.advertised());
+    let mut datacenters = gateway.sites();
+    let mut gossiped = gateway.advertised();
     while datacenters.changed().await.is_ok() {
         let advertised = gateway.advertised();
         if advertised != gossiped {
@@ -229,6 +232,7 @@ impl FederationBackend for GatewayAdapter {
             );
             return Box::pin(std::future::ready(Err(BackendError::Invalid(text))));
         }
+
         let purpose = match request.purpose {
             TokenPurpose::Datacenter => Purpose::Datacenter,
             TokenPurpose::Gateway => Purpose::Gateway,
@@ -239,6 +243,7 @@ impl FederationBackend for GatewayAdapter {
         let lifetime = request.lifetime.unwrap_or(join::LIFETIME);
         let tokens = request.tokens.into_iter().map(|token| join::Secret(token.0)).collect();
         let work = self.0.create_token(request.datacenter, purpose, lifetime, request.addresses, tokens);
+
         Box::pin(async move {
             if !is_new && !self.0.remembers(&named).await {
                 return Err(BackendError::Invalid(self.unknown(&named)));

@@ -26,6 +26,7 @@ pub(super) async fn start(
     if !gossip.is_encrypted() {
         tracing::warn!("gossip is not encrypted: set \"encrypt\" to a key from `causeway keygen`");
     }
+
     if let Some(to) = server {
         let mut from = gossip.members();
         shared.spawn(async move {
@@ -38,6 +39,7 @@ pub(super) async fn start(
             }
         });
     }
+
     let plan = &shared.plan;
     if !plan.join.is_empty() {
         let retry = RetryJoin {
@@ -45,7 +47,8 @@ pub(super) async fn start(
             interval: plan.settings.duration(&t::RETRY_INTERVAL),
             max: u32::try_from(plan.settings.number(&t::RETRY_MAX)).unwrap_or(0),
         };
-        let (gossip, stop) = (gossip.clone(), shared.stop.clone());
+        let gossip = gossip.clone();
+        let stop = shared.stop.clone();
         shared.tasks.spawn(async move {
             if let Err(error) = retry.run(&gossip, &stop).await {
                 tracing::error!(%error, "cannot join the datacenter");
@@ -63,12 +66,14 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
         plan.gossip_bind,
         SocketAddr::new(plan.advertise, plan.gossip_bind.port()),
     );
+
     for key in &plan.gossip_keys {
         config.keys.push(causeway_gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
     }
     if !s.on(&t::DISABLE_KEYRING_FILE) {
         config.keyring = plan.data_dir.as_ref().map(|dir| dir.join("serf/local.keyring"));
     }
+
     config.allowed = s.networks(&t::SERF_LAN_ALLOWED_CIDRS)?;
     config.tags = tags(plan, node_id);
     config.timing = plan.gossip.clone();
@@ -86,6 +91,7 @@ const MAX_TAG_BYTES: usize = 360;
 fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     let mut tags = BTreeMap::new();
     let mut put = |name: &str, value: String| tags.insert(name.to_owned(), value);
+
     put(tag::ROLE, if plan.server { "consul" } else { "node" }.to_owned());
     put(tag::DC, plan.datacenter.clone());
     put(tag::ID, node_id.to_owned());
@@ -95,6 +101,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     }
     put(tag::BUILD, format!("{}:causeway-{}", version::SPOKEN, version::OURS));
     put("vsn", "2".to_owned());
+
     if plan.server {
         put(tag::PORT, plan.rpc_port.to_string());
         if plan.bootstrap_expect > 0 {
@@ -104,6 +111,7 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
             put("bootstrap", "1".to_owned());
         }
     }
+
     if let Some(gateway) = &plan.gateway {
         put(tag::GATEWAY, gateway.lan_port.to_string());
         if let Some(listen) = gateway.listen.filter(|listen| listen.port() != 0) {

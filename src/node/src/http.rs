@@ -112,7 +112,8 @@ pub(super) struct Parts {
 
 /// Starts the API and its listeners.
 pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartError> {
-    let (plan, agent) = (&shared.plan, &parts.agent);
+    let plan = &shared.plan;
+    let agent = &parts.agent;
     let context = Context {
         channel: agent.channel.clone(),
         acls: agent.acls.clone(),
@@ -151,6 +152,7 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         large_reads: Some(parts.large_reads),
         web_ui: web_ui::settings(plan)?.map(|settings| Arc::new(WebUi::new(&settings))),
     };
+
     let api = Api::new(context);
     listen(shared, api.clone()).await?;
     Ok(api)
@@ -176,9 +178,11 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
             }
         }
     }
+
     if let (Some(material), Some(current_rules)) = (&shared.materials.https, &shared.tls_rules.https) {
         for addr in &plan.https {
-            let (listener_material, current_rules) = (material.clone(), current_rules.clone());
+            let listener_material = material.clone();
+            let current_rules = current_rules.clone();
             let current = Arc::new(move || {
                 let (verify, rules) = &*current_rules.read();
                 causeway_certs::tls_config::https_server_by(&listener_material, *verify, rules)
@@ -187,6 +191,7 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
             listeners.push(Listener::Tls(bind(*addr, "HTTPS (ports.https)").await?, tls));
         }
     }
+
     let limits = api::Limits {
         max_connections_per_client: shared.limits.http_connections.clone(),
         max_connections: process_limits::max_connections(api::Limits::default().max_connections),

@@ -63,11 +63,13 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
         eprintln!("==> {}", e.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" "));
         ExitCode::FAILURE
     };
+
     let level = match crate::log::start(&plan.settings) {
         Ok(level) => level,
         Err(e) => return fail(&e),
     };
     process_limits::disable_core_dumps();
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => return fail(&e),
@@ -76,12 +78,14 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return fail(&e),
     };
+
     let outcome = runtime.block_on(async {
         let node = start::start(plan, sources, level, large_reads.handle()).await?;
         Ok::<_, StartError>(node.run_until_shutdown().await)
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     large_reads.shutdown_background();
+
     match outcome {
         Ok(code) => code,
         Err(e) => fail(&e),

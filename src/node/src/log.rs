@@ -51,6 +51,7 @@ pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
             );
         }
     };
+
     // Libraries log one level less, so that a log at INFO is about Causeway.
     let libraries = if matches!(level, "trace" | "debug") { "info" } else { "error" };
     let ours =
@@ -85,6 +86,7 @@ pub fn check(settings: &Settings) -> Result<(), ConfigError> {
 pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     let (filter, handle) = reload::Layer::new(filter(settings)?);
     let json = settings.on(&t::LOG_JSON);
+
     let file = match settings.some_text(&t::LOG_FILE) {
         None => None,
         Some(path) => {
@@ -92,6 +94,7 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
             Some(file.map_err(|e| settings.error(&t::LOG_FILE, format!("{path:?} cannot be opened: {e}")))?)
         }
     };
+
     let syslog = if settings.on(&t::ENABLE_SYSLOG) {
         Syslog::open(&settings.text(&t::SYSLOG_FACILITY), &SYSLOG_SOCKETS)
     } else {
@@ -117,6 +120,7 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
                 .boxed(),
         );
     }
+
     let tap = Tap::default();
     // The level applies to these layers only; followers have their own.
     let started = Registry::default().with(layers.with_filter(filter)).with(tap.layer()).try_init();

@@ -81,7 +81,8 @@ fn has_other_gateways(plan: &Plan, gossip: &Gossip) -> Option<bool> {
 /// Handler for `leave`: leaves the datacenter before it ends the agent, so that the caller finds this node among the members that left.
 pub(super) fn leave_action(ended: mpsc::Sender<ShutdownReason>, gossip: Gossip) -> Action {
     Arc::new(move || {
-        let (ended, gossip) = (ended.clone(), gossip.clone());
+        let ended = ended.clone();
+        let gossip = gossip.clone();
         Box::pin(async move {
             gossip.leave().await;
             ended.try_send(ShutdownReason::Left).map_err(|_| "the agent is already shutting down".to_owned())
@@ -96,6 +97,7 @@ impl Node {
         let end = self.wait_for_shutdown(&mut signals).await;
         tracing::info!(?end, "ending");
         systemd::notify(systemd::STOPPING);
+
         // Before it leaves the gossip pool: from then on the other gateways take no packets from this one.
         if matches!(end, ShutdownReason::Stop | ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
             self.wait_for_load_balancer(&mut signals).await;
@@ -103,6 +105,7 @@ impl Node {
         if matches!(end, ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
             self.gossip.leave().await;
         }
+
         // Checked again: if all gateways stop together, none may leave.
         let leave = match end {
             ShutdownReason::Leave | ShutdownReason::Left => true,
@@ -125,6 +128,7 @@ impl Node {
             }
         };
         let _ = tokio::time::timeout(DRAIN_TIMEOUT + drain_time, drain).await;
+
         self.shared.stop.cancel();
         self.shared.tasks.close();
         let _ = tokio::time::timeout(Duration::from_secs(1), self.shared.tasks.wait()).await;
@@ -138,6 +142,7 @@ impl Node {
             self.agent.registry.flush().await;
         })
         .await;
+
         if let Some(path) = self.shared.plan.settings.some_text(&t::PID_FILE) {
             let _ = std::fs::remove_file(path);
         }
@@ -163,10 +168,13 @@ impl Node {
     async fn wait_for_shutdown(&mut self, Signals { int, term, hup }: &mut Signals) -> ShutdownReason {
         let orphaned = orphaned();
         tokio::pin!(orphaned);
-        let (plan, gossip) = (&self.shared.plan, &self.gossip);
+
+        let plan = &self.shared.plan;
+        let gossip = &self.gossip;
         let by_signal = |leaves, key| {
             shutdown_reason_for_signal(leaves, plan.settings.some_on(key).is_some(), has_other_gateways(plan, gossip))
         };
+
         let server = self.server.as_ref();
         let broken = async {
             match server {
@@ -175,6 +183,7 @@ impl Node {
             }
         };
         tokio::pin!(broken);
+
         loop {
             tokio::select! {
                 () = next(int) => return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT),

@@ -74,10 +74,12 @@ impl LimitSettings {
             let read = text.trim().parse::<f64>().ok().filter(|n| !n.is_nan());
             read.ok_or_else(|| s.error(def, format!("is {text:?}; it must be a number, or -1 for no bound")))
         };
+
         let burst = u32::try_from(at_most(&t::LIMITS_RPC_MAX_BURST, i64::from(u32::MAX))?).unwrap_or(0);
         // The burst is the rate for one second.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates, as is right here")]
         let rate = |def| number(def).map(|n| Rate::of(n, n.ceil().max(1.0) as u32));
+
         Ok(Self {
             http_connections: connections(&t::LIMITS_HTTP_MAX_CONNS_PER_CLIENT)?,
             rpc_connections: connections(&t::LIMITS_RPC_MAX_CONNS_PER_CLIENT)?,
@@ -174,6 +176,7 @@ impl Requests {
         if mode == Mode::Disabled as u8 {
             return false;
         }
+
         let (bucket, what) = match method::find(request.uri().path()).map(|m| m.kind) {
             Some(Kind::Read) => (&self.reads, "read"),
             Some(Kind::Write) => (&self.writes, "write"),
@@ -183,6 +186,7 @@ impl Requests {
         if bucket.lock().take(std::time::Instant::now()) {
             return false;
         }
+
         metrics::counter!("causeway_requests_over_rate_total", "kind" => what).increment(1);
         if mode == Mode::Permissive as u8 {
             tracing::debug!(

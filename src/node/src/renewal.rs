@@ -40,8 +40,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// Keeps the certificates of this node valid until it stops, except those issued by its servers (`auto_encrypt`). `channel`: to the servers,
 /// and to other datacenters.
 pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
-    let (materials, plan) = (&shared.materials, &shared.plan);
+    let materials = &shared.materials;
+    let plan = &shared.plan;
     let issued_file = plan.asks.as_ref().map(|request| &request.file);
+
     // Several purposes may share a file.
     let mut known = BTreeSet::new();
     for material in [&materials.rpc, &materials.gateway, &materials.https].into_iter().flatten() {
@@ -54,6 +56,7 @@ pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
     if let Some(command_line) = CommandLine::of(shared) {
         shared.spawn(renew_forever(Certificate::CommandLine(command_line), channel.clone()));
     }
+
     let notice = Notice::default();
     let all = [&materials.rpc, &materials.gateway, &materials.https, &materials.dns].into_iter().flatten().cloned();
     shared.spawn(update_notice(plan.node_name.clone(), all.collect(), shared.to_do.subscribe(), Arc::clone(&notice)));
@@ -128,7 +131,9 @@ async fn update_notice(
 }
 
 async fn renew_forever(certificate: Certificate, channel: Channel) {
-    let (mut failures, mut last_error) = (0, String::new());
+    let mut failures = 0;
+    let mut last_error = String::new();
+
     loop {
         let material = match &certificate {
             Certificate::InUse(material) => Some(Arc::clone(material)),
@@ -138,17 +143,20 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
             tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
             continue;
         };
+
         let due = renewal(material.not_before(), material.not_after());
         let now = SystemTime::now();
         let valid = material.not_after().duration_since(now).unwrap_or_default();
         let file = material.files().cert.unwrap_or_default().display().to_string();
         metrics::gauge!("causeway_certificate_seconds_left", "file" => file).set(valid.as_secs_f64());
+
         let left = due.duration_since(now).unwrap_or_default();
         if !left.is_zero() {
             failures = 0;
             tokio::time::sleep(left.min(CERTIFICATE_POLL_INTERVAL)).await;
             continue;
         }
+
         match renew(&material, &channel, None).await {
             Ok(()) => tracing::info!(%material, "renewed a certificate"),
             Err(reason) => {
@@ -213,6 +221,7 @@ pub(super) async fn renew(
 async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
     let mut directory = DirectoryClient::new(channel.clone());
     let datacenters = timeout(REQUEST_TIMEOUT, directory.sites(Meta::default().request(SitesRequest::default()))).await;
+
     // Without a list of datacenters, an unknown one may have the key.
     let mut is_key_missing = match &datacenters {
         Ok(Ok(_)) => true,
@@ -222,6 +231,7 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
     let datacenters = datacenters.ok().and_then(Result::ok).map(|reply| reply.into_inner().sites).unwrap_or_default();
     let others =
         datacenters.into_iter().filter(|status| !status.local).filter_map(|status| Some(status.site?.datacenter));
+
     let mut refused = Vec::new();
     for datacenter in std::iter::once(None).chain(others.map(Some)) {
         let at = datacenter.clone().unwrap_or_else(|| "here".to_owned());
@@ -239,6 +249,7 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
             }
         }
     }
+
     let refused = refused.join("; ");
     Err(if is_key_missing { RenewError::NoKey(refused) } else { RenewError::Unavailable(refused) })
 }

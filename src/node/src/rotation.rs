@@ -69,7 +69,8 @@ impl Rotation {
 
     /// Edits the configuration files, on a blocking thread.
     async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), RotationError> {
-        let (sources, plan) = (self.reloader.sources.clone(), self.reloader.shared.plan.clone());
+        let sources = self.reloader.sources.clone();
+        let plan = self.reloader.shared.plan.clone();
         let all = move || {
             // This node does not use them, and the unit lets it write only to its own directory.
             if let Err(error) = rewrite(&other_roles(&sources, &plan.datacenter), &change) {
@@ -132,11 +133,13 @@ impl Rotation {
         let text = format!(
             "its gateway signs with the key of the old certificate authority, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
         );
+
         let is_new = shared.to_do.send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
         if !is_new {
             return;
         }
         tracing::warn!(to_do = %text, "this node needs an operator");
+
         let reloader = Arc::clone(&self.reloader);
         let mut reloaded = reloader.reloaded.subscribe();
         shared.spawn(async move {
@@ -154,10 +157,14 @@ impl Rotation {
         if self.renewing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (channel, renewing, all) = (self.channel.clone(), self.renewing.clone(), self.materials());
+
+        let channel = self.channel.clone();
+        let renewing = self.renewing.clone();
+        let all = self.materials();
         let without_key = self.without_key.clone();
         self.reloader.shared.spawn(async move {
-            let (mut known, mut is_key_missing) = (BTreeSet::new(), false);
+            let mut known = BTreeSet::new();
+            let mut is_key_missing = false;
             for material in materials.into_iter().filter(|material| known.insert(material.files().cert)) {
                 match renewal::renew(&material, &channel, Some(&voucher)).await {
                     Ok(()) => tracing::info!(%material, "renewed a certificate for the new authority"),
@@ -193,11 +200,13 @@ impl Rotation {
 
     async fn step(&self, change: &AuthorityChange) -> Result<(), KeyringError> {
         let certificate = |pem: &[u8]| succession::certificate(pem).ok_or(KeyringError::Unsigned);
-        let (old, new) = (certificate(&change.old)?, certificate(&change.new)?);
+        let old = certificate(&change.old)?;
+        let new = certificate(&change.new)?;
         if change.step() == Step::Trust {
             // A new rotation starts, and a gateway may have the key now.
             self.without_key.store(false, Ordering::Release);
         }
+
         let trusting: Vec<_> = self.materials().into_iter().filter(|material| material.trusts(&old)).collect();
         let step = change.step();
         let done = match step {
@@ -209,12 +218,14 @@ impl Rotation {
         if done {
             return Ok(());
         }
+
         let signature =
             Signature { scheme: u16::try_from(change.scheme).unwrap_or_default(), bytes: change.signature.clone() };
         let signed = |m: &Arc<Material>| succession::verify(m, change.step, &change.old, &change.new, &signature);
         if !trusting.iter().any(signed) {
             return Err(KeyringError::Unsigned);
         }
+
         if step != Step::Trust {
             let signs = signs_with(&self.reloader, &old).await.map_err(|error| {
                 tracing::error!(%error, "cannot look for the key of the old authority");
@@ -225,6 +236,7 @@ impl Rotation {
                 return Err(KeyringError::OldKey);
             }
         }
+
         let of = self.issued_by(&old).await;
         let rewritten = match step {
             Step::Trust => {
@@ -238,6 +250,7 @@ impl Rotation {
                 return Err(pending);
             }
         };
+
         let applied = match rewritten {
             Ok(()) => self.reload_authorities().await,
             Err(error) => Err(error),
@@ -293,7 +306,8 @@ impl SettingsBackend for Rotation {
             let shared = &self.reloader.shared;
             let in_use = TokenKind::ALL.into_iter().filter_map(|of| shared.acl.tokens.of(of));
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
-            let (sources, plan) = (self.reloader.sources.clone(), shared.plan.clone());
+            let sources = self.reloader.sources.clone();
+            let plan = shared.plan.clone();
             let written = tokio::task::spawn_blocking(move || {
                 let texts = files_with_secrets(&sources, &plan).into_iter().filter_map(|path| text(&path));
                 texts.flat_map(|text| successor::find(&text)).collect()
@@ -319,7 +333,8 @@ impl SettingsBackend for Rotation {
 fn replaced(text: &str, secrets: &[(Secret, Secret)]) -> Option<String> {
     let mut out = text.to_owned();
     for (old, new) in secrets {
-        let (old, new) = (old.0.trim(), new.0.trim());
+        let old = old.0.trim();
+        let new = new.0.trim();
         if !old.is_empty() && old != new && out.contains(old) {
             out = out.replace(old, new);
         }
@@ -343,6 +358,7 @@ fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
 /// Files that may hold secrets of this node: its configuration, files beside and one directory below it, and files that it names.
 fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
     let mut all = BTreeSet::new();
+
     for path in &sources.paths {
         if path.is_dir() {
             let (files, directories) = entries(path);
@@ -354,6 +370,7 @@ fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
             all.insert(path.clone());
         }
     }
+
     let gateway = plan.gateway.as_ref();
     let https = plan.https_tls.as_ref().map(|https| &https.files);
     let tls = plan.tls.iter().chain(gateway.map(|gateway| &gateway.tls)).chain(https);

@@ -59,7 +59,9 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
     if !plan.server {
         return Ok(None);
     }
-    let (members, neighbors) = (watch::Sender::new(Members::default()), Neighbors::default());
+
+    let members = watch::Sender::new(Members::default());
+    let neighbors = Neighbors::default();
     let dependencies = Dependencies {
         members: members.subscribe(),
         dialer: shared.dialer.clone(),
@@ -70,10 +72,12 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
     };
     let acl = shared.acl.server(plan).map(|acl| Settings { proxy: proxy(|name| std::env::var(name).ok()), ..acl });
     let server = Server::start(config(plan, &shared.node_id, acl), dependencies).await?;
+
     let materials = &shared.materials;
     for material in [&materials.rpc, &materials.https, &materials.gateway].into_iter().flatten() {
         material.trust_agents(server.agents());
     }
+
     let gossip = neighbors.gossip.clone();
     let proven: ProofCheck = Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
     let channel = shared.limits.wrap(server.channel());
@@ -89,7 +93,8 @@ fn proxy(env: impl Fn(&str) -> Option<String>) -> login::Proxy {
     });
     let Some(proxy) = found else { return login::Proxy::default() };
     login::Proxy::new(move |target| {
-        let (proxy, target) = (proxy.clone(), target.to_owned());
+        let proxy = proxy.clone();
+        let target = target.to_owned();
         proxy.serves(&target).then(|| async move { proxy.connect(&target).await }.boxed())
     })
 }
@@ -106,6 +111,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     let count = |def| u64::try_from(s.number(def)).unwrap_or(0);
     let data_dir = plan.data_dir.clone().unwrap_or_else(|| temporary_data_dir(node_id));
     let rpc_addr = SocketAddr::new(plan.advertise, plan.rpc_port);
+
     let mut config = ServerConfig {
         domain: plan.domain.clone(),
         bootstrap: plan.bootstrap,
@@ -129,6 +135,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
         coordinate_period: Duration::from_millis(if plan.data_dir.is_none() { 100 } else { 5000 }),
         ..ServerConfig::new(&plan.node_name, node_id, &plan.datacenter, data_dir, rpc_addr)
     };
+
     config.limits.hold = s.duration(&t::PERF_RPC_HOLD_TIMEOUT);
     config.limits.call = call_timeout(plan);
     config.write_limits.max_value = body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE);

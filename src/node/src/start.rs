@@ -59,12 +59,14 @@ pub(super) async fn start(
     let authority = plan.gateway.as_ref().map(gateway::authority).transpose()?.flatten();
     warnings.extend(plan.gateway.as_ref().and_then(gateway::without_key));
     ports::probe(&plan)?;
+
     // From here on files are written.
     data_dir.claim()?;
     if data_dir.is_in_consuls() {
         // Its persisted tokens may just have been taken over.
         acl = Acl::of(&plan)?;
     }
+
     let member = ConsulMember::of(&plan)?;
     let metrics = telemetry::install();
     let shared = Arc::new(Shared {
@@ -80,7 +82,8 @@ pub(super) async fn start(
         acl,
         plan,
     });
-    let (plan, stop) = (&shared.plan, &shared.stop);
+    let plan = &shared.plan;
+    let stop = &shared.stop;
 
     // The server before gossip: with a damaged log this node must not join the datacenter.
     let server = server::start(&shared, large_reads).await?;
@@ -93,6 +96,7 @@ pub(super) async fn start(
         Some(server::RunningServer { server, members, neighbors }) => (Some(server), Some(members), Some(neighbors)),
         None => (None, None, None),
     };
+
     let (gossip, events) = gossip::start(&shared, gossip_config, members).await?;
     if let Some(server) = &server {
         let gossip = gossip.clone();
@@ -101,11 +105,14 @@ pub(super) async fn start(
             std::future::ready(())
         }));
     }
+
     let own = server.as_ref().map(|server| shared.limits.wrap(server.channel()));
     let servers = Servers::new(gossip.members(), shared.dialer.clone(), plan.datacenter.clone(), own, stop.clone());
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&limit_settings, calls.as_ref());
-    let (services, tunnel_admission) = (DeferredChannel::default(), DeferredChannel::default());
+
+    let services = DeferredChannel::default();
+    let tunnel_admission = DeferredChannel::default();
     let gateway_servers = gateway::servers(&shared, &servers, &gossip, server.is_some());
     let gateway =
         gateway::start(&shared, authority, &gateway_servers, &gossip, (services.channel(), tunnel_admission.channel()))
@@ -113,6 +120,7 @@ pub(super) async fn start(
     if let (Some(member), Some(gateway)) = (&member, &gateway) {
         member.gateway.set(gateway.channel());
     }
+
     let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
     let agent = Arc::new(agent);
     services.set(agent.services.channel());
@@ -143,11 +151,13 @@ pub(super) async fn start(
         );
         shared.tasks.spawn(follow);
     }
+
     let tap = level.tap();
     let metrics = metrics.map(|handle| {
         let measured = (server.as_ref().map(Server::channel), gossip.members());
         telemetry::start(&shared, handle, naming.clone(), measured, tap.clone(), sinks)
     });
+
     let info = Arc::new(http::info::info(plan, &shared.node_id));
     let reloader = Arc::new(Reloader {
         sources,
@@ -166,6 +176,7 @@ pub(super) async fn start(
         waiting: Default::default(),
         reloaded: watch::Sender::new(()),
     });
+
     let (ended, ends) = mpsc::channel(4);
     let parts = http::Parts {
         agent: agent.clone(),
@@ -182,6 +193,7 @@ pub(super) async fn start(
     };
     let api = http::start(&shared, parts).await?;
     let _ = reloader.watches.set(watches::start(plan, api));
+
     if plan.settings.on(&t::AUTO_RELOAD_CONFIG) {
         shared.spawn(reload::follow_files(reloader.clone()));
     }
@@ -190,6 +202,7 @@ pub(super) async fn start(
         std::fs::write(&path, format!("{}\n", std::process::id()))
             .map_err(|source| StartError::Io { what: format!("pid_file {path:?} cannot be written"), source })?;
     }
+
     tracing::info!(dns = ?plan.dns, http = ?plan.http, https = ?plan.https, "ready");
     systemd::notify(systemd::READY);
     Ok(Node { shared, gossip, server, gateway, agent, checks, reloader, ends, data_dir })

@@ -88,11 +88,13 @@ async fn run(
 ) {
     let mut members = members;
     let mut known = BTreeMap::new();
+
     // Intervals start at multiples of ten seconds, as in Consul.
     let first = Duration::from_secs(INTERVAL - now() % INTERVAL);
     let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     measure(server.as_ref()).await;
+
     loop {
         count_member_changes(&mut known, &members.borrow_and_update().clone());
         tokio::select! {
@@ -110,7 +112,8 @@ async fn run(
 
 /// Counts changes of members since the last call.
 fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Members) {
-    let (mut servers, mut clients) = (0u32, 0u32);
+    let mut servers = 0u32;
+    let mut clients = 0u32;
     for member in members.iter() {
         if member.is_alive() {
             if member.is_server() { servers += 1 } else { clients += 1 }
@@ -126,11 +129,13 @@ fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Me
             MemberStatus::Leaving => {}
         }
     }
+
     // All members are in `known`, so it is larger only if some were removed.
     if known.len() > members.len() {
         let names: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).collect();
         known.retain(|name, _| names.contains(name.as_str()));
     }
+
     metrics::gauge!("consul_members_servers").set(f64::from(servers));
     metrics::gauge!("consul_members_clients").set(f64::from(clients));
 }
@@ -138,7 +143,8 @@ fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Me
 /// Resident and virtual memory in bytes, from `/proc/self/statm`; assumes pages of 4 KiB.
 fn memory(statm: &str) -> Option<(f64, f64)> {
     let mut pages = statm.split_whitespace().map(|pages| pages.parse::<u32>());
-    let (all, resident) = (pages.next()?.ok()?, pages.next()?.ok()?);
+    let all = pages.next()?.ok()?;
+    let resident = pages.next()?.ok()?;
     Some((f64::from(resident) * 4096.0, f64::from(all) * 4096.0))
 }
 
@@ -150,11 +156,13 @@ async fn measure(server: Option<&Channel>) {
     }
     let tasks = u32::try_from(tokio::runtime::Handle::current().metrics().num_alive_tasks()).unwrap_or(u32::MAX);
     metrics::gauge!("consul_runtime_num_goroutines").set(f64::from(tasks));
+
     let Some(channel) = server else { return };
     let mut client = StatusClient::new(channel.clone());
     let call = client.stats(Meta::default().request(StatsRequest {}));
     let Ok(Ok(reply)) = tokio::time::timeout(STATS_TIMEOUT, call).await else { return };
     let raft = reply.into_inner().raft;
+
     let number = |name: &str| raft.get(name).and_then(|text| text.parse::<f64>().ok());
     if let Some(index) = number("applied_index") {
         metrics::gauge!("consul_raft_applied_index").set(index);

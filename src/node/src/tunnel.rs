@@ -28,7 +28,8 @@ pub(super) fn gateways(
     own: Option<Channel>,
     datacenter: &str,
 ) -> Gateways {
-    let (datacenter, counter) = (datacenter.to_owned(), AtomicUsize::new(0));
+    let datacenter = datacenter.to_owned();
+    let counter = AtomicUsize::new(0);
     let connections: Mutex<HashMap<(SocketAddr, usize), Channel>> = Mutex::default();
     Arc::new(move || {
         if let Some(own) = &own {
@@ -73,7 +74,8 @@ pub(super) fn other_gateways(
     own: &str,
     datacenter: &str,
 ) -> GatewaysByName {
-    let (own, datacenter) = (own.to_owned(), datacenter.to_owned());
+    let own = own.to_owned();
+    let datacenter = datacenter.to_owned();
     let channels: Mutex<HashMap<SocketAddr, Channel>> = Mutex::default();
     Arc::new(move || {
         let members = members.borrow().clone();

@@ -56,7 +56,9 @@ pub(super) fn channel(target: Target) -> Channel {
         };
         PoolEntry { connector: Arc::new(connector), calls: AtomicUsize::new(0), is_spare }
     };
+
     let entries: Arc<[PoolEntry]> = (0..MAX_CONNECTIONS).map(|n| entry(n > 0)).collect();
+
     Channel::from_fn(move |request| {
         let slot = Slot::take(&entries).ok_or_else(|| {
             let text =
@@ -239,6 +241,7 @@ impl Connector {
                 }
             }
         };
+
         let cancelled = || {
             TransportError::unsent(format!("connecting to {} ({}) was cancelled", self.target.addr, self.target.name))
         };
@@ -277,6 +280,7 @@ impl Connector {
         let failed = |e: std::io::Error| TransportError::unsent(self.target.error_message("connecting to", &e, ""));
         let tcp = TcpStream::connect(self.target.addr).await.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
+
         match &self.target.tls {
             None => self.http2(Box::new(tcp), std::future::pending()).await,
             Some(tls) => {
@@ -318,7 +322,9 @@ impl Connector {
             .await;
         let (sender, connection) =
             built.map_err(|e| TransportError::unsent(self.target.error_message("connecting to", &e, "")))?;
-        let (peer, name) = (self.target.addr.to_string(), self.target.name.to_string());
+
+        let peer = self.target.addr.to_string();
+        let name = self.target.name.to_string();
         // Ends when the connection fails, or when no channel holds the sender and all responses are complete.
         tokio::spawn(async move {
             tokio::select! {

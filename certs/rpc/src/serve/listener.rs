@@ -93,6 +93,7 @@ pub async fn serve(
         tasks: Tasks { tracker: TaskTracker::new(), kill: kill.clone() },
         drain: CancellationToken::new(),
     });
+
     let counts = Arc::new(ConnectionCounts::default());
     let mut stop = pin!(stop);
     loop {
@@ -101,6 +102,7 @@ pub async fn serve(
             () = &mut stop => break,
             accepted = accept(&listener) => accepted,
         };
+
         match accepted {
             Ok((stream, addr)) => match admit(&counts, addr.ip(), &shared.limits) {
                 Some(slot) => spawn_connection(shared.clone(), stream, addr, slot),
@@ -120,6 +122,7 @@ pub async fn serve(
             }
         }
     }
+
     drop(listener);
     shared.drain.cancel();
     shared.tasks.tracker.close();
@@ -208,6 +211,7 @@ impl Shared {
                 false => Ok(Handshake::Closed),
             };
         };
+
         let mut first = [0; 4];
         let seen = stream.peek(&mut first).await?;
         match first.get(..seen) {
@@ -216,6 +220,7 @@ impl Shared {
             Some(first) if !is_tls(first) => return Err(HandshakeError::Protocol(protocol_mismatch(first, true))),
             Some(_) => {}
         }
+
         let mut stream = acceptor.accept(stream).await.map_err(HandshakeError::Tls)?;
         let signs = stream.get_ref().1.alpn_protocol() == Some(SIGN_ALPN);
         let signing = tls.signing.clone().filter(|_| signs);
@@ -229,6 +234,7 @@ impl Shared {
             }
             None => {}
         }
+
         match (read_preface(&mut stream, true).await?, signing) {
             (false, _) => Ok(Handshake::Closed),
             (true, None) => Ok(Handshake::Tls(Box::new(stream), peer)),
@@ -251,7 +257,8 @@ impl Shared {
     async fn http2(&self, stream: AnyStream, peer: Peer, channel: &Channel) {
         let peer = &peer;
         let service = service_fn(move |request: http::Request<Incoming>| {
-            let (channel, peer) = (channel.clone(), peer.clone());
+            let channel = channel.clone();
+            let peer = peer.clone();
             async move {
                 let mut request = request.map(Body::new);
                 request.extensions_mut().insert(peer);
@@ -262,6 +269,7 @@ impl Shared {
                 Ok::<_, Infallible>(response)
             }
         });
+
         let mut connection = pin!(
             http2::Builder::new(self.tasks.clone())
                 .timer(TokioTimer::new())
@@ -275,6 +283,7 @@ impl Shared {
                 .max_local_error_reset_streams(MAX_ERROR_RESETS)
                 .serve_connection(TokioIo::new(Prefixed::new(Bytes::from_static(PREFACE), stream)), service)
         );
+
         let result = tokio::select! {
             result = connection.as_mut() => result,
             () = self.drain.cancelled() => {

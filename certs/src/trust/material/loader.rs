@@ -166,6 +166,7 @@ impl Material {
         let mut stop = pin!(stop);
         let mut last_error = String::new();
         let mut expiry = ExpiryLog::default();
+
         loop {
             if let Some(notice) = self.validity().and_then(|validity| expiry.due(validity, SystemTime::now())) {
                 tracing::warn!(material = %self, %notice, "renew a certificate");
@@ -174,11 +175,13 @@ impl Material {
                 () = &mut stop => return,
                 () = tokio::time::sleep(interval) => {}
             }
+
             let this = self.clone();
             let outcome = tokio::select! {
                 () = &mut stop => return,
                 outcome = tokio::task::spawn_blocking(move || this.reload()) => outcome,
             };
+
             match outcome {
                 Ok(Ok(changed)) => {
                     last_error.clear();

@@ -92,6 +92,7 @@ pub(super) fn parse(
     now: SystemTime,
 ) -> Result<Current, LoadError> {
     let (roots, ca_validity) = authorities(&raw.ca, now)?;
+
     // Intermediates may issue revocation lists, too; that of our certificate may be only in our chain.
     let mut issuers = roots.clone();
     if let Some((path, pem)) = &raw.cert {
@@ -103,6 +104,7 @@ pub(super) fn parse(
         revoked.read(path, pem, &issuers)?;
         CertificateDer::pem_slice_iter(pem).flatten().for_each(|certificate| pinned.add(&certificate));
     }
+
     let roots = Arc::new(roots);
     let client_verifier = if roots.is_empty() {
         None
@@ -110,6 +112,7 @@ pub(super) fn parse(
         let built = WebPkiClientVerifier::builder_with_provider(roots.clone(), verify::provider()).build();
         Some(built.map_err(|e| LoadError(format!("the authorities cannot be used: {e}")))?)
     };
+
     let mut current = Current {
         key: None,
         roots,
@@ -122,6 +125,7 @@ pub(super) fn parse(
         authorities_end: ca_validity.1,
         digest: digest(raw),
     };
+
     match (&raw.cert, &raw.key) {
         (None, None) => {}
         (Some((path, _)), None) => {
@@ -151,6 +155,7 @@ fn add_own_certificate(
         check_time(cert_path, der, from, to, now)?;
         validity = (validity.0.max(from), validity.1.min(to));
     }
+
     let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| {
         let hint =
             if contains(key_pem, b"ENCRYPTED") { ": it is encrypted; store it without a passphrase" } else { "" };
@@ -168,6 +173,7 @@ fn add_own_certificate(
             cert_path.display()
         )),
     })?;
+
     let (leaf, intermediates) = certified
         .cert
         .split_first()
@@ -176,6 +182,7 @@ fn add_own_certificate(
         let with = "issue another with `causeway tls cert create`, and see who has the key of this one";
         LoadError(format!("{}: was revoked by its authority: {with}", cert_path.display()))
     })?;
+
     if own_is_trusted && !current.roots.is_empty() {
         let unix = unix_time(now);
         current.verify_server(leaf, intermediates, unix)
@@ -189,6 +196,7 @@ fn add_own_certificate(
                 ))
             })?;
     }
+
     current.identities = verify::identities_of(leaf, domain);
     (current.not_before, current.not_after) = validity;
     if let Some(end) = authority_end(&raw.ca, &certified.cert) {
@@ -227,6 +235,7 @@ fn authorities(
     let mut roots = RootCertStore::empty();
     let mut validity = (SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
     let mut reason = None;
+
     for (path, pem) in files {
         // A file may hold only a revocation list.
         if contains(pem, b"BEGIN X509 CRL") && !contains(pem, b"BEGIN CERTIFICATE") {
@@ -247,6 +256,7 @@ fn authorities(
             }
         }
     }
+
     match reason {
         Some(reason) if roots.is_empty() => Err(reason),
         reason => {
@@ -299,6 +309,7 @@ fn check_time(
             parsed.validity().not_after
         )));
     }
+
     if now + TOLERANCE < from {
         return Err(LoadError(format!(
             "{}: the certificate ({}) is not valid before {}: look at this machine's clock",
@@ -376,11 +387,15 @@ mod tests {
         let bundle: String = both.iter().map(Authority::cert_pem).chain([unreadable]).collect();
         let ca = || vec![("ca.pem".into(), bundle.clone().into_bytes())];
         for authority in &both {
-            let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
-            let (node, additional_dns, additional_ips) = (None, Vec::new(), Vec::new());
+            let datacenter = "dc1".to_owned();
+            let domain = "consul".to_owned();
+            let node = None;
+            let additional_dns = Vec::new();
+            let additional_ips = Vec::new();
             let subject = Subject { kind: Kind::Server, datacenter, domain, node, additional_dns, additional_ips };
             let own = authority.issue(&subject, 365, now).unwrap();
-            let (cert, key) = (own.cert_pem.into_bytes(), own.key_pem.into_bytes());
+            let cert = own.cert_pem.into_bytes();
+            let key = own.key_pem.into_bytes();
             let raw =
                 FileContents { ca: ca(), cert: Some(("cert.pem".into(), cert)), key: Some(("key.pem".into(), key)) };
             let current = parse(&raw, "consul", true, now).unwrap();
@@ -404,12 +419,16 @@ mod tests {
         let intermediate = Authority::from_pem(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
 
         let issue = |kind| {
-            let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
-            let (node, additional_dns, additional_ips) = (None, Vec::new(), Vec::new());
+            let datacenter = "dc1".to_owned();
+            let domain = "consul".to_owned();
+            let node = None;
+            let additional_dns = Vec::new();
+            let additional_ips = Vec::new();
             let subject = Subject { kind, datacenter, domain, node, additional_dns, additional_ips };
             intermediate.issue(&subject, 30, now).unwrap()
         };
-        let (own, other) = (issue(Kind::Server), issue(Kind::Client));
+        let own = issue(Kind::Server);
+        let other = issue(Kind::Client);
         let client = CertificateDer::from_pem_slice(other.cert_pem.as_bytes()).unwrap();
         let verify = |authorities: String| {
             let raw = FileContents {

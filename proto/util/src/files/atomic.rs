@@ -34,10 +34,12 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"));
     };
     fs::create_dir_all(parent_dir(path))?;
+
     // Unique, so that concurrent writers of one file do not share a temporary file.
     let mut temporary = name.to_os_string();
     temporary.push(format!(".{}-{}.tmp", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)));
     let temporary = path.with_file_name(temporary);
+
     // Private at first: a process that opened it before the group is set could read the contents later.
     let initial_mode = if owner.is_some() { PRIVATE } else { mode };
     let written = OpenOptions::new().write(true).create_new(true).mode(initial_mode).open(&temporary).and_then(|mut file| {
@@ -58,6 +60,7 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<[u32; 2]>) -> io
         file.sync_all()?;
         rename(&temporary, path)
     });
+
     if written.is_err() {
         // It may not exist.
         let _ = fs::remove_file(&temporary);

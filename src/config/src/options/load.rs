@@ -162,11 +162,13 @@ impl Settings {
         if !meta.is_dir() {
             return self.read_file(path, Format::of(path).or(format).unwrap_or(Format::Json));
         }
+
         let listing =
             std::fs::read_dir(path).map_err(|e| ConfigError::new(&origin, format!("cannot be listed: {e}")))?;
         let mut files: Vec<PathBuf> =
             listing.filter_map(|entry| entry.ok().map(|e| e.path())).filter(|path| path.is_file()).collect();
         files.sort();
+
         let mut skipped: Vec<String> = Vec::new();
         for file in files {
             // Case-sensitive, as in Consul.
@@ -180,6 +182,7 @@ impl Settings {
                 ),
             }
         }
+
         if !skipped.is_empty() {
             let names = skipped.join(", ");
             self.warn(format!(
@@ -190,7 +193,8 @@ impl Settings {
     }
 
     fn read_file(&mut self, path: &Path, format: Format) -> Result<(), ConfigError> {
-        let (origin, text) = (path.display().to_string(), read_text_file(path)?);
+        let origin = path.display().to_string();
+        let text = read_text_file(path)?;
         let mut tree = parse_tree(&origin, &text, format == Format::Hcl)?;
         if text.contains(CONFIG_DIR) {
             let whole = std::path::absolute(path)

@@ -87,6 +87,7 @@ impl Checker<'_> {
                 .map_err(|_| self.0.error(used, format!("is {text:?}, which is no IP address")))?;
             out.push(Listen::Tcp(SocketAddr::new(ip, port)));
         }
+
         // `::` accepts IPv4 as well, so both on one port would conflict.
         let all = |ip: IpAddr| port.map(|port| Listen::Tcp(SocketAddr::new(ip, port)));
         if all(Ipv6Addr::UNSPECIFIED.into()).is_some_and(|all| out.contains(&all)) {

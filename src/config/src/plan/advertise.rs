@@ -52,6 +52,7 @@ pub fn moved(advertised: IpAddr, bind: IpAddr) -> Option<IpAddr> {
 fn choose(bind: Option<IpAddr>, outward: &[IpAddr], interfaces: &[Interface]) -> Result<IpAddr, AdvertiseError> {
     // A socket on 0.0.0.0 receives no IPv6; one on `::` receives both.
     let is_receivable = |ip: &IpAddr| ip.is_ipv4() || !bind.is_some_and(|bind| bind.is_ipv4());
+
     let found = |fits: fn(IpAddr) -> bool| -> Option<Result<IpAddr, AdvertiseError>> {
         let fitting = interfaces.iter().filter(|i| i.up && is_reachable(i.ip) && is_receivable(&i.ip) && fits(i.ip));
         let fitting: Vec<_> = fitting.collect();
@@ -64,6 +65,7 @@ fn choose(bind: Option<IpAddr>, outward: &[IpAddr], interfaces: &[Interface]) ->
             }
         }
     };
+
     let routed = |v4: bool| outward.iter().copied().find(|ip| ip.is_ipv4() == v4 && is_receivable(ip)).map(Ok);
     routed(true)
         .or_else(|| found(|ip| ip.is_ipv4() && sockaddr::is_private(ip)))

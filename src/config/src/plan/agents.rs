@@ -42,7 +42,8 @@ pub fn certificate_request(
             s.error(&t::AUTO_ENCRYPT_TLS, "is for agents that are no servers: a server needs cert_file and key_file")
         );
     }
-    let (names, ips) = (s.list(&t::AUTO_ENCRYPT_DNS_SAN), s.list(&t::AUTO_ENCRYPT_IP_SAN));
+    let names = s.list(&t::AUTO_ENCRYPT_DNS_SAN);
+    let ips = s.list(&t::AUTO_ENCRYPT_IP_SAN);
     agents::subject(datacenter, domain, &names, &ips).map_err(|e| ConfigError::new("configuration", e.to_string()))?;
     let (Some(dir), None) = (data_dir, &files.cert) else { return Ok((None, None)) };
     if files.ca.is_empty() {

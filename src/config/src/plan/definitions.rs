@@ -42,6 +42,7 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
             })?;
         }
     }
+
     for option in [&table::CHECK, &table::CHECKS] {
         for (v, origin) in settings.raw(option) {
             for_each_object(v, origin, option.key, &mut |object| {
@@ -50,6 +51,7 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
             })?;
         }
     }
+
     let is_script = |c: &CheckDefinition| matches!(c.kind, CheckKind::Script(_) | CheckKind::Docker { .. });
     out.warnings.dedup();
     out.scripts = out.checks.iter().any(is_script) || out.services.iter().flat_map(|s| &s.checks).any(is_script);
@@ -58,13 +60,15 @@ pub fn read(settings: &Settings) -> Result<Definitions, ConfigError> {
 
 /// The configured location of this node.
 pub fn node_locality(settings: &Settings) -> Option<Locality> {
-    let (region, zone) = (settings.text(&table::LOCALITY_REGION), settings.text(&table::LOCALITY_ZONE));
+    let region = settings.text(&table::LOCALITY_REGION);
+    let zone = settings.text(&table::LOCALITY_ZONE);
     Some(Locality { region, zone }).filter(|locality| *locality != Locality::default())
 }
 
 /// Reads the config entries in the files. Kinds without effect are stored, with a warning, so that files written for Consul work.
 pub fn config_entries(settings: &Settings) -> Result<(Vec<Entry>, Vec<String>), ConfigError> {
-    let (mut out, mut warnings) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut warnings = Vec::new();
     for (v, origin) in settings.raw(&table::CONFIG_ENTRIES) {
         let key = table::CONFIG_ENTRIES.key;
         for_each_object(v, origin, key, &mut |object| {
@@ -279,6 +283,7 @@ impl<'a> Reader<'a> {
     fn service(&self) -> Result<ServiceDefinition, ConfigError> {
         self.refuse_label()?;
         self.reject_unknown_keys(SERVICE_KEYS)?;
+
         let mut checks = Vec::new();
         for key in ["check", "checks"] {
             if let Some(v) = self.get(key) {
@@ -289,6 +294,7 @@ impl<'a> Reader<'a> {
                 })?;
             }
         }
+
         let mut tagged = BTreeMap::new();
         if let Some(v) = self.get("tagged_addresses") {
             let path = format!("{}.tagged_addresses", self.path);
@@ -305,6 +311,7 @@ impl<'a> Reader<'a> {
                 Ok(())
             })?;
         }
+
         let mut ports = Vec::new();
         if let Some(v) = self.get("ports") {
             let path = format!("{}.ports", self.path);
@@ -318,6 +325,7 @@ impl<'a> Reader<'a> {
         }
         let port = i32::try_from(self.integer("port", 0..=65535)?).unwrap_or(0);
         service_ports::default_port(port, &ports).map_err(|text| self.error("ports", format!("cannot be: {text}")))?;
+
         let mut weights = None;
         if let Some(v) = self.get("weights") {
             let path = format!("{}.weights", self.path);
@@ -332,6 +340,7 @@ impl<'a> Reader<'a> {
                 Ok(())
             })?;
         }
+
         let mut locality = None;
         if let Some(v) = self.get("locality") {
             let path = format!("{}.locality", self.path);
@@ -343,10 +352,12 @@ impl<'a> Reader<'a> {
                 Ok(())
             })?;
         }
+
         let name = self.string("name")?;
         if name.is_empty() {
             return Err(self.error("name", "is missing: a service needs a name"));
         }
+
         Ok(ServiceDefinition {
             id: self.string("id")?,
             name,
@@ -381,6 +392,7 @@ impl<'a> Reader<'a> {
             id if id.is_empty() => self.string("check_id")?,
             id => id,
         };
+
         let check = CheckDefinition {
             // For a check of the node the ID suffices.
             name: match self.string("name")? {
@@ -402,9 +414,11 @@ impl<'a> Reader<'a> {
             output_max_size: small("output_max_size")? as usize,
             token: Secret(self.string("token")?),
         };
+
         if !of_service && check.name.is_empty() {
             return Err(self.error("name", "is missing: a check needs a name"));
         }
+
         match check.kind {
             CheckKind::Ttl if check.ttl.is_zero() => Err(ConfigError::new(
                 self.origin,
@@ -426,19 +440,29 @@ impl<'a> Reader<'a> {
             args if args.is_empty() => self.list("scriptargs")?,
             args => args,
         };
-        let (script, http, tcp) = (self.string("script")?, self.string("http")?, self.string("tcp")?);
-        let (udp, grpc) = (self.string("udp")?, self.string("grpc")?);
-        let (alias_node, alias_service) = (self.string("alias_node")?, self.string("alias_service")?);
-        let (h2ping, unit) = (self.string("h2ping")?, self.string("os_service")?);
+
+        let script = self.string("script")?;
+        let http = self.string("http")?;
+        let tcp = self.string("tcp")?;
+        let udp = self.string("udp")?;
+        let grpc = self.string("grpc")?;
+        let alias_node = self.string("alias_node")?;
+        let alias_service = self.string("alias_service")?;
+        let h2ping = self.string("h2ping")?;
+        let unit = self.string("os_service")?;
+
         let tls = |on| {
-            let (skip_verify, server_name) = (self.bool("tls_skip_verify")?, self.string("tls_server_name")?);
+            let skip_verify = self.bool("tls_skip_verify")?;
+            let server_name = self.string("tls_server_name")?;
             Ok::<_, ConfigError>(CheckTls { on, skip_verify, server_name })
         };
+
         let script = match (args.is_empty(), script.is_empty()) {
             (false, _) => Some(ScriptCheck::Args(args)),
             (true, false) => Some(ScriptCheck::Shell(script)),
             (true, true) => None,
         };
+
         Ok(if let Some(script) = script {
             match self.string("docker_container_id")? {
                 container if container.is_empty() => CheckKind::Script(script),

@@ -54,6 +54,7 @@ pub(super) fn encryption(
         let text = "is enabled: Causeway hands no configuration to agents, and this one would run without it; write it into files";
         return Err(s.error(&t::AUTO_CONFIG, text));
     }
+
     let (common, rpc_files, https_files) = tls::files(s)?;
     let https = check.sockets(&t::ADDRESSES_HTTPS, check.port(&t::PORTS_HTTPS)?)?;
     let (certificate_request, request_warning) = agents::certificate_request(s, server, of, &rpc_files, data_dir)?;
@@ -61,6 +62,7 @@ pub(super) fn encryption(
         agents::agent_certificate_ttl(s, server, !rpc_files.ca.is_empty() && rpc_files.cert.is_some())?;
     let (https, no_https) = https_with(check, https, https_files.cert.is_some() || certificate_request.is_some())?;
     let dns = dns::encrypted(check, &common, certificate_request.is_some())?;
+
     // Without authorities a certificate suffices only for HTTPS and DNS.
     let only_https =
         (!https.is_empty() || dns.is_some()) && !s.on(&t::VERIFY_OUTGOING) && !s.on(&t::VERIFY_SERVER_HOSTNAME);
@@ -68,12 +70,14 @@ pub(super) fn encryption(
         let def = s.spelled([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
         return Err(s.error(def, "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with"));
     }
+
     let (verify_incoming_rpc, verify_incoming_https) = verify_incoming(s);
     let unverifiable = (verify_incoming_rpc && rpc_files.ca.is_empty())
         || (verify_incoming_https && !https.is_empty() && https_files.ca.is_empty());
     if unverifiable {
         return Err(s.error(&t::VERIFY_INCOMING, "needs \"ca_file\" (or \"ca_path\") to verify with"));
     }
+
     let authorities = rpc_files.ca.clone();
     let (tls, plaintext_warning) = rpc(s, server, verify_incoming_rpc, rpc_files)?;
     let rpc_may_be_clear = s.on(&t::BOOTSTRAP)
@@ -81,6 +85,7 @@ pub(super) fn encryption(
         && !verify_incoming_rpc
         && !VERIFIED_OUTGOING.iter().any(|def| s.on(def));
     let rules = tls::https_rules(warned)?;
+
     Ok(Encryption {
         tls,
         authorities,

@@ -37,7 +37,8 @@ const KV_REPLICATION_KEYS: &[&str] = &["from", "prefix", "to_prefix", "token"];
 pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
     let mut policy = Policy::default();
     for (v, origin) in s.raw(&t::EXPORTS) {
-        let (mut rules, mut connects) = (Vec::new(), false);
+        let mut rules = Vec::new();
+        let mut connects = false;
         for_each_object(v, origin, t::EXPORTS.key, &mut |object| {
             let (rule, connect) = block(&Reader::new(origin, t::EXPORTS.key, object), datacenter)?;
             connects |= connect.is_some();
@@ -66,8 +67,10 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             reader.error("to", format!("is {caller:?}, this datacenter itself: what it asks of itself is not limited"))
         );
     }
+
     let services = reader.list("services")?;
     check_services(reader, &services)?;
+
     let mut kv = reader.list("kv")?;
     for text in &mut kv {
         match text.as_str() {
@@ -81,7 +84,10 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             _ => {}
         }
     }
-    let (mut read, mut write, mut connect) = (false, false, false);
+
+    let mut read = false;
+    let mut write = false;
+    let mut connect = false;
     for text in reader.list("operations")? {
         match text.as_str() {
             "read" => read = true,
@@ -90,6 +96,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             _ => return Err(reader.error("operations", format!("holds {text:?}; known are read, write and connect"))),
         }
     }
+
     let mut methods = Vec::new();
     for text in reader.list("methods")? {
         methods.push(Family::parse(&text).ok_or_else(|| {
@@ -99,11 +106,13 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
                 .error("methods", format!("holds {text:?}; known are {}{hint}", known().collect::<Vec<_>>().join(", ")))
         })?);
     }
+
     let sessions = reader.bool("sessions")?;
     let rate = u32::try_from(reader.integer("rate", 1..=1_000_000)?).unwrap_or(0);
     if connect && services.is_empty() {
         return Err(reader.error("services", "is missing: name what may be connected to (\"*\": every service)"));
     }
+
     let ports = |key| -> Result<Vec<u16>, ConfigError> {
         Ok(reader.integers(key, 1..=65_535)?.into_iter().filter_map(|port| u16::try_from(port).ok()).collect())
     };
@@ -122,6 +131,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
         rate,
         proxy_protocol: reader.bool("proxy_protocol")?,
     };
+
     let limits = [
         ("ports", !connections.ports.is_empty()),
         ("udp_ports", !connections.udp_ports.is_empty()),
@@ -133,6 +143,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     if let Some((key, _)) = limits.iter().find(|(_, set)| *set && !connect) {
         return Err(reader.error(key, "has no effect without \"connect\" in \"operations\""));
     }
+
     let connects = connect.then_some(connections);
     if connect && !read && !write {
         let unused = [("kv", !kv.is_empty()), ("sessions", sessions), ("methods", !methods.is_empty())];
@@ -142,6 +153,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
         }
         return Ok((None, connects));
     }
+
     // The default is read access.
     Ok((Some(Rule { site: caller, services, kv, sessions, read: read || !write, write, methods, rate }), connects))
 }
@@ -198,6 +210,7 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
                     reader.error("from", format!("is {from:?}, this datacenter itself: keys are copied from others"))
                 );
             }
+
             let source = reader.string("prefix")?;
             if source.is_empty() {
                 return Err(reader.error("prefix", "is missing: write the beginning of the keys, such as \"shared/\""));
@@ -210,6 +223,7 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
                 );
                 return Err(reader.error("prefix", text));
             }
+
             let token = reader.string("token")?;
             if !Secret::fits(&token) {
                 return Err(reader.error("token", "holds characters that a token cannot have"));

@@ -99,17 +99,21 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         &t::GATEWAY_CONSUL_TOKEN,
         &t::GATEWAY_SEND_TOKENS_TO,
     ];
+
     let Some(first) = keys.into_iter().find(|def| s.is_set(def)) else { return Ok(None) };
     if !s.on(&t::GATEWAY_ENABLED) {
         return Ok(None);
     }
+
     let mut files = tls.cloned().unwrap_or(Files { ca: Vec::new(), cert: None, key: None });
     if let (Some(cert), Some(key)) = (s.some_text(&t::GATEWAY_CERT_FILE), s.some_text(&t::GATEWAY_KEY_FILE)) {
-        (files.cert, files.key) = (Some(cert.into()), Some(key.into()));
+        files.cert = Some(cert.into());
+        files.key = Some(key.into());
     }
     if files.cert.is_none() || files.ca.is_empty() {
         return Err(s.error(first, "makes this process a gateway, which needs \"ca_file\", \"cert_file\" and \"key_file\": make them with `causeway tls cert create -gateway`"));
     }
+
     let listen = match s.text(&t::GATEWAY_LISTEN).as_str() {
         "none" => None,
         text => Some(text.parse::<SocketAddr>().map_err(|_| {
@@ -126,6 +130,7 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         let ip = if listen.ip().is_unspecified() { advertise } else { listen.ip() };
         advertised.push(SocketAddr::new(ip, listen.port()).to_string());
     }
+
     let peers = s.list(&t::GATEWAY_PEERS);
     for (def, list) in [(&t::GATEWAY_PEERS, &peers), (&t::GATEWAY_ADVERTISE, &advertised)] {
         for peer in list {
@@ -134,10 +139,12 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
             }
         }
     }
+
     let congestion = s.text(&t::GATEWAY_CONGESTION);
     if !matches!(congestion.as_str(), "bbr" | "cubic") {
         return Err(s.error(&t::GATEWAY_CONGESTION, format!("is {congestion:?}; it must be bbr or cubic")));
     }
+
     let proxy = match s.some_text(&t::GATEWAY_PROXY).as_deref() {
         None => GatewayProxy::Environment,
         Some("none") => GatewayProxy::Off,
@@ -147,6 +154,7 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
                 .map_err(|e| s.error(&t::GATEWAY_PROXY, format!("cannot be used: {e}")))?,
         ),
     };
+
     let consul = match s.some_text(&t::GATEWAY_CONSUL) {
         Some(_) if s.on(&t::SERVER) => {
             return Err(
@@ -174,6 +182,7 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
             None
         }
     };
+
     Ok(Some(GatewayPlan {
         listen,
         advertise: advertised,

@@ -30,6 +30,7 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
         Ok(d)
     };
     let small = |def: &Def| Ok::<u32, ConfigError>(u32::try_from(s.bounded(def, 1..=100)?).unwrap_or(1));
+
     Ok(Timing {
         gossip_interval: positive(&t::GOSSIP_LAN_GOSSIP_INTERVAL)?,
         gossip_nodes: small(&t::GOSSIP_LAN_GOSSIP_NODES)? as usize,
@@ -45,7 +46,8 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
 
 /// Addresses of members to join, and warnings for skipped ones.
 pub(super) fn join(s: &Settings) -> Result<(Vec<String>, Vec<String>), ConfigError> {
-    let (mut join, mut warnings) = (Vec::new(), Vec::new());
+    let mut join = Vec::new();
+    let mut warnings = Vec::new();
     for def in [&t::START_JOIN, &t::RETRY_JOIN] {
         for text in s.list(def) {
             if text.split_whitespace().any(|word| word.starts_with("provider=")) {

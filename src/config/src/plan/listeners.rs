@@ -39,18 +39,21 @@ impl Plan {
         if self.server {
             add("ports.server", &[SocketAddr::new(self.bind, self.rpc_port)], &[Tcp]);
         }
+
         add("ports.dns", &self.dns, &[Tcp, Udp]);
         if let Some(encrypted) = &self.encrypted_dns {
             add("ports.dns_tls", &encrypted.tls, &[Tcp]);
             add("ports.dns_https", &encrypted.https, &[Tcp]);
             add("ports.dns_quic", &encrypted.quic, &[Udp]);
         }
+
         for listen in &self.http {
             if let Listen::Tcp(addr) = listen {
                 add("ports.http", &[*addr], &[Tcp]);
             }
         }
         add("ports.https", &self.https, &[Tcp]);
+
         if let Some(gateway) = &self.gateway {
             add("gateway.lan_port", &[SocketAddr::new(self.bind, gateway.lan_port)], &[Tcp]);
             add("gateway.listen", gateway.listen.as_slice(), &[Udp, Tcp]);

@@ -26,6 +26,7 @@ pub(super) struct Network {
 pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
     let s = check.0;
     let bind = bind(check)?;
+
     let mut tagged_addresses = s.map(&t::TAGGED_ADDRESSES);
     let lan = [&t::ADVERTISE_ADDR, &t::ADVERTISE_ADDR_IPV4, &t::ADVERTISE_ADDR_IPV6];
     let configured = advertised(check, lan, "lan", &mut tagged_addresses)?;
@@ -38,17 +39,21 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
         None => bind,
     };
     let finds_address = configured.is_none() && bind.is_unspecified();
+
     // A socket on 0.0.0.0 would not receive packets to an advertised IPv6 address.
     let bind = match advertise {
         IpAddr::V6(_) if bind.is_unspecified() && !s.is_set(&t::BIND_ADDR) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         _ => bind,
     };
+
     let wan = [&t::ADVERTISE_ADDR_WAN, &t::ADVERTISE_ADDR_WAN_IPV4, &t::ADVERTISE_ADDR_WAN_IPV6];
     let advertise_wan = advertised(check, wan, "wan", &mut tagged_addresses)?.unwrap_or(advertise);
+
     let gossip_ip = check.ip(&t::SERF_LAN)?.unwrap_or(bind);
     let serf_port = check
         .port(&t::PORTS_SERF_LAN)?
         .ok_or_else(|| s.error(&t::PORTS_SERF_LAN, "cannot be -1: members find each other there"))?;
+
     Ok(Network {
         bind,
         gossip_bind: SocketAddr::new(gossip_ip, serf_port),
@@ -84,7 +89,8 @@ fn advertised(
     tagged_addresses: &mut BTreeMap<String, String>,
 ) -> Result<Option<IpAddr>, ConfigError> {
     let own = check.ip(any)?;
-    let (v4, v6) = (check.of_kind(of_v4, true)?, check.of_kind(of_v6, false)?);
+    let v4 = check.of_kind(of_v4, true)?;
+    let v6 = check.of_kind(of_v6, false)?;
     for (def, ip) in [(any, own), (of_v4, v4), (of_v6, v6)] {
         if ip.is_some_and(|ip| ip.is_unspecified()) {
             let text = "cannot be 0.0.0.0: name the address that others reach this node at";

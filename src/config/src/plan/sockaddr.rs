@@ -52,6 +52,7 @@ pub fn host(outward: Option<IpAddr>) -> Vec<Interface> {
             default: false,
         })
         .collect();
+
     let name = found.iter().find(|i| Some(i.ip) == outward).map(|i| i.name.clone());
     for interface in &mut found {
         interface.default = Some(&interface.name) == name.as_ref();
@@ -94,16 +95,19 @@ fn expand_until_end<'a>(
         if inner == "end" {
             return Ok(Some(rest));
         }
+
         let Some(of) = inner.strip_prefix("range").filter(|of| of.starts_with(char::is_whitespace)) else {
             out.push_str(&evaluate_to_text(inner, all, dot)?);
             continue;
         };
+
         if depth >= MAX_DEPTH {
             return invalid(format!("has more than {MAX_DEPTH} {{{{ range }}}} in each other"));
         }
         let Some(Item::Interfaces(each)) = evaluate(of, all, dot)? else {
             return invalid("ranges over a text: it can be over interfaces");
         };
+
         let open = || TemplateError::Wrong("has a {{ range }} without its {{ end }}".to_owned());
         // A dry run finds the end, since there may be no interface.
         let behind = expand_until_end(rest, all, &[], depth + 1, &mut String::new())?.ok_or_else(open)?;
@@ -112,6 +116,7 @@ fn expand_until_end<'a>(
         }
         rest = behind;
     }
+
     out.push_str(rest);
     Ok(None)
 }
@@ -182,6 +187,7 @@ fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Inte
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let ips = |list: Vec<Interface>| Item::Text(join(&list, |i| i.ip.to_string(), " "));
     let first = |list: Vec<Interface>| Item::Text(list.first().map(|i| i.ip.to_string()).unwrap_or_default());
+
     let source = match *words.as_slice() {
         ["GetAllInterfaces"] => Some(Item::Interfaces(all.to_vec())),
         ["."] => Some(Item::Interfaces(dot.to_vec())),
@@ -200,11 +206,13 @@ fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Inte
     if let Some(source) = source {
         return if input.is_none() { Ok(source) } else { invalid(format!("has {} after a |", words.join(" "))) };
     }
+
     let mut list = match input {
         Some(Item::Interfaces(list)) => list,
         Some(Item::Text(_)) => return invalid(format!("gives text to {}, which takes interfaces", words.join(" "))),
         None => return invalid(format!("begins with {}, which Causeway does not know", words.join(" "))),
     };
+
     let count = |n: &str| n.parse::<usize>().map_err(|_| TemplateError::Wrong(format!("has {n:?} for a number")));
     Ok(Item::Interfaces(match *words.as_slice() {
         ["attr", name] => {
@@ -287,14 +295,17 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
             None => (false, key.strip_prefix('+').unwrap_or(key)),
         });
     }
+
     // Addresses and sizes have an order only within a family. So families go first, since `sort_by` may panic without a total order.
     let first =
         |keys: &[&str]| names.iter().position(|(_, name)| keys.iter().any(|key| name.eq_ignore_ascii_case(key)));
-    let (family, within) = (first(&["type"]), first(&["address", "size"]));
+    let family = first(&["type"]);
+    let within = first(&["address", "size"]);
     if let Some(at) = within.filter(|at| family.is_none_or(|family| family > *at)) {
         let key = family.map_or((false, "type"), |family| names[family]);
         names.insert(at, key);
     }
+
     let mut keys = Vec::new();
     for (down, name) in names {
         let compare: fn(&Interface, &Interface) -> Ordering = match name.to_ascii_lowercase().as_str() {
@@ -308,6 +319,7 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
         };
         keys.push((down, compare));
     }
+
     list.sort_by(|a, b| {
         let each = keys.iter().map(|(down, compare)| if *down { compare(b, a) } else { compare(a, b) });
         each.fold(Ordering::Equal, Ordering::then)

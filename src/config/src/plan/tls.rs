@@ -23,6 +23,7 @@ pub(crate) fn files(s: &Settings) -> Result<(Files, Files, Files), ConfigError> 
             Err(s.error(s.spelled(defs), format!("needs {missing:?}, too: certificate and key go together")))
         }
     };
+
     let mut common = Files {
         ca: paths([&t::CA_FILE, &t::CA_PATH]),
         cert: either(&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE),
@@ -30,6 +31,7 @@ pub(crate) fn files(s: &Settings) -> Result<(Files, Files, Files), ConfigError> 
     };
     common.ca.extend(paths([&t::TLS_DEFAULTS_CA_FILE, &t::TLS_DEFAULTS_CA_PATH]));
     pair(&common, [&t::CERT_FILE, &t::KEY_FILE, &t::TLS_DEFAULTS_CERT_FILE, &t::TLS_DEFAULTS_KEY_FILE])?;
+
     let special = |ca: [&Def; 2], cert: &'static Def, key: &'static Def| -> Result<Files, ConfigError> {
         let own = Files {
             ca: paths(ca),
@@ -43,6 +45,7 @@ pub(crate) fn files(s: &Settings) -> Result<(Files, Files, Files), ConfigError> 
             key: own.key.or_else(|| common.key.clone()),
         })
     };
+
     let rpc = special(
         [&t::TLS_INTERNAL_RPC_CA_FILE, &t::TLS_INTERNAL_RPC_CA_PATH],
         &t::TLS_INTERNAL_RPC_CERT_FILE,
@@ -65,6 +68,7 @@ pub(crate) fn https_rules(s: &mut Settings) -> Result<HttpsRules, ConfigError> {
             other => return Err(s.error(def, format!("is {other:?}; it must be tls10, tls11, tls12 or tls13"))),
         };
     }
+
     let suites = [&t::TLS_HTTPS_TLS_CIPHER_SUITES, &t::TLS_DEFAULTS_TLS_CIPHER_SUITES, &t::TLS_CIPHER_SUITES];
     if let Some(def) = first(suites) {
         let (found, unsupported) = tls_config::suites(&s.text(def)).map_err(|e| s.error(def, e))?;
@@ -78,5 +82,6 @@ pub(crate) fn https_rules(s: &mut Settings) -> Result<HttpsRules, ConfigError> {
         }
         rules.suites = found;
     }
+
     Ok(rules)
 }

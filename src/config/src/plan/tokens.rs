@@ -19,7 +19,10 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
         for_each_object(v, origin, t::ACL_INITIAL_TOKENS.key, &mut |object| {
             let reader = Reader::new(origin, t::ACL_INITIAL_TOKENS.key, object);
             reader.reject_unknown_keys(KEYS)?;
-            let (name, secret, rules) = (reader.string("name")?, reader.string("secret")?, reader.string("rules")?);
+
+            let name = reader.string("name")?;
+            let secret = reader.string("secret")?;
+            let rules = reader.string("rules")?;
             if !is_name(&name, 128) || all.iter().any(|other| other.name == name) {
                 return Err(
                     reader.error("name", "is missing, in use already, or has more than letters, digits, - and _")
@@ -32,6 +35,7 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
                 return Err(reader.error("secret", "must be a UUID that no other token has"));
             }
             Ruleset::parse(&rules).map_err(|e| reader.error("rules", format!("make no sense: {e}")))?;
+
             let datacenters = reader.list("datacenters")?;
             let datacenters = datacenters.iter().map(|dc| name::datacenter(dc));
             let datacenters = datacenters.collect::<Result<_, _>>().map_err(|e| reader.error("datacenters", e))?;
@@ -39,6 +43,7 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
             Ok(())
         })?;
     }
+
     if first.is_none() && !all.is_empty() {
         return Err(s.error(
             &t::ACL_INITIAL_TOKENS,

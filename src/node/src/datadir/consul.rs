@@ -40,7 +40,8 @@ pub(super) fn take_over(consul: &Path, own: &Path, node: &str, keyring: bool) ->
     registry::save_all(own, node, registrations).map_err(failed(own, "cannot be written"))?;
 
     for name in ["acl-tokens.json"].into_iter().chain(keyring.then_some("serf/local.keyring")) {
-        let (from, to) = (consul.join(name), own.join(name));
+        let from = consul.join(name);
+        let to = own.join(name);
         if from.exists() {
             let bytes = fs::read(&from).map_err(failed(&from, "cannot be read"))?;
             fs::create_dir_all(to.parent().unwrap_or(own)).map_err(failed(&to, "cannot be created"))?;

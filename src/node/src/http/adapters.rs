@@ -172,7 +172,8 @@ impl CachedReads for ViewsAdapter {
             let hit = self.0.peek_service(dc, service).is_some();
             let fresh = self.0.service(datacenter, service, Instant::now() + deadline).await;
             let fresh = fresh.map_err(|e| e.reason().status(e.to_string()))?;
-            let (instances, index) = (fresh.value.instances.clone(), fresh.index);
+            let instances = fresh.value.instances.clone();
+            let index = fresh.index;
             Ok(CachedService { instances, index, age: fresh.age, down: fresh.down, hit })
         })
     }

@@ -269,8 +269,10 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         OPTION_FIELDS.iter().map(|(name, def)| ((*name).to_owned(), value(s, def))).collect();
     all.extend(SECRET_FIELDS.iter().map(|name| ((*name).to_owned(), Setting::Text("hidden".into()))));
     all.extend(UNSUPPORTED_FIELDS.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+
     let named = |pairs: &[(&'static str, &Def)]| map(pairs.iter().map(|(k, def)| (*k, value(s, def))).collect());
     let tcp = |ip: std::net::IpAddr, port: u16| text(format!("tcp://{}", std::net::SocketAddr::new(ip, port)));
+
     // As in the catalog: `lan` and `wan`, and both by address family.
     let mut tagged = std::collections::BTreeMap::new();
     for (name, ip) in [("lan", plan.advertise), ("wan", plan.advertise_wan)] {
@@ -278,6 +280,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         tagged.insert(format!("{name}_ipv{}", if ip.is_ipv4() { 4 } else { 6 }), text(ip.to_string()));
     }
     tagged.extend(plan.tagged_addresses.iter().map(|(k, v)| (k.clone(), text(v))));
+
     // Prefixes of metrics are no secrets.
     let filters = s.list(&t::TELEMETRY_PREFIX_FILTER);
     let filtered =
@@ -300,6 +303,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("StatsiteAddr", value(s, &t::TELEMETRY_STATSITE_ADDRESS)),
     ]);
     telemetry.sort_by_key(|(name, _)| *name);
+
     let more = [
         ("ACLDatacenter", text(plan.primary_datacenter.clone().unwrap_or_else(|| plan.datacenter.clone()))),
         ("ACLDefaultPolicy", value(s, &t::ACL_DEFAULT_POLICY)),
@@ -366,6 +370,7 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ("VersionPrerelease", text("")),
         ("Watches", blocks(s, &t::WATCHES, watches::shown)),
     ];
+
     all.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     all.extend(rows);
     all.into_iter().collect()

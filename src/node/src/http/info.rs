@@ -21,6 +21,7 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         Setting::List(all.collect())
     };
     let port = |list: &[SocketAddr]| Setting::Int(list.first().map_or(-1, |a| i64::from(a.port())));
+
     let http: Vec<SocketAddr> = plan
         .http
         .iter()
@@ -29,6 +30,7 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
             Listen::Unix(_) => None,
         })
         .collect();
+
     let rows = [
         ("ACLsEnabled", Setting::Bool(s.on(&t::ACL_ENABLED))),
         ("AdvertiseAddrLAN", text(plan.advertise.to_string())),
@@ -60,6 +62,7 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         ("ServerPort", Setting::Int(i64::from(plan.rpc_port))),
         ("VerifyIncomingRPC", Setting::Bool(plan.verify_incoming_rpc)),
     ];
+
     Info {
         node_name: plan.node_name.clone(),
         node_id: node_id.to_owned(),

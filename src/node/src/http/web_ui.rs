@@ -11,6 +11,7 @@ use causeway_http::web_ui::Settings;
 pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
     let s = &plan.settings;
     let enabled = s.some_on(&t::UI_ENABLED).or(s.some_on(&t::LEGACY_UI)).unwrap_or(s.on(&t::UI_ENABLED));
+
     let path = if s.is_set(&t::UI_CONTENT_PATH) { &t::UI_CONTENT_PATH } else { &t::LEGACY_UI_CONTENT_PATH };
     let content_path = s.some_text(path).unwrap_or_else(|| s.text(&t::UI_CONTENT_PATH));
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '/');
@@ -20,11 +21,13 @@ pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
             format!("is {content_path:?}; it may have letters, digits, -, _ and / only, and not begin with /v1/");
         return Err(s.error(path, text));
     }
+
     let mut dashboards = s.map(&t::UI_DASHBOARDS);
     let dashboard = dashboards.remove("service").unwrap_or_default();
     if let Some(other) = dashboards.keys().next() {
         return Err(s.error(&t::UI_DASHBOARDS, format!("has {other:?}; only \"service\" is known")));
     }
+
     let links = s.map(&t::UI_LINKS);
     let urls = links.values().map(|url| (&t::UI_LINKS, url));
     for (option, url) in urls.chain((!dashboard.is_empty()).then_some((&t::UI_DASHBOARDS, &dashboard))) {
@@ -33,6 +36,7 @@ pub(crate) fn settings(plan: &Plan) -> Result<Option<Settings>, ConfigError> {
             return Err(s.error(option, format!("is {url:?}; it must begin with https://, http:// or /")));
         }
     }
+
     Ok(enabled.then(|| Settings {
         content_path,
         dir: s.some_text(s.spelled([&t::UI_DIR, &t::LEGACY_UI_DIR])).map(PathBuf::from),

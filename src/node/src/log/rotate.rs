@@ -105,7 +105,10 @@ impl LogFile {
     fn rotate(&mut self, now: SystemTime) {
         let path = self.names.path(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
         let Ok(file) = create(&path) else { return };
-        (self.file, self.path, self.written, self.created_at) = (file, path, 0, now);
+        self.file = file;
+        self.path = path;
+        self.written = 0;
+        self.created_at = now;
         self.prune();
     }
 

@@ -134,7 +134,8 @@ impl<S> Filter<S> for Tap {
 
 impl<S: Subscriber> Layer<S> for Tap {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut text, mut json) = (None, None);
+        let mut text = None;
+        let mut json = None;
         let all = self.0.all.read();
         for follower in all.iter().filter(|follower| wants(rank(follower.level), event.metadata())) {
             let line = if follower.json {
@@ -237,6 +238,7 @@ impl Line {
             Level::DEBUG => "[DEBUG]",
             Level::TRACE => "[TRACE]",
         };
+
         let mut out = format!("{} {level} {}: {}", Self::time(), self.module_name(), self.message.trim_end());
         for (at, (name, value)) in self.fields.iter().enumerate() {
             let before = if at == 0 { ":" } else { "" };
@@ -245,6 +247,7 @@ impl Line {
                 _ => write!(out, "{before} {name}={value}"),
             };
         }
+
         // Each event is one line, whatever its fields contain.
         let mut out = out.replace('\n', "\\n").replace('\r', "\\r");
         out.push('\n');

@@ -52,6 +52,7 @@ impl Sinks {
             }
             text => text,
         };
+
         Ok(Self {
             statsd: address(&t::TELEMETRY_STATSD_ADDRESS)?,
             statsite: address(&t::TELEMETRY_STATSITE_ADDRESS)?,
@@ -143,6 +144,7 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
         name.truncate(name.len() - "_seconds".len());
         name.push_str("_ms");
     }
+
     if style == Style::Plain {
         one.labels.values().for_each(|value| name.push_str(&format!(".{value}")));
     }
@@ -151,6 +153,7 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
     if one.kind == Kind::Gauge && one.sum < 0.0 && style == Style::Plain {
         line = format!("{line}:0|g\n{line}");
     }
+
     let _ = match one.kind {
         Kind::Gauge => write!(line, ":{:.6}|g", one.sum),
         Kind::Counter if style == Style::Tags => write!(line, ":{:.0}|c", one.sum),
@@ -161,6 +164,7 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
             write!(line, ":{mean:.6}|ms{rate}")
         }
     };
+
     if style == Style::Tags {
         let own = one.labels.iter().map(|(name, value)| format!("{name}:{}", tag(value)));
         let all: Vec<String> = own.chain(tags.iter().cloned()).collect();
@@ -168,6 +172,7 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
             let _ = write!(line, "|#{}", all.join(","));
         }
     }
+
     line.push('\n');
     line
 }
