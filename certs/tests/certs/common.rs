@@ -1,7 +1,5 @@
 //! Shared by the tests: temporary directories, authorities, material, a small service.
-#![allow(dead_code, reason = "each test file uses a part")]
-#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
-#![allow(missing_docs, unreachable_pub)]
+#![allow(unreachable_pub, reason = "pub marks what the other modules use")]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

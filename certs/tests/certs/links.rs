@@ -1,7 +1,4 @@
 //! Accepted and refused handshakes for each kind of connection; in memory, except the last test.
-#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
-
-mod common;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -9,11 +6,12 @@ use std::time::{Duration, SystemTime};
 use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::{Identity, Role, tls_config};
-use common::{TEST_TIMEOUT, authority, data, files, material, subject, temp_dir, write};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use tempfile::TempDir;
+
+use crate::common::{TEST_TIMEOUT, authority, data, files, material, subject, temp_dir, write};
 
 /// Runs a handshake; `Err`: the error of the side that refused.
 fn shake(

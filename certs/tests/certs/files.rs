@@ -1,7 +1,4 @@
 //! Errors for unusable files, and the output of `causeway tls`.
-#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
-
-mod common;
 
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +7,8 @@ use causeway_certs::certificates::Kind;
 use causeway_certs::material::{Files, Material};
 use causeway_certs::tls_command::{CaOptions, CertOptions, create_ca, create_cert, issue_for_dev};
 use causeway_certs::{Identity, Role};
-use common::{authority, data, files, subject, temp_dir, write};
+
+use crate::common::{authority, data, files, subject, temp_dir, write};
 
 fn reason(files: Files) -> String {
     Material::load(files, "consul").unwrap_err().0
@@ -93,7 +91,7 @@ fn the_systems_authorities_can_be_used() {
 fn nothing_secret_is_shown() {
     let dir = temp_dir();
     let ours = authority();
-    let material = common::material(&dir, &ours, Kind::Server, "dc1");
+    let material = crate::common::material(&dir, &ours, Kind::Server, "dc1");
     let issued = ours.issue(&subject(Kind::Server, "dc1"), 1, SystemTime::now()).unwrap();
     for (text, key) in [
         (format!("{material:?}"), ours.key_pem()),

@@ -1,7 +1,4 @@
 //! Dialers and listeners over real sockets.
-#![allow(clippy::disallowed_methods, reason = "tests touch the world")]
-
-mod common;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +13,6 @@ use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, PeersRequest, RaftConfigurationRequest, StatsRequest};
 use causeway_rpc::dial::{Dialer, Timeouts};
 use causeway_rpc::serve::{Limits, Tls, serve};
-use common::{TEST_TIMEOUT, authority, files, identity_service, material, subject, temp_dir, wait_until, write};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tempfile::TempDir;
@@ -25,6 +21,8 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::common::{TEST_TIMEOUT, authority, files, identity_service, material, subject, temp_dir, wait_until, write};
 
 /// A listener that runs until stopped.
 struct Server {
