@@ -184,7 +184,7 @@ mod property_tests {
         #![proptest_config(cases(2000))]
 
         #[test]
-        fn formatted_durations_are_parsed_again(nanos in 0..=i64::MAX, shift in 0..63, zeros in 0..12_u32) {
+        fn formatted_durations_are_parsed_again(nanos in 0..=i64::MAX, shift in 0..63_u32, zeros in 0..12_u32) {
             // Durations of every magnitude, and round ones.
             let nanos = (nanos >> shift).unsigned_abs();
             let duration = Duration::from_nanos(nanos - nanos % 10_u64.pow(zeros));
