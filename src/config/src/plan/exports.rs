@@ -76,7 +76,7 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
         match text.as_str() {
             "*" => text.clear(),
             other if other.ends_with('*') => {
-                return Err(reader.fail(
+                return Err(reader.error(
                     "kv",
                     format!("holds {other:?}; a beginning of keys needs no * (\"*\" alone is every key)"),
                 ));
