@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use causeway_agent::servers::Servers;
 use causeway_certs::authority::Authority;
-use causeway_certs::material::Material;
+use causeway_certs::material::{LoadError, Material};
 use causeway_config::options::{ConfigError, nearest};
 use causeway_config::plan::{GatewayPlan, GatewayProxy, Plan};
 use causeway_gateway::diagnostics::doctor;
@@ -115,16 +115,32 @@ fn config(plan: &Plan, gateway_plan: &GatewayPlan) -> Config {
     }
 }
 
-/// Checks the paths to the peers of the plan's gateway, without a running agent. The error is for operators.
-pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, String> {
-    let gateway_plan =
-        plan.gateway.as_ref().ok_or("this configuration has no gateway: name that of a machine with one")?;
-    let material = Material::load(gateway_plan.tls.clone(), &plan.domain).map_err(|e| e.to_string())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
+/// Reason why the peers of a gateway cannot be examined. The text is for operators.
+#[derive(Debug, thiserror::Error)]
+pub enum ExamineError {
+    /// The plan has no gateway.
+    #[error("this configuration has no gateway: name that of a machine with one")]
+    NoGateway,
+    /// The gateway's certificates cannot be loaded.
+    #[error(transparent)]
+    Certificates(#[from] LoadError),
+    /// The async runtime cannot be started.
+    #[error(transparent)]
+    Runtime(#[from] std::io::Error),
+    /// The gateway cannot dial with this configuration.
+    #[error(transparent)]
+    Gateway(#[from] causeway_gateway::StartError),
+}
+
+/// Checks the paths to the peers of the plan's gateway, without a running agent.
+pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, ExamineError> {
+    let gateway_plan = plan.gateway.as_ref().ok_or(ExamineError::NoGateway)?;
+    let material = Material::load(gateway_plan.tls.clone(), &plan.domain)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let found = runtime.block_on(Gateway::examine_peers(config(plan, gateway_plan), material));
     // A lookup of a name may still be waiting for the resolver.
     runtime.shutdown_background();
-    Ok(found.map_err(|e| e.to_string())?.into_iter().map(finding).collect())
+    Ok(found?.into_iter().map(finding).collect())
 }
 
 /// A finding as the HTTP API has it.

@@ -54,7 +54,7 @@ use tokio::runtime::Runtime;
 
 pub use self::check::{check, check_machine};
 use self::error::StartError;
-pub use self::gateway::examine_peers;
+pub use self::gateway::{ExamineError, examine_peers};
 pub use self::node::END_WITH_STDIN;
 
 /// Runs an agent until it is stopped.
