@@ -165,6 +165,7 @@ impl Store {
                 Applied { outcome: Outcome::default(), events: Vec::new() }
             }
         };
+
         let applied: Vec<_> = entries.iter().map(one).collect();
         first(&applied);
         self.publish(state, &touched);
@@ -231,6 +232,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
     state.index = state.index.max(index);
     restore::drop_abandoned(state);
     state.journal.date_leader(time_ms);
+
     let key = match state.calls.look_up(command.call.as_ref()) {
         Lookup::New(key) => Some(key),
         Lookup::NoKey => None,
@@ -245,6 +247,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
             return Applied { outcome, events: Vec::new() };
         }
     };
+
     if let Some(C::Restore(piece)) = &command.command {
         let taken = restore::add_piece(state, index, piece);
         let error = taken.as_ref().err().map(ToString::to_string).unwrap_or_default();
@@ -256,6 +259,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         }
         return Applied { outcome, events: restored.unwrap_or_default() };
     }
+
     // Only these can fail halfway. The others refuse before they change anything and need no copy for a rollback: writing beside
     // a copy costs several times as much.
     let fallible = match &command.command {
@@ -264,6 +268,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         _ => false,
     };
     let before = fallible.then(|| state.clone());
+
     let mut writer = Writer::new(state, index, time_ms);
     let mut outcome = Outcome { index, done: true, ..Outcome::default() };
     let result = match &command.command {
@@ -313,6 +318,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         Some(C::Restore(_)) => Ok(()),
     };
     writer.flush();
+
     let Writer { touched, events, .. } = writer;
     let applied = match result {
         Ok(()) => {
@@ -331,6 +337,7 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
             Applied { outcome, events: Vec::new() }
         }
     };
+
     // Refusals are recorded, too: a duplicate that arrives later must not apply what the client was told is refused.
     if let Some(key) = key {
         state.calls.record(key, index, &applied.outcome);

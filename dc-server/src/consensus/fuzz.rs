@@ -1,6 +1,6 @@
 //! Entry point of `fuzz/` to the log: raw segments, records built from the input, and modified records.
 
-use super::log::format::{self, HEADER, Header, Kind, RecordScan, TailState};
+use super::log::format::{self, HEADER_BYTES, Header, Kind, RecordScan, TailState};
 use super::log::memory::{EntryLocation, Memory};
 use super::machine::file;
 
@@ -21,7 +21,7 @@ fn records(mut data: &[u8]) -> Vec<(Kind, &[u8])> {
 
 /// Reads a segment as a starting log does, and returns the payloads of its sound records.
 fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
-    let (mut at, mut batch, mut out) = (HEADER, 0, Vec::new());
+    let (mut at, mut batch, mut out) = (HEADER_BYTES, 0, Vec::new());
     let mut memory = Memory::new(1 << 16);
     loop {
         match format::read(segment, at, SEQUENCE) {
@@ -43,7 +43,7 @@ fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
             }
         }
     }
-    if memory.check().is_ok() {
+    if memory.check_complete().is_ok() {
         let first = memory.first().unwrap_or_default();
         let last = memory.last().map_or(0, |id| id.index);
         assert!(memory.range(first, last.saturating_add(1), 1 << 20).len() <= out.len());
@@ -58,7 +58,7 @@ pub fn log(data: &[u8]) {
     match kind % 4 {
         0 => {
             if let Header::Segment(sequence) = format::read_header(rest) {
-                assert_eq!(rest[..HEADER], format::header(sequence));
+                assert_eq!(rest[..HEADER_BYTES], format::header(sequence));
             }
             read(&[&format::header(SEQUENCE), rest].concat());
         }
@@ -84,8 +84,8 @@ pub fn log(data: &[u8]) {
             }
             let written = segment.len();
             segment.resize(written + place % 2048, 0);
-            if kind == 2 && written > HEADER {
-                let at = HEADER + place % (written - HEADER);
+            if kind == 2 && written > HEADER_BYTES {
+                let at = HEADER_BYTES + place % (written - HEADER_BYTES);
                 segment[at] ^= 1 << (place % 8);
             }
             let found = read(&segment);

@@ -164,7 +164,7 @@ async fn damage_is_named_and_nothing_is_touched() {
 
 /// Kinds and offsets of a segment's records.
 fn records(bytes: &[u8], sequence: u64) -> Vec<(Kind, usize)> {
-    let (mut at, mut all) = (format::HEADER, Vec::new());
+    let (mut at, mut all) = (format::HEADER_BYTES, Vec::new());
     while let RecordScan::Record(record) = format::read(bytes, at, sequence) {
         all.push((record.kind, at));
         at = record.next;

@@ -1,4 +1,27 @@
-//! Decides who answers a call, from its method, its metadata and this server's state. Pure.
+//! Decides who answers a call, from its method, its metadata and this server's state.
+//!
+//! This module is sans-I/O and has no state. The router calls [`decide`] before each attempt; the
+//! [parent module](super) describes the whole path of a call. The first rule that applies wins:
+//!
+//! 1. A call that has made too many hops is refused.
+//! 2. A call among servers is answered here, even while this server drains. With TLS, it is refused
+//!    unless a server of this datacenter or this process sent it.
+//! 3. A call that only gateways serve is refused, except `doctor`'s, which goes to a gateway.
+//! 4. A draining server refuses everything else.
+//! 5. A call for another datacenter goes there, unless it came from a gateway or from another
+//!    datacenter, or its method does not cross datacenters.
+//! 6. Requests for the list of datacenters and for the renewal of a gateway's certificate go to a
+//!    gateway. Our own gateways are refused the list, since they serve it themselves.
+//! 7. Local methods, streams and `stale` reads are answered here without a proof. The exception is
+//!    a consistent read of the Raft configuration.
+//! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded if
+//!    another one does, and held if no leader is known.
+//!
+//! | Call at the leader | [`Proof`] |
+//! |---|---|
+//! | write | none, since committing it proves leadership |
+//! | default read | a valid lease |
+//! | consistent read | a confirmation by a quorum |
 
 use std::time::Duration;
 
@@ -83,6 +106,7 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
     if meta.hops > MAX_HOPS {
         return Route::Refuse(Reason::Unreachable, "forwarding loop: too many hops");
     }
+
     match method.kind {
         // Raft calls go on while a server drains: it needs them to transfer leadership.
         Kind::Servers if !here.tls || matches!(caller, Caller::Server | Caller::Inside) => {
@@ -93,9 +117,11 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         Kind::Gateways => return Route::Refuse(Reason::Invalid, "only gateways serve this call"),
         Kind::Read | Kind::Write | Kind::Stream | Kind::Local => {}
     }
+
     if here.draining {
         return Route::Refuse(Reason::Draining, "this server is shutting down; use another server");
     }
+
     if let Some(target) = meta.datacenter.as_deref()
         && target != here.datacenter
     {
@@ -108,6 +134,7 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         }
         return Route::Away(target.to_owned());
     }
+
     match method.path {
         // Forwarding this to a gateway would be a loop: our gateways answer it themselves.
         SITES if caller == Caller::Gateway && meta.from.is_none() => {
@@ -116,6 +143,7 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         RENEW | SITES => return Route::Gateway,
         _ => {}
     }
+
     let proof = match (method.kind, meta.consistency) {
         // Servers probe each other with this method, and need each one's own answer. Clients ask for the leader's.
         (Kind::Local, Consistency::Consistent) if method.path == RAFT_CONFIGURATION => Proof::Quorum,
@@ -134,27 +162,31 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
 
 /// Whether a call is a stream or a blocking query.
 pub fn is_long(method: &Method, meta: &Meta) -> bool {
-    method.kind == Kind::Stream || waits(method, meta)
+    method.kind == Kind::Stream || is_blocking_query(method, meta)
 }
 
 /// Whether a call is a blocking query.
-fn waits(method: &Method, meta: &Meta) -> bool {
+fn is_blocking_query(method: &Method, meta: &Meta) -> bool {
     (method.kind == Kind::Read || method.path == SITES) && meta.min_index > 0
 }
 
-/// Default timeout of a call, which a blocking query has in addition to its wait.
-pub const CALL: Duration = Duration::from_secs(10);
+/// Timeout of `doctor`'s call, which waits for peers that do not respond.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout until the response begins. `asked`: the caller's own. `longest`: the longest one of a call that does not block.
-pub fn deadline(method: &Method, meta: &Meta, asked: Option<Duration>, longest: Duration) -> Duration {
-    // `doctor` waits for peers that do not respond.
-    const LOOK: Duration = Duration::from_secs(30);
-    let most = match method.path {
-        EXAMINE => LOOK,
-        _ if waits(method, meta) => meta.wait_time(1.0) + CALL,
-        _ => longest,
+/// Default timeout of a call, which a blocking query has in addition to its wait.
+pub const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout until the response begins: the one that the caller requested, up to a limit.
+///
+/// The limit of a blocking query is its longest wait plus [`DEFAULT_CALL_TIMEOUT`]. That of `doctor`'s call is 30 s, and that of any
+/// other call is `max_call_timeout`.
+pub fn deadline(method: &Method, meta: &Meta, requested: Option<Duration>, max_call_timeout: Duration) -> Duration {
+    let limit = match method.path {
+        EXAMINE => EXAMINE_TIMEOUT,
+        _ if is_blocking_query(method, meta) => meta.wait_time(1.0) + DEFAULT_CALL_TIMEOUT,
+        _ => max_call_timeout,
     };
-    asked.map_or(most, |asked| asked.min(most))
+    requested.map_or(limit, |requested| requested.min(limit))
 }
 
 /// Whether a call without a response may be retried: a write only with an idempotency key, since it may have been applied.
@@ -227,8 +259,8 @@ mod tests {
         for row in TABLE.iter().filter(|row| row.kind == Kind::Read) {
             for consistency in [Consistency::Default, Consistency::Consistent] {
                 for leadership in [Leadership::Here(1), Leadership::There(2), Leadership::Unknown] {
-                    let verdict = decide(row, &with(consistency), Caller::Other, &ServerState { leadership, ..HERE });
-                    assert_ne!(verdict, Route::Here(Proof::None), "{}", row.path);
+                    let route = decide(row, &with(consistency), Caller::Other, &ServerState { leadership, ..HERE });
+                    assert_ne!(route, Route::Here(Proof::None), "{}", row.path);
                 }
             }
         }
@@ -244,8 +276,8 @@ mod tests {
         assert_eq!(ask(GET, &own, Caller::Gateway, &HERE), Route::Here(Proof::Lease));
         assert!(matches!(ask("/causeway.status.v1.Status/Stats", &away, Caller::Other, &HERE), Route::Refuse(..)));
         for row in TABLE {
-            let verdict = decide(row, &away, Caller::Other, &HERE);
-            assert_eq!(matches!(verdict, Route::Away(_)), row.crosses, "{}", row.path);
+            let route = decide(row, &away, Caller::Other, &HERE);
+            assert_eq!(matches!(route, Route::Away(_)), row.crosses, "{}", row.path);
         }
     }
 
@@ -303,14 +335,14 @@ mod tests {
     fn deadlines() {
         let get = find(GET).unwrap();
         let s = Duration::from_secs;
-        assert_eq!(deadline(get, &Meta::default(), None, CALL), s(10));
-        assert_eq!(deadline(get, &Meta::default(), Some(s(3)), CALL), s(3));
-        assert_eq!(deadline(get, &Meta::default(), Some(s(30)), CALL), s(10));
+        assert_eq!(deadline(get, &Meta::default(), None, DEFAULT_CALL_TIMEOUT), s(10));
+        assert_eq!(deadline(get, &Meta::default(), Some(s(3)), DEFAULT_CALL_TIMEOUT), s(3));
+        assert_eq!(deadline(get, &Meta::default(), Some(s(30)), DEFAULT_CALL_TIMEOUT), s(10));
         assert_eq!(deadline(get, &Meta::default(), Some(s(30)), s(60)), s(30));
         let blocking = Meta { min_index: 5, wait: Some(s(16)), ..Meta::default() };
-        assert_eq!(deadline(get, &blocking, None, CALL), s(27));
+        assert_eq!(deadline(get, &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
         // The list of datacenters supports blocking queries, too.
-        assert_eq!(deadline(find(SITES).unwrap(), &blocking, None, CALL), s(27));
+        assert_eq!(deadline(find(SITES).unwrap(), &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
         assert!(is_long(find(SITES).unwrap(), &blocking) && !is_long(find(SITES).unwrap(), &Meta::default()));
     }
 }

@@ -1,4 +1,18 @@
-//! Routes calls: admits each, decides who answers it ([`super::decide`]), and retries until there is a response or the deadline passes.
+//! Drives calls: admits each one, decides who answers it, and retries until it has a response.
+//!
+//! The [parent module](super) describes the states of a call, the invariants and the timeouts. This
+//! module has the retry loop, and its submodules have the steps:
+//!
+//! * `admission` takes slots, and limits the bytes of requests and of unread responses.
+//! * `reserved` keeps agents and other datacenters away from the keys of the federation's state.
+//! * `authorize` applies `exports` and ACLs, proves leadership and calls the local services.
+//! * `forward` sends a call to the leader or through a gateway.
+//! * `call` has the data of a call, and classifies the result of an attempt.
+//!
+//! An attempt ends in one of three ways. `Attempt::Answer` ends the call, even if the response is an
+//! error. `Attempt::Retry` means that nothing was changed. `Attempt::InDoubt` means that a write may
+//! have been applied. The router keeps that status and returns it if the retries end for lack of a
+//! leader, of time or of capacity, since those errors would suggest that nothing was written.
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock for deadlines and draws jitter")]
 
 mod admission;
@@ -8,6 +22,7 @@ mod call;
 mod forward;
 mod reserved;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +43,7 @@ use tracing::Instrument;
 pub use self::admission::Limits;
 use self::admission::{BODY_TIMEOUT, REMOTE_SHARE};
 use self::body::{compact, encoded, hold_until_sent};
-use self::call::{Attempt, Call, is_again, is_in_doubt, timed_out};
+use self::call::{Attempt, Call, is_in_doubt, is_retryable, timed_out};
 use super::client_limits::{ClientLimits, Sender, client_address};
 use super::decide::{Caller, Proof, Route, ServerState, deadline, decide, is_long};
 use super::large::executor::LargeReads;
@@ -43,6 +58,13 @@ use crate::consensus::node::leadership;
 use crate::gateways::Gateways;
 use crate::store::{KeyedWrite, RequestDigest, Store};
 
+/// Interval at which [`Router::idle`] checks for calls in flight.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Range of the time for which a held call waits for a change of leadership before it is retried anyway, in milliseconds.
+const HOLD_INTERVAL_MS: Range<u64> = 80..160;
+/// Range of the delay after that wait, in milliseconds, so that held calls do not retry all at once.
+const RETRY_JITTER_MS: Range<u64> = 5..25;
+
 /// The layer in front of a server's services.
 pub struct Router {
     consensus: Arc<Consensus>,
@@ -51,7 +73,9 @@ pub struct Router {
     datacenter: String,
     tls: bool,
     limits: Limits,
+    /// Slots of short calls to this datacenter.
     calls: Arc<Semaphore>,
+    /// Slots of blocking queries and streams to this datacenter.
     waits: Arc<Semaphore>,
     remote: RemoteLimits,
     large: LargeReads,
@@ -118,7 +142,7 @@ impl Router {
         Channel::from_fn(move |request| {
             let (router, doubt) = (router.clone(), doubt.clone());
             async move {
-                match Box::pin(router.enter(request, doubt)).await {
+                match Box::pin(router.handle_traced(request, doubt)).await {
                     Ok(response) => Ok::<_, TransportError>(response),
                     Err(status) => Ok(status.into_http()),
                 }
@@ -163,12 +187,13 @@ impl Router {
         if !matches!(self.decide(method, meta, Caller::Inside), Route::Here(_)) {
             return None;
         }
-        let _place = self.calls.try_acquire().ok()?;
+
+        let _slot = self.calls.try_acquire().ok()?;
         let (start, call) = (Instant::now(), IdempotencyKey::new(rand::random()));
         // The digest of the encoded request, since a retry with this key may come through the channel.
         let digest = RequestDigest::of(method.path, &frame::body(request));
         match write(KeyedWrite::new(call, digest)).await {
-            Err(status) if is_again(&status) => None,
+            Err(status) if is_retryable(&status) => None,
             Err(status) if is_in_doubt(&status, true) => Some(WriteOutcome::Lost(call.aged(start.elapsed()), status)),
             done => Some(WriteOutcome::Done(done)),
         }
@@ -178,24 +203,30 @@ impl Router {
     pub async fn idle(&self) {
         // Polled: waiting to acquire all slots would refuse new calls as overloaded instead of as draining.
         while self.calls.available_permits() < self.limits.calls {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 
     /// Handles a call, in a tracing span if debug logs are on.
-    async fn enter(self: &Arc<Self>, mut request: Request, doubt: Option<Status>) -> Result<Response, Status> {
+    async fn handle_traced(self: &Arc<Self>, mut request: Request, doubt: Option<Status>) -> Result<Response, Status> {
         // Calls among servers (Raft) are too frequent to be traced.
         if !tracing::enabled!(tracing::Level::DEBUG)
             || find(request.uri().path()).is_none_or(|m| m.kind == Kind::Servers)
         {
             return self.handle(request, doubt).await;
         }
+
         let start = Instant::now();
+
         let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
         let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
-        let (method, id, own) = (request.uri().path(), trace.id(), trace.span());
-        let span = tracing::debug_span!("call", trace = %id, span = %own, method, ?caller);
+        let method = request.uri().path();
+        let trace_id = trace.id();
+        let span_id = trace.span();
+        let span = tracing::debug_span!("call", trace = %trace_id, span = %span_id, method, ?caller);
+
         let result = self.handle(request, doubt).instrument(span.clone()).await;
+
         let refused = match &result {
             Ok(response) => Status::from_header_map(response.headers()).filter(|s| s.code() != tonic::Code::Ok),
             Err(status) => Some(status.clone()),
@@ -208,6 +239,7 @@ impl Router {
         result
     }
 
+    /// Admits a call, routes it, and ties its slots to the response.
     async fn handle(self: &Arc<Self>, request: Request, doubt: Option<Status>) -> Result<Response, Status> {
         // The services answer unknown methods.
         let Some(method) = find(request.uri().path()) else { return self.call_services(request).await };
@@ -216,6 +248,7 @@ impl Router {
         if method.kind == Kind::Write && meta.call.is_none() {
             meta.call = Some(IdempotencyKey::new(rand::random()));
         }
+
         let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
         if method.kind == Kind::Servers {
             return match self.decide(method, &meta, caller) {
@@ -224,11 +257,14 @@ impl Router {
                 _ => Err(Reason::Invalid.status("only the addressed server itself answers this call")),
             };
         }
+
+        // A derived token counts only if a trusted caller names the datacenter that presents it.
         let proven = !self.tls || matches!(caller, Caller::Gateway | Caller::Server | Caller::Inside);
-        let asker = Neighbour::of(request.headers()).filter(|_| proven);
-        if asker.is_none() && meta.token.as_deref().and_then(DerivedToken::parse).is_some() {
+        let remote_caller = Neighbour::of(request.headers()).filter(|_| proven);
+        if remote_caller.is_none() && meta.token.as_deref().and_then(DerivedToken::parse).is_some() {
             return Err(Reason::Denied.status(NOT_FOUND));
         }
+
         let from = client_address(request.extensions().get::<Peer>(), caller);
         let from = from.filter(|from| self.tls || !self.is_server_address(*from));
         let mut sender = from.map_or(Sender::Own, |from| Sender::Address(from, None));
@@ -240,28 +276,33 @@ impl Router {
             self.precheck_exports(method, from)?;
             sender = Sender::Datacenter(neighbour(from).to_ascii_lowercase(), None);
         }
-        let places = self.acquire_slots(method, &meta, &sender)?;
-        let asked = grpc_timeout(request.headers());
+
+        let slots = self.acquire_slots(method, &meta, &sender)?;
+        let requested_timeout = grpc_timeout(request.headers());
         let start = Instant::now();
-        let end = start + deadline(method, &meta, asked, self.limits.call);
+        let end = start + deadline(method, &meta, requested_timeout, self.limits.call);
+
         let (mut parts, body) = request.into_parts();
-        if let Some(neighbour) = asker {
+        if let Some(neighbour) = remote_caller {
             parts.extensions.insert(neighbour);
         }
         let arrival = timeout_at(end.min(start + BODY_TIMEOUT), self.read_body(body, &mut sender));
         let body = compact(arrival.await.map_err(|_| timed_out())??);
-        let hold = end.min(start + self.limits.hold);
+
+        let hold_until = end.min(start + self.limits.hold);
         let digest = (method.kind == Kind::Write).then(|| RequestDigest::of(method.path, &body));
-        let call = Call { method, meta, caller, parts, body, digest, identity: None, start, deadline: end, hold };
+        let call = Call { method, meta, caller, parts, body, digest, identity: None, start, deadline: end, hold_until };
         self.check_reserved(&call)?;
-        let mut response = self.carry_out(&call, doubt).await?;
+
+        let mut response = self.route(&call, doubt).await?;
         if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
             response = timeout_at(end, self.reserve_response(&sender, response)).await.map_err(|_| timed_out())??;
         }
-        Ok(response.map(|body| hold_until_sent(body, places)))
+        Ok(response.map(|body| hold_until_sent(body, slots)))
     }
 
-    async fn carry_out(self: &Arc<Self>, call: &Call, mut doubt: Option<Status>) -> Result<Response, Status> {
+    /// Routes a call. If a write is still in doubt when the retries end, the error says so.
+    async fn route(self: &Arc<Self>, call: &Call, mut doubt: Option<Status>) -> Result<Response, Status> {
         let done = self.retry(call, &mut doubt).await;
         // The error that ended the retries says nothing of the first attempt.
         done.map_err(|status| match (doubt, Reason::of(&status)) {
@@ -270,12 +311,14 @@ impl Router {
         })
     }
 
+    /// Makes attempts until one has a response or fails for good.
+    ///
     /// Each route is boxed, so that a blocking query holds the state of its own alone, and not room for the largest.
     async fn retry(self: &Arc<Self>, call: &Call, doubt: &mut Option<Status>) -> Result<Response, Status> {
         loop {
-            let verdict = self.decide(call.method, &call.meta, call.caller);
-            tracing::debug!(?verdict, "call routed");
-            let tried = match verdict {
+            let route = self.decide(call.method, &call.meta, call.caller);
+            tracing::debug!(verdict = ?route, "call routed");
+            let attempt = match route {
                 Route::Refuse(reason, text) => return Err(reason.status(text)),
                 Route::Away(to) => {
                     if let Some(acls) = &self.acls {
@@ -288,16 +331,17 @@ impl Router {
                     return Box::pin(self.forward_to_gateway(call)).await;
                 }
                 Route::Here(proof) if is_large(call.method, &call.body, &self.store.state()) => {
-                    Box::pin(self.large(call, proof)).await?
+                    Box::pin(self.answer_large(call, proof)).await?
                 }
                 Route::Here(proof) => self.answer(call, proof).await?,
                 Route::Leader(leader) => Box::pin(self.forward_to_leader(call, leader)).await?,
-                Route::Hold => Attempt::Again,
+                Route::Hold => Attempt::Retry,
             };
-            match tried {
+
+            match attempt {
                 Attempt::Answer(response) => return Ok(response),
-                Attempt::Again => self.hold(call).await?,
-                Attempt::Doubt(status) => {
+                Attempt::Retry => self.hold(call).await?,
+                Attempt::InDoubt(status) => {
                     metrics::counter!("causeway_route_writes_repeated_total").increment(1);
                     *doubt = Some(status);
                     self.hold(call).await?;
@@ -308,41 +352,45 @@ impl Router {
 
     /// Waits for a change of leadership, or briefly.
     async fn hold(&self, call: &Call) -> Result<(), Status> {
-        if Instant::now() >= call.hold {
+        if Instant::now() >= call.hold_until {
             return Err(Reason::NoLeader.status(NO_LEADER));
         }
-        let mut turns = self.consensus.leadership_changes();
+
+        let mut leadership_changes = self.consensus.leadership_changes();
         let before = self.consensus.leadership();
         let changed = async {
-            while leadership(&turns.borrow_watched(), self.consensus.id()) == before {
-                if turns.changed().await.is_err() {
+            while leadership(&leadership_changes.borrow_watched(), self.consensus.id()) == before {
+                if leadership_changes.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
             }
         };
-        // Jitter, so that held calls do not retry all at once.
-        let jitter = Duration::from_millis(rand::random_range(5..25));
-        let moment = Duration::from_millis(rand::random_range(80..160));
-        let _ = timeout_at(call.hold.min(Instant::now() + moment), changed).await;
-        tokio::time::sleep_until(call.hold.min(Instant::now() + jitter)).await;
+
+        let jitter = Duration::from_millis(rand::random_range(RETRY_JITTER_MS));
+        let interval = Duration::from_millis(rand::random_range(HOLD_INTERVAL_MS));
+        let _ = timeout_at(call.hold_until.min(Instant::now() + interval), changed).await;
+        tokio::time::sleep_until(call.hold_until.min(Instant::now() + jitter)).await;
         Ok(())
     }
 
     /// Computes and encodes a large response on the threads for large reads.
-    async fn large(self: &Arc<Self>, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+    async fn answer_large(self: &Arc<Self>, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         let long = is_long(call.method, &call.meta);
-        let (router, mut asked) = (Arc::clone(self), call.clone());
+        let router = Arc::clone(self);
+        let mut owned_call = call.clone();
         if !long {
             // Resolved before the read takes a thread, since the primary datacenter may be slow.
-            asked.identity = timeout_at(call.deadline, self.identity(call)).await.map_err(|_| timed_out())?;
+            owned_call.identity = timeout_at(call.deadline, self.identity(call)).await.map_err(|_| timed_out())?;
         }
+
         // Boxed, so that the futures of all other calls stay small.
         let read = Box::pin(async move {
-            Ok(match router.answer(&asked, proof).await? {
+            Ok(match router.answer(&owned_call, proof).await? {
                 Attempt::Answer(response) => Attempt::Answer(encoded(response).await?),
-                tried => tried,
+                attempt => attempt,
             })
         });
+
         if long {
             return self.large.spawn(read).await;
         }

@@ -431,8 +431,8 @@ impl State {
     }
 
     /// Whether a write with this idempotency key and request was applied or refused.
-    pub fn knows_write(&self, id: u128, asked: &[u8]) -> bool {
-        self.calls.knows(id, asked)
+    pub fn knows_write(&self, id: u128, digest: &[u8]) -> bool {
+        self.calls.knows(id, digest)
     }
 
     /// Configuration of autopilot; `None`: no leader has written it yet.

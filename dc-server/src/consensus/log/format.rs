@@ -17,18 +17,18 @@ pub const MAGIC: [u8; 8] = *b"CWAYWAL\n";
 /// Version of the format.
 pub const VERSION: u32 = 1;
 /// Bytes of a segment's header.
-pub const HEADER: usize = 24;
+pub const HEADER_BYTES: usize = 24;
 /// Bytes of a record in addition to its payload.
-pub const OVERHEAD: usize = 17;
+pub const RECORD_OVERHEAD_BYTES: usize = 17;
 /// Longest payload, bytes. A value is at most 512 KiB by default and a transaction 64 of them.
-pub const MAX_PAYLOAD: usize = 64 << 20;
+pub const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
-const HEAD: usize = 16;
+const RECORD_HEAD_BYTES: usize = 16;
 /// The CRC-32 polynomial, bits reversed.
-const CRC32: u32 = 0xEDB8_8320;
+const CRC32_POLYNOMIAL: u32 = 0xEDB8_8320;
 const TRAILER: u8 = 0xA5;
 /// Smallest unit that a disk writes atomically; a torn write leaves whole sectors unwritten.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// Kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,8 +77,8 @@ impl Kind {
 }
 
 /// Encodes a segment's header.
-pub fn header(sequence: u64) -> [u8; HEADER] {
-    let mut out = [0; HEADER];
+pub fn header(sequence: u64) -> [u8; HEADER_BYTES] {
+    let mut out = [0; HEADER_BYTES];
     let mut at = 0;
     for part in [&MAGIC[..], &VERSION.to_le_bytes(), &sequence.to_le_bytes()] {
         out[at..at + part.len()].copy_from_slice(part);
@@ -110,7 +110,7 @@ fn is_zero(bytes: &[u8]) -> bool {
 
 /// Reads a segment's header.
 pub fn read_header(bytes: &[u8]) -> Header {
-    let Some(head) = bytes.get(..HEADER) else {
+    let Some(head) = bytes.get(..HEADER_BYTES) else {
         return if is_zero(bytes) || header(0).starts_with(bytes) { Header::Blank } else { Header::Alien };
     };
     if is_zero(head) {
@@ -128,7 +128,7 @@ pub fn read_header(bytes: &[u8]) -> Header {
 /// Appends a record to a buffer.
 pub fn put(out: &mut Vec<u8>, sequence: u64, batch: u32, kind: Kind, payload: &[u8]) {
     let start = out.len();
-    // Callers limit payloads to MAX_PAYLOAD, which fits.
+    // Callers limit payloads to MAX_PAYLOAD_BYTES, which fits.
     out.extend_from_slice(&u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(&batch.to_le_bytes());
     out.push(kind.code());
@@ -167,7 +167,7 @@ pub enum RecordScan<'a> {
 /// Reads the record at an offset of a segment.
 pub fn read(segment: &[u8], at: usize, sequence: u64) -> RecordScan<'_> {
     let rest = segment.get(at..).unwrap_or_default();
-    let Some(head) = rest.get(..HEAD) else {
+    let Some(head) = rest.get(..RECORD_HEAD_BYTES) else {
         return if is_zero(rest) { RecordScan::End } else { RecordScan::Bad(None) };
     };
     if is_zero(head) {
@@ -175,8 +175,8 @@ pub fn read(segment: &[u8], at: usize, sequence: u64) -> RecordScan<'_> {
     }
     match record(rest, sequence) {
         Ok((kind, batch, len)) => {
-            let next = at + HEAD + len + 1;
-            RecordScan::Record(Record { kind, batch, payload: &rest[HEAD..HEAD + len], next })
+            let next = at + RECORD_HEAD_BYTES + len + 1;
+            RecordScan::Record(Record { kind, batch, payload: &rest[RECORD_HEAD_BYTES..RECORD_HEAD_BYTES + len], next })
         }
         Err(end) => RecordScan::Bad(end.map(|end| at + end)),
     }
@@ -184,17 +184,17 @@ pub fn read(segment: &[u8], at: usize, sequence: u64) -> RecordScan<'_> {
 
 /// Kind, batch and payload length of the first record in these bytes; else its end, if its head is sound.
 fn record(rest: &[u8], sequence: u64) -> Result<(Kind, u32, usize), Option<usize>> {
-    let head = rest.get(..HEAD).ok_or(None)?;
+    let head = rest.get(..RECORD_HEAD_BYTES).ok_or(None)?;
     if u16::from_le_bytes([head[10], head[11]]) != head_check(sequence, &head[..10]) || head[9] != 0 {
         return Err(None);
     }
     let len = u32_at(head, 0) as usize;
     let kind = Kind::of(head[8]).ok_or(None)?;
-    if len > MAX_PAYLOAD {
+    if len > MAX_PAYLOAD_BYTES {
         return Err(None);
     }
-    let end = HEAD + len + 1;
-    let body = rest.get(HEAD..end).ok_or(Some(end))?;
+    let end = RECORD_HEAD_BYTES + len + 1;
+    let body = rest.get(RECORD_HEAD_BYTES..end).ok_or(Some(end))?;
     if body[len] != TRAILER || crc32fast::hash(&body[..len]) != u32_at(head, 12) {
         return Err(Some(end));
     }
@@ -223,27 +223,30 @@ pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, ba
         Some(_) => u32_at(segment, at + 4),
         None => batch.wrapping_add(1),
     };
+
     let mut sound = Vec::new();
     let mut start = end.unwrap_or(at + 1);
     while start < written {
         match record(&segment[start..], sequence) {
             Ok((_, found, _)) if found.wrapping_sub(newest) as i32 > 0 => return TailState::Damaged,
             Ok((_, _, len)) => {
-                sound.push(start..start + len + OVERHEAD);
-                start += len + OVERHEAD;
+                sound.push(start..start + len + RECORD_OVERHEAD_BYTES);
+                start += len + RECORD_OVERHEAD_BYTES;
             }
             Err(_) => start += 1,
         }
     }
-    if end.is_some_and(|end| end > segment.len()) || written < end.unwrap_or(at + HEAD) {
+
+    if end.is_some_and(|end| end > segment.len()) || written < end.unwrap_or(at + RECORD_HEAD_BYTES) {
         return TailState::Torn;
     }
+
     let is_sound = |from: usize, to: usize| sound.iter().any(|record| record.start <= from && to <= record.end);
-    let hole = (at.div_ceil(SECTOR)..written / SECTOR)
-        .map(|sector| (sector * SECTOR, (sector + 1) * SECTOR))
+    let hole = (at.div_ceil(SECTOR_BYTES)..written / SECTOR_BYTES)
+        .map(|sector| (sector * SECTOR_BYTES, (sector + 1) * SECTOR_BYTES))
         .any(|(from, to)| is_zero(&segment[from..to]) && !is_sound(from, to));
     // The start of the write may be missing: its first sector is zero from `at` on.
-    let lost_start = is_zero(&segment[at..written.min((at / SECTOR + 1) * SECTOR)]);
+    let lost_start = is_zero(&segment[at..written.min((at / SECTOR_BYTES + 1) * SECTOR_BYTES)]);
     if (hole || lost_start) && !has_single_bit_error(&segment[at..], end.map(|end| end - at), sequence) {
         TailState::Torn
     } else {
@@ -255,14 +258,17 @@ pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, ba
 fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool {
     let Some(end) = end else {
         let mut head = rest.to_vec();
-        return (0..(HEAD - 4) * 8).any(|bit| {
+        return (0..(RECORD_HEAD_BYTES - 4) * 8).any(|bit| {
             head[bit / 8] ^= 1 << (bit % 8);
             let sound = record(&head, sequence).is_ok();
             head[bit / 8] ^= 1 << (bit % 8);
             sound
         });
     };
-    let Some((payload, trailer)) = rest.get(HEAD..end).and_then(|body| body.split_at_checked(end - HEAD - 1)) else {
+
+    let Some((payload, trailer)) =
+        rest.get(RECORD_HEAD_BYTES..end).and_then(|body| body.split_at_checked(end - RECORD_HEAD_BYTES - 1))
+    else {
         return false;
     };
     let (difference, off) = (crc32fast::hash(payload) ^ u32_at(rest, 12), trailer.first().map_or(0, |b| b ^ TRAILER));
@@ -271,10 +277,11 @@ fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool 
         (_, 1..) => return false,
         _ => {}
     }
+
     // The effect of a flipped bit on a CRC depends only on the number of bits after it: tried from the last to the first.
     let mut effect: u32 = 1;
     (0..payload.len() * 8).any(|_| {
-        effect = (effect >> 1) ^ if effect & 1 == 1 { CRC32 } else { 0 };
+        effect = (effect >> 1) ^ if effect & 1 == 1 { CRC32_POLYNOMIAL } else { 0 };
         effect == difference
     })
 }
@@ -311,7 +318,7 @@ mod tests {
     /// Reads all records. Returns their payloads, the offset behind them, the last batch, whether the end is clean, and the
     /// unreadable record's end.
     fn scan(segment: &[u8]) -> (Vec<Vec<u8>>, usize, u32, bool, Option<usize>) {
-        let (mut at, mut batch, mut out) = (HEADER, 0, Vec::new());
+        let (mut at, mut batch, mut out) = (HEADER_BYTES, 0, Vec::new());
         loop {
             match read(segment, at, 7) {
                 RecordScan::Record(r) => {
@@ -331,7 +338,7 @@ mod tests {
         assert_eq!(read_header(&[0; 100]), Header::Blank);
         assert_eq!(read_header(&[]), Header::Blank);
         assert_eq!(read_header(b"something else entirely here"), Header::Alien);
-        for bit in 0..HEADER * 8 {
+        for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = header(9);
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(read_header(&bytes), Header::Alien, "bit {bit}");
@@ -420,7 +427,7 @@ mod tests {
     #[test]
     fn zeros_of_a_sound_record_are_no_hole() {
         let (bytes, starts) = segment(&[(1, b"one"), (2, b"two"), (2, &[0; 2000])], 4096);
-        for wrong in [starts[1] + HEAD, starts[1]] {
+        for wrong in [starts[1] + RECORD_HEAD_BYTES, starts[1]] {
             let mut bad = bytes.clone();
             bad[wrong..wrong + 2].fill(0xFF);
             let (_, at, batch, _, end) = scan(&bad);
@@ -451,6 +458,6 @@ mod tests {
     #[test]
     fn records_of_another_segment_are_not_taken() {
         let (bytes, _) = segment(&[(1, b"one")], 512);
-        assert!(matches!(read(&bytes, HEADER, 8), RecordScan::Bad(None)));
+        assert!(matches!(read(&bytes, HEADER_BYTES, 8), RecordScan::Bad(None)));
     }
 }

@@ -1,4 +1,17 @@
-//! Index of the log in memory: positions, the location of each entry on disk, and a cache of the newest entries. Pure.
+//! Index of the log in memory: the vote, the positions, the location of each entry on disk, and a
+//! cache of the newest entries.
+//!
+//! This module is sans-I/O. At the start, [`Memory::replay`] rebuilds the index from the records on
+//! disk. After that, the writer applies openraft's changes to it, and reports each synced entry by
+//! [`Memory::set_location`]. Every entry has one slot:
+//!
+//! ```text
+//! purged | evicted: location | cached: location and entry | queued: entry |
+//!        ^ first             ^ first_cached
+//! ```
+//!
+//! The oldest entries are evicted while the cache exceeds its budget. Queued entries are never
+//! evicted, so the cache may exceed the budget while the disk is slow.
 
 use std::collections::VecDeque;
 
@@ -24,7 +37,9 @@ pub struct EntryLocation {
 #[derive(Debug)]
 struct Slot {
     leader: LeaderId,
-    place: Option<EntryLocation>,
+    /// `None`: the entry has not been synced yet.
+    location: Option<EntryLocation>,
+    /// `None`: the entry was evicted from the cache.
     entry: Option<Entry>,
 }
 
@@ -55,15 +70,18 @@ pub struct LogPositions {
 
 impl LogPositions {
     /// Applies a record of a vote or position.
-    pub fn note(&mut self, kind: Kind, payload: &[u8]) -> Result<(), RecordError> {
+    pub fn apply_record(&mut self, kind: Kind, payload: &[u8]) -> Result<(), RecordError> {
         match kind {
             Kind::State => {
-                let state = wire::LogState::decode(payload).map_err(bad)?;
-                self.vote = state.vote.as_ref().map(|v| vote_in(Some(v))).transpose().map_err(bad)?;
-                self.committed = log_id_opt(state.committed.as_ref()).map_err(bad)?;
-                self.purged = log_id_opt(state.purged.as_ref()).map_err(bad)?;
+                let state = wire::LogState::decode(payload).map_err(invalid_record)?;
+                self.vote = state.vote.as_ref().map(|v| vote_in(Some(v))).transpose().map_err(invalid_record)?;
+                self.committed = log_id_opt(state.committed.as_ref()).map_err(invalid_record)?;
+                self.purged = log_id_opt(state.purged.as_ref()).map_err(invalid_record)?;
             }
-            Kind::Vote => self.vote = Some(vote_in(Some(&wire::Vote::decode(payload).map_err(bad)?)).map_err(bad)?),
+            Kind::Vote => {
+                self.vote =
+                    Some(vote_in(Some(&wire::Vote::decode(payload).map_err(invalid_record)?)).map_err(invalid_record)?)
+            }
             Kind::Committed => self.committed = decode_position(payload)?,
             Kind::Purge => self.purged = decode_position(payload)?,
             Kind::Entry | Kind::Truncate | Kind::Seal => {}
@@ -94,12 +112,12 @@ pub fn encode_position(id: Option<&LogId>) -> Vec<u8> {
 }
 
 fn decode_position(payload: &[u8]) -> Result<Option<LogId>, RecordError> {
-    log_id_opt(wire::LogCut::decode(payload).map_err(bad)?.at.as_ref()).map_err(bad)
+    log_id_opt(wire::LogCut::decode(payload).map_err(invalid_record)?.at.as_ref()).map_err(invalid_record)
 }
 
 /// Decodes an entry's payload.
 pub fn decode_entry(payload: &[u8]) -> Result<Entry, RecordError> {
-    entry_in(wire::Entry::decode(payload).map_err(bad)?).map_err(bad)
+    entry_in(wire::Entry::decode(payload).map_err(invalid_record)?).map_err(invalid_record)
 }
 
 /// The index of a log; see the module.
@@ -107,11 +125,13 @@ pub fn decode_entry(payload: &[u8]) -> Result<Entry, RecordError> {
 pub struct Memory {
     /// Vote and positions.
     pub positions: LogPositions,
+    /// Index of the entry in the first slot; meaningless if there are no slots.
     first: u64,
     slots: VecDeque<Slot>,
     /// Slots before this one hold no entry.
     first_cached: usize,
-    cached: usize,
+    /// Bytes of the entries that the slots hold.
+    cached_bytes: usize,
     budget: usize,
 }
 
@@ -123,7 +143,7 @@ impl Memory {
             first: 0,
             slots: VecDeque::new(),
             first_cached: 0,
-            cached: 0,
+            cached_bytes: 0,
             budget,
         }
     }
@@ -150,7 +170,7 @@ impl Memory {
     }
 
     /// Appends an entry.
-    pub fn push(&mut self, entry: Entry, place: Option<EntryLocation>) -> Result<(), RecordError> {
+    pub fn push(&mut self, entry: Entry, location: Option<EntryLocation>) -> Result<(), RecordError> {
         let index = entry.log_id.index;
         match self.next() {
             Some(next) if next != index => {
@@ -158,33 +178,35 @@ impl Memory {
             }
             _ => {}
         }
+
         if self.slots.is_empty() {
-            (self.first, self.first_cached) = (index, 0);
+            self.first = index;
+            self.first_cached = 0;
         }
-        self.cached += entry_size(&entry);
-        self.slots.push_back(Slot { leader: entry.log_id.leader_id, place, entry: Some(entry) });
+        self.cached_bytes += entry_size(&entry);
+        self.slots.push_back(Slot { leader: entry.log_id.leader_id, location, entry: Some(entry) });
         self.evict();
         Ok(())
     }
 
     /// Records where an entry was written.
-    pub fn set_location(&mut self, id: &LogId, place: EntryLocation) {
+    pub fn set_location(&mut self, id: &LogId, location: EntryLocation) {
         if let Some(slot) = self.slot_mut(id.index)
             && slot.leader == id.leader_id
         {
-            slot.place = Some(place);
+            slot.location = Some(location);
         }
         self.evict();
     }
 
     /// Evicts the oldest entries that are on disk while the cache exceeds its budget.
     fn evict(&mut self) {
-        while self.cached > self.budget
+        while self.cached_bytes > self.budget
             && let Some(slot) = self.slots.get_mut(self.first_cached)
-            && slot.place.is_some()
+            && slot.location.is_some()
         {
             if let Some(entry) = slot.entry.take() {
-                self.cached = self.cached.saturating_sub(entry_size(&entry));
+                self.cached_bytes = self.cached_bytes.saturating_sub(entry_size(&entry));
             }
             self.first_cached += 1;
         }
@@ -200,7 +222,7 @@ impl Memory {
         let keep = last.map_or(0, |last| (last + 1).saturating_sub(self.first));
         while self.slots.len() as u64 > keep {
             if let Some(entry) = self.slots.pop_back().and_then(|slot| slot.entry) {
-                self.cached = self.cached.saturating_sub(entry_size(&entry));
+                self.cached_bytes = self.cached_bytes.saturating_sub(entry_size(&entry));
             }
         }
         self.first_cached = self.first_cached.min(self.slots.len());
@@ -213,7 +235,7 @@ impl Memory {
             && let Some(slot) = self.slots.pop_front()
         {
             if let Some(entry) = slot.entry {
-                self.cached = self.cached.saturating_sub(entry_size(&entry));
+                self.cached_bytes = self.cached_bytes.saturating_sub(entry_size(&entry));
             }
             self.first += 1;
             self.first_cached = self.first_cached.saturating_sub(1);
@@ -227,34 +249,35 @@ impl Memory {
         let from = from.max(self.first);
         let start = usize::try_from(from - self.first).unwrap_or(usize::MAX);
         let count = usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX);
+
         for slot in self.slots.iter().skip(start).take(count) {
-            let (size, held) = match (&slot.entry, slot.place) {
+            let (size, stored) = match (&slot.entry, slot.location) {
                 (Some(entry), _) => (entry_size(entry), StoredEntry::Cached(entry.clone())),
-                (None, Some(place)) => (place.len as usize, StoredEntry::OnDisk(place)),
+                (None, Some(location)) => (location.len as usize, StoredEntry::OnDisk(location)),
                 (None, None) => break,
             };
             if !out.is_empty() && bytes + size > limit {
                 break;
             }
             bytes += size;
-            out.push(held);
+            out.push(stored);
         }
         out
     }
 
     /// Applies a record while the log is read at the start.
-    pub fn replay(&mut self, kind: Kind, payload: &[u8], place: EntryLocation) -> Result<(), RecordError> {
+    pub fn replay(&mut self, kind: Kind, payload: &[u8], location: EntryLocation) -> Result<(), RecordError> {
         match kind {
             Kind::Entry => {
                 let entry = decode_entry(payload)?;
                 // Earlier segments were deleted, and the record of their purge comes later.
                 if self.slots.is_empty() && self.positions.purged.is_none_or(|p| entry.log_id.index > p.index) {
                     let purged = self.positions.purged.take();
-                    self.push(entry, Some(place))?;
+                    self.push(entry, Some(location))?;
                     self.positions.purged = purged;
                     return Ok(());
                 }
-                self.push(entry, Some(place))
+                self.push(entry, Some(location))
             }
             Kind::Truncate => {
                 self.truncate(decode_position(payload)?.map(|id| id.index));
@@ -269,20 +292,21 @@ impl Memory {
             // The first record of a segment repeats earlier records, or replaces deleted segments.
             Kind::State => {
                 let mut positions = LogPositions::default();
-                positions.note(kind, payload)?;
+                positions.apply_record(kind, payload)?;
                 if let Some(purged) = positions.purged {
                     self.purge(purged);
                 }
-                (self.positions.vote, self.positions.committed) = (positions.vote, positions.committed);
+                self.positions.vote = positions.vote;
+                self.positions.committed = positions.committed;
                 Ok(())
             }
-            Kind::Vote | Kind::Committed => self.positions.note(kind, payload),
+            Kind::Vote | Kind::Committed => self.positions.apply_record(kind, payload),
             Kind::Seal => Ok(()),
         }
     }
 
     /// Checks that no entries are missing.
-    pub fn check(&self) -> Result<(), RecordError> {
+    pub fn check_complete(&self) -> Result<(), RecordError> {
         match (self.first(), self.positions.purged) {
             (Some(first), Some(purged)) if first != purged.index + 1 => {
                 Err(RecordError(format!("entries {} to {first} are missing", purged.index + 1)))
@@ -293,7 +317,7 @@ impl Memory {
     }
 }
 
-fn bad(error: impl std::fmt::Display) -> RecordError {
+fn invalid_record(error: impl std::fmt::Display) -> RecordError {
     RecordError(error.to_string())
 }
 
@@ -312,7 +336,7 @@ mod tests {
         Entry { log_id: id(term, index), payload: openraft::EntryPayload::Blank }
     }
 
-    const PLACE: EntryLocation = EntryLocation { segment: 1, offset: 24, len: 10 };
+    const LOCATION: EntryLocation = EntryLocation { segment: 1, offset: 24, len: 10 };
 
     fn filled(from: u64, to: u64) -> Memory {
         let mut memory = Memory::new(1 << 20);
@@ -326,9 +350,9 @@ mod tests {
         memory
             .range(from, to, usize::MAX)
             .into_iter()
-            .map(|held| match held {
+            .map(|stored| match stored {
                 StoredEntry::Cached(entry) => entry.log_id.index,
-                StoredEntry::OnDisk(place) => place.offset,
+                StoredEntry::OnDisk(location) => location.offset,
             })
             .collect()
     }
@@ -364,19 +388,19 @@ mod tests {
         for i in 0..10 {
             memory.push(entry(1, i), None).unwrap();
         }
-        assert_eq!(memory.cached, 10 * 256);
+        assert_eq!(memory.cached_bytes, 10 * 256);
         for i in 0..10 {
-            memory.set_location(&id(1, i), EntryLocation { offset: i, ..PLACE });
+            memory.set_location(&id(1, i), EntryLocation { offset: i, ..LOCATION });
         }
-        assert_eq!(memory.cached, 3 * 256);
+        assert_eq!(memory.cached_bytes, 3 * 256);
         assert!(matches!(memory.range(0, 1, 0).as_slice(), [StoredEntry::OnDisk(_)]));
         assert!(matches!(memory.range(9, 10, 0).as_slice(), [StoredEntry::Cached(_)]));
         assert_eq!(indexes(&memory, 0, 10), (0..10).collect::<Vec<_>>());
         memory.truncate(Some(4));
-        memory.push(entry(2, 5), Some(PLACE)).unwrap();
+        memory.push(entry(2, 5), Some(LOCATION)).unwrap();
         memory.purge(id(1, 3));
         assert_eq!(memory.first(), Some(4));
-        assert_eq!(memory.cached, 256);
+        assert_eq!(memory.cached_bytes, 256);
     }
 
     #[test]
@@ -384,8 +408,8 @@ mod tests {
         let mut memory = filled(0, 3);
         memory.truncate(Some(1));
         memory.push(entry(2, 2), None).unwrap();
-        memory.set_location(&id(1, 2), PLACE);
-        assert!(memory.slots[2].place.is_none());
+        memory.set_location(&id(1, 2), LOCATION);
+        assert!(memory.slots[2].location.is_none());
     }
 
     #[test]
@@ -400,13 +424,13 @@ mod tests {
     fn replay_behind_segments_that_are_gone() {
         let mut memory = Memory::new(1 << 20);
         let positions = LogPositions { vote: Some(Vote::new(3, 1)), committed: Some(id(1, 4)), purged: Some(id(1, 2)) };
-        memory.replay(Kind::State, &positions.encode(0), PLACE).unwrap();
+        memory.replay(Kind::State, &positions.encode(0), LOCATION).unwrap();
         for i in 9..15 {
-            memory.replay(Kind::Entry, &entry_out(&entry(1, i)).encode_to_vec(), PLACE).unwrap();
+            memory.replay(Kind::Entry, &entry_out(&entry(1, i)).encode_to_vec(), LOCATION).unwrap();
         }
-        assert!(memory.check().is_err());
-        memory.replay(Kind::Purge, &encode_position(Some(&id(1, 10))), PLACE).unwrap();
-        memory.check().unwrap();
+        assert!(memory.check_complete().is_err());
+        memory.replay(Kind::Purge, &encode_position(Some(&id(1, 10))), LOCATION).unwrap();
+        memory.check_complete().unwrap();
         assert_eq!(memory.first(), Some(11));
         assert_eq!(memory.positions.vote, Some(Vote::new(3, 1)));
         assert_eq!(memory.positions.committed, Some(id(1, 4)));
@@ -415,7 +439,7 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         let mut memory = Memory::new(1);
-        assert!(memory.replay(Kind::Entry, b"\xff\xff", PLACE).is_err());
-        assert!(memory.replay(Kind::Vote, b"", PLACE).is_err());
+        assert!(memory.replay(Kind::Entry, b"\xff\xff", LOCATION).is_err());
+        assert!(memory.replay(Kind::Vote, b"", LOCATION).is_err());
     }
 }

@@ -25,15 +25,15 @@ use super::memory::{EntryLocation, LogPositions, Memory, StoredEntry, decode_ent
 use crate::consensus::types::{Entry, LogId, Types, Vote, entry_out, vote_out};
 
 /// Append jobs that may wait for the disk.
-const QUEUE: usize = 4096;
+const MAX_QUEUED_APPENDS: usize = 4096;
 /// Upper bound on the bytes written and synced together.
-const BATCH_BYTES: usize = 8 << 20;
+const MAX_BATCH_BYTES: usize = 8 << 20;
 /// Idle time after which a commit index that came with no other write is synced.
-const IDLE: Duration = Duration::from_millis(200);
+const COMMIT_SYNC_DELAY: Duration = Duration::from_millis(200);
 /// Timeout of an idle writer, which is woken by jobs.
-const REST: Duration = Duration::from_secs(3600);
+const IDLE_WAKE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of entries read for one replication message.
-const READ_BYTES: usize = 1 << 20;
+const MAX_READ_BYTES: usize = 1 << 20;
 
 /// Settings of a log.
 #[derive(Debug, Clone)]
@@ -50,6 +50,7 @@ impl Default for Options {
     }
 }
 
+/// Work for the writer's thread.
 enum Job {
     Append {
         entries: Vec<(LogId, Vec<u8>)>,
@@ -69,13 +70,15 @@ enum Job {
     Stop,
 }
 
+/// What the handles of a log share with the writer's thread.
 struct Shared {
     memory: Mutex<Memory>,
     files: Mutex<Vec<Segment>>,
     jobs: mpsc::Sender<Job>,
-    room: Arc<Semaphore>,
+    /// Limits the append jobs in the queue.
+    append_slots: Arc<Semaphore>,
     /// Whether the writer is idle and only looks at the commit index when a job wakes it.
-    resting: AtomicBool,
+    is_idle: AtomicBool,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -111,6 +114,7 @@ impl Log {
         };
         let tail = reader.read_all()?;
         let Reader { memory, batch, segments, .. } = reader;
+
         let (jobs, queue) = mpsc::channel();
         let mut writer = Writer {
             dir: dir.to_owned(),
@@ -125,15 +129,18 @@ impl Log {
             memory: Mutex::new(memory),
             files: Mutex::new(segments),
             jobs,
-            room: Arc::new(Semaphore::new(QUEUE)),
-            resting: AtomicBool::new(false),
+            append_slots: Arc::new(Semaphore::new(MAX_QUEUED_APPENDS)),
+            is_idle: AtomicBool::new(false),
             thread: Mutex::new(None),
         });
+
         if writer.tail.is_none() {
-            let (segment, tail) = writer.roll(batch).map_err(io_error("prepare a segment in", dir))?;
-            (writer.tail, writer.batch) = (Some(tail), batch.wrapping_add(1));
+            let (segment, tail) = writer.create_segment(batch).map_err(io_error("prepare a segment in", dir))?;
+            writer.tail = Some(tail);
+            writer.batch = batch.wrapping_add(1);
             lock(&shared.files).push(segment);
         }
+
         let weak = Arc::downgrade(&shared);
         let thread = std::thread::Builder::new()
             .name("raft-log".into())
@@ -195,7 +202,7 @@ impl Log {
     fn find(&self, from: u64, to: u64, limit: usize) -> FoundEntries {
         let memory = lock(&self.0.memory);
         let entries = memory.range(from, to, limit);
-        let is_cached = entries.iter().all(|entry| matches!(entry, StoredEntry::Cached(_)));
+        let is_cached = entries.iter().drained(|entry| matches!(entry, StoredEntry::Cached(_)));
         let files = if is_cached { Vec::new() } else { lock(&self.0.files).clone() };
         FoundEntries { entries, files }
     }
@@ -212,14 +219,15 @@ impl FoundEntries {
     fn read(self) -> io::Result<Vec<Entry>> {
         let read = |entry| match entry {
             StoredEntry::Cached(entry) => Ok(entry),
-            StoredEntry::OnDisk(place) => {
-                let segment = self.files.iter().find(|segment| segment.sequence == place.segment).ok_or_else(|| {
-                    io::Error::new(
-                        io::ErrorKind::NotFound,
-                        format!("the Raft log has no segment {:016x}; restart this server", place.segment),
-                    )
-                })?;
-                read_entry(segment, place)
+            StoredEntry::OnDisk(location) => {
+                let segment =
+                    self.files.iter().find(|segment| segment.sequence == location.segment).ok_or_else(|| {
+                        io::Error::new(
+                            io::ErrorKind::NotFound,
+                            format!("the Raft log has no segment {:016x}; restart this server", location.segment),
+                        )
+                    })?;
+                read_entry(segment, location)
             }
         };
         self.entries.into_iter().map(read).collect()
@@ -227,16 +235,16 @@ impl FoundEntries {
 }
 
 /// Reads an entry from disk, with the same checks as at the start, since the disk may have been damaged meanwhile.
-fn read_entry(segment: &Segment, place: EntryLocation) -> io::Result<Entry> {
-    const HEAD: u64 = format::OVERHEAD as u64 - 1;
-    let mut bytes = vec![0; place.len as usize + format::OVERHEAD];
-    read_at(&segment.file, &mut bytes, place.offset - HEAD)?;
-    match format::read(&bytes, 0, place.segment) {
+fn read_entry(segment: &Segment, location: EntryLocation) -> io::Result<Entry> {
+    const HEAD_BYTES: u64 = format::RECORD_OVERHEAD_BYTES as u64 - 1;
+    let mut bytes = vec![0; location.len as usize + format::RECORD_OVERHEAD_BYTES];
+    read_at(&segment.file, &mut bytes, location.offset - HEAD_BYTES)?;
+    match format::read(&bytes, 0, location.segment) {
         RecordScan::Record(record) => decode_entry(record.payload).map_err(io::Error::other),
         _ => Err(io::Error::other(format!(
             "the Raft log is damaged in {} at byte {}: move this server's data directory away and start it again; it will rejoin",
             segment.path.display(),
-            place.offset
+            location.offset
         ))),
     }
 }
@@ -260,7 +268,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.entries(start, end, READ_BYTES).await?;
+        let entries = self.entries(start, end, MAX_READ_BYTES).await?;
         // A deposed leader purges its log while it may still be sending it. What remains would leave a gap in the follower's log.
         Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
     }
@@ -290,7 +298,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         lock(&self.0.memory).positions.committed = committed;
         // Written with the next job; waking the thread each time would cost more than the rest of a write.
-        if self.0.resting.swap(false, Ordering::SeqCst) { self.send(Job::Committed) } else { Ok(()) }
+        if self.0.is_idle.swap(false, Ordering::SeqCst) { self.send(Job::Committed) } else { Ok(()) }
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -304,10 +312,11 @@ impl RaftLogStorage<Types> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let encoded: Vec<_> = entries.iter().map(|e| (e.log_id, entry_out(e).encode_to_vec())).collect();
-        if let Some((id, _)) = encoded.iter().find(|(_, bytes)| bytes.len() > format::MAX_PAYLOAD) {
+        if let Some((id, _)) = encoded.iter().find(|(_, bytes)| bytes.len() > format::MAX_PAYLOAD_BYTES) {
             return Err(io::Error::other(format!("entry {} is larger than the log can hold", id.index)));
         }
-        let permit = self.0.room.clone().acquire_owned().await.map_err(|_| closed())?;
+
+        let permit = self.0.append_slots.clone().acquire_owned().await.map_err(|_| closed())?;
         {
             let mut memory = lock(&self.0.memory);
             for entry in entries {
@@ -336,19 +345,24 @@ struct Tail {
     size: u64,
 }
 
+/// The state of the writer's thread.
 struct Writer {
     dir: PathBuf,
     segment_bytes: u64,
+    /// The vote and the positions as written, with which the next segment begins.
     positions: LogPositions,
+    /// Number of the next batch; it wraps.
     batch: u32,
     next_sequence: u64,
     tail: Option<Tail>,
+    /// The thread that prepares the next segment's file.
     spare: Option<JoinHandle<io::Result<()>>>,
 }
 
+/// Whom to notify once a batch has been synced.
 enum Completion {
-    Flushed(IOFlushed<Types>),
-    Told(oneshot::Sender<io::Result<()>>),
+    Appended(IOFlushed<Types>),
+    Synced(oneshot::Sender<io::Result<()>>),
 }
 
 /// Jobs that one iteration of the writer handles.
@@ -364,7 +378,7 @@ struct Batch {
 
 impl Batch {
     fn push(&mut self, kind: Kind, id: Option<LogId>, payload: Vec<u8>) {
-        self.bytes += payload.len() + format::OVERHEAD;
+        self.bytes += payload.len() + format::RECORD_OVERHEAD_BYTES;
         self.records.push((kind, id, payload));
     }
 
@@ -374,12 +388,12 @@ impl Batch {
                 for (id, payload) in entries {
                     self.push(Kind::Entry, Some(id), payload);
                 }
-                self.done.push(Completion::Flushed(done));
+                self.done.push(Completion::Appended(done));
                 self.permits.push(_permit);
             }
             Job::Record { kind, payload, done } => {
                 self.push(kind, None, payload);
-                self.done.extend(done.map(Completion::Told));
+                self.done.extend(done.map(Completion::Synced));
             }
             Job::Committed => {}
             Job::Purge(id) => {
@@ -392,38 +406,43 @@ impl Batch {
 }
 
 impl Writer {
+    /// Writes batches of jobs until the log is closed or dropped.
     fn run(mut self, queue: &mpsc::Receiver<Job>, shared: impl Fn() -> Option<Arc<Shared>>) {
         let mut failed: Option<String> = None;
         let mut idle = false;
         loop {
             let mut batch = Batch::default();
-            match queue.recv_timeout(if idle { REST } else { IDLE }) {
+            match queue.recv_timeout(if idle { IDLE_WAKE_INTERVAL } else { COMMIT_SYNC_DELAY }) {
                 Ok(job) => batch.add(job),
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => batch.stop = true,
             }
             idle = batch.records.is_empty();
+
             let committed = || shared().and_then(|shared| lock(&shared.memory).positions.committed);
             if let Some(shared) = shared() {
-                shared.resting.store(idle, Ordering::SeqCst);
+                shared.is_idle.store(idle, Ordering::SeqCst);
             }
-            // Read after `resting` is set, so that a later commit wakes the writer, and before the queue is emptied: an entry is
+
+            // Read after `is_idle` is set, so that a later commit wakes the writer, and before the queue is emptied: an entry is
             // queued before it is committed, so all entries up to this index are written by then.
-            let mut known = committed();
-            let mut all = false;
-            while batch.bytes < BATCH_BYTES && !batch.stop && !all {
+            let mut commit_index = committed();
+            let mut drained = false;
+            while batch.bytes < MAX_BATCH_BYTES && !batch.stop && !drained {
                 match queue.try_recv() {
                     Ok(job) => batch.add(job),
-                    Err(_) => all = true,
+                    Err(_) => drained = true,
                 }
             }
             idle &= batch.records.is_empty();
+
             if batch.stop {
-                known = committed();
+                commit_index = committed();
             }
-            if (all || batch.stop) && known > self.positions.committed {
-                batch.push(Kind::Committed, None, encode_position(known.as_ref()));
+            if (drained || batch.stop) && commit_index > self.positions.committed {
+                batch.push(Kind::Committed, None, encode_position(commit_index.as_ref()));
             }
+
             // After a failed sync the disk's content is unknown, so nothing more is written until a restart.
             let result = match &failed {
                 Some(reason) => Err(io::Error::other(reason.clone())),
@@ -435,13 +454,15 @@ impl Writer {
                 tracing::error!(%error, dir = %self.dir.display(), "cannot write the Raft log; restart this server");
                 failed = Some(format!("the Raft log cannot be written: {error}"));
             }
+
             for done in batch.done {
                 let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
                 match done {
-                    Completion::Flushed(done) => done.io_completed(result),
-                    Completion::Told(done) => drop(done.send(result)),
+                    Completion::Appended(done) => done.io_completed(result),
+                    Completion::Synced(done) => drop(done.send(result)),
                 }
             }
+
             if result.is_ok()
                 && let Some(id) = batch.purge
                 && let Some(shared) = shared()
@@ -452,6 +473,7 @@ impl Writer {
                 break;
             }
         }
+
         if let Some(spare) = self.spare.take() {
             let _ = spare.join();
         }
@@ -462,74 +484,84 @@ impl Writer {
         if records.is_empty() {
             return Ok(());
         }
+
         let mut buffer = Vec::new();
-        let mut places: Vec<(LogId, EntryLocation)> = Vec::new();
+        let mut locations: Vec<(LogId, EntryLocation)> = Vec::new();
         for (kind, id, payload) in records {
-            let need = (payload.len() + 2 * format::OVERHEAD) as u64;
+            let need = (payload.len() + 2 * format::RECORD_OVERHEAD_BYTES) as u64;
             let full = self.tail.as_ref().is_none_or(|t| t.at + buffer.len() as u64 + need > t.size);
             // A record larger than any segment gets its own, which grows.
-            let fresh = self.tail.as_ref().is_some_and(|t| buffer.is_empty() && t.at <= (format::HEADER + 256) as u64);
+            let fresh =
+                self.tail.as_ref().is_some_and(|t| buffer.is_empty() && t.at <= (format::HEADER_BYTES + 256) as u64);
             if full && !fresh {
                 // The next segment exists before this one is sealed. So a sealed segment without a successor means that one was lost.
-                let (segment, next) = self.roll(self.batch.wrapping_add(1))?;
-                self.flush(&mut buffer, true, &mut places, shared)?;
-                (self.tail, self.batch) = (Some(next), self.batch.wrapping_add(1));
+                let (segment, next) = self.create_segment(self.batch.wrapping_add(1))?;
+                self.flush(&mut buffer, true, &mut locations, shared)?;
+                self.tail = Some(next);
+                self.batch = self.batch.wrapping_add(1);
                 if let Some(shared) = shared {
                     lock(&shared.files).push(segment);
                 }
             }
+
             let Some(tail) = &self.tail else { return Err(closed()) };
-            let offset = tail.at + buffer.len() as u64 + format::OVERHEAD as u64 - 1;
+            let offset = tail.at + buffer.len() as u64 + format::RECORD_OVERHEAD_BYTES as u64 - 1;
             format::put(&mut buffer, tail.sequence, self.batch, *kind, payload);
             if let Some(id) = id {
                 let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
-                places.push((*id, EntryLocation { segment: tail.sequence, offset, len }));
+                locations.push((*id, EntryLocation { segment: tail.sequence, offset, len }));
             }
-            self.positions.note(*kind, payload).map_err(io::Error::other)?;
+            self.positions.apply_record(*kind, payload).map_err(io::Error::other)?;
         }
-        self.flush(&mut buffer, false, &mut places, shared)
+
+        self.flush(&mut buffer, false, &mut locations, shared)
     }
 
+    /// Writes and syncs the buffer, then tells the index where its entries are. `seal`: the segment ends with this write.
     fn flush(
         &mut self,
         buffer: &mut Vec<u8>,
         seal: bool,
-        places: &mut Vec<(LogId, EntryLocation)>,
+        locations: &mut Vec<(LogId, EntryLocation)>,
         shared: Option<&Shared>,
     ) -> io::Result<()> {
         let Some(tail) = &mut self.tail else { return Ok(()) };
         if seal {
             format::put(buffer, tail.sequence, self.batch, Kind::Seal, &[]);
         }
+
         let started = Instant::now();
         write_at(&tail.file, buffer, tail.at)?;
         tail.file.sync_data()?;
         metrics::histogram!("causeway_raft_log_sync_seconds").record(started.elapsed().as_secs_f64());
+
         tail.at += buffer.len() as u64;
         buffer.clear();
         self.batch = self.batch.wrapping_add(1);
+
         if let Some(shared) = shared {
-            if let Some(last) = places.iter().map(|(id, _)| id.index).max()
+            if let Some(last) = locations.iter().map(|(id, _)| id.index).max()
                 && let Some(segment) = lock(&shared.files).iter_mut().find(|s| s.sequence == tail.sequence)
             {
                 segment.last = segment.last.max(Some(last));
             }
             let mut memory = lock(&shared.memory);
-            for (id, place) in places.drain(..) {
-                memory.set_location(&id, place);
+            for (id, location) in locations.drain(..) {
+                memory.set_location(&id, location);
             }
         }
-        places.clear();
+        locations.clear();
         Ok(())
     }
 
     /// Creates the next segment, as part of the write with this batch number.
-    fn roll(&mut self, batch: u32) -> io::Result<(Segment, Tail)> {
+    fn create_segment(&mut self, batch: u32) -> io::Result<(Segment, Tail)> {
         let spare = self.dir.join("spare.tmp");
         let ready = self.spare.take().is_some_and(|made| matches!(made.join(), Ok(Ok(()))));
         if !ready {
-            prepare(&spare, self.segment_bytes)?;
+            preallocate(&spare, self.segment_bytes)?;
         }
+
         let sequence = self.next_sequence;
         let path = segment_path(&self.dir, sequence);
         let file = Arc::new(OpenOptions::new().read(true).write(true).open(&spare)?);
@@ -539,25 +571,27 @@ impl Writer {
         file.sync_all()?;
         std::fs::rename(&spare, &path)?;
         sync_dir(&self.dir)?;
+
         self.next_sequence += 1;
         let tail = Tail { sequence, file: file.clone(), at: head.len() as u64, size: self.segment_bytes };
+
         // Prepared while this segment fills, so that no write waits for it.
         let size = self.segment_bytes;
         self.spare =
-            std::thread::Builder::new().name("raft-log-spare".into()).spawn(move || prepare(&spare, size)).ok();
+            std::thread::Builder::new().name("raft-log-spare".into()).spawn(move || preallocate(&spare, size)).ok();
         Ok((Segment { sequence, path, file, last: None }, tail))
     }
 
     /// Deletes the oldest segments if all their entries are purged; never the one being written.
     fn delete_purged(&self, shared: &Shared, purged: LogId) {
-        let mut gone = Vec::new();
+        let mut purged_segments = Vec::new();
         {
             let mut files = lock(&shared.files);
             while files.len() > 1 && files.first().is_some_and(|s| s.last.is_none_or(|last| last <= purged.index)) {
-                gone.push(files.remove(0));
+                purged_segments.push(files.remove(0));
             }
         }
-        for segment in gone {
+        for segment in purged_segments {
             if let Err(error) = std::fs::remove_file(&segment.path) {
                 tracing::warn!(%error, file = %segment.path.display(), "cannot delete an unused segment of the Raft log");
             }
@@ -570,7 +604,7 @@ fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
 }
 
 /// Creates a file of zeros. They are written, not only reserved: otherwise each sync would also have to update the file's block map.
-fn prepare(path: &Path, size: u64) -> io::Result<()> {
+fn preallocate(path: &Path, size: u64) -> io::Result<()> {
     let file = File::create(path)?;
     let zeros = vec![0; 1 << 20];
     let mut at = 0;
@@ -653,8 +687,8 @@ mod tests {
         let mut log = Log::open(&dir.0, Options { segment_bytes: 4096, memory_bytes: 0 }).unwrap();
         let entry =
             |index| Entry { log_id: id(index), payload: EntryPayload::Normal(Command(vec![7_u8; 1000].into())) };
-        let (told, done) = <Types as TypeConfigExt>::oneshot();
-        log.append((0..20).map(entry), IOFlushed::<Types>::signal(told)).await.unwrap();
+        let (sender, done) = <Types as TypeConfigExt>::oneshot();
+        log.append((0..20).map(entry), IOFlushed::<Types>::signal(sender)).await.unwrap();
         done.await.unwrap().unwrap();
         let found = log.find(0, 20, usize::MAX);
         log.purge(id(15)).await.unwrap();

@@ -19,7 +19,7 @@ use crate::consensus::log::format::Kind;
 use crate::consensus::log::memory::{EntryLocation, LogPositions, Memory, StoredEntry, encode_position};
 use crate::consensus::types::{Entry, LogId, Types, Vote, entry_out, vote_out};
 
-const PLACE: EntryLocation = EntryLocation { segment: 1, offset: 0, len: 0 };
+const LOCATION: EntryLocation = EntryLocation { segment: 1, offset: 0, len: 0 };
 
 type Record = (Kind, Vec<u8>);
 
@@ -84,9 +84,9 @@ impl Log {
     pub(super) fn open(disk: Arc<Disk>, process: &Arc<Process>) -> Self {
         let mut memory = Memory::new(usize::MAX);
         for (kind, payload) in &lock(&disk.records).synced {
-            memory.replay(*kind, payload, PLACE).unwrap();
+            memory.replay(*kind, payload, LOCATION).unwrap();
         }
-        memory.check().unwrap();
+        memory.check_complete().unwrap();
         let (writer, mut jobs) = mpsc::unbounded_channel();
         let synced = Arc::clone(&disk);
         process.spawn(async move {

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use super::Router;
 use super::body::prepend_frame;
 use crate::route::client_limits::{self, Sender};
-use crate::route::decide::{CALL, is_long};
+use crate::route::decide::{DEFAULT_CALL_TIMEOUT, is_long};
 
 /// Timeout for receiving a request's body, independent of the call's deadline.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { calls: 8192, waits: 131_072, body: 8 << 20, hold: Duration::from_secs(7), call: CALL }
+        Self { calls: 8192, waits: 131_072, body: 8 << 20, hold: Duration::from_secs(7), call: DEFAULT_CALL_TIMEOUT }
     }
 }
 
@@ -95,6 +95,7 @@ impl Router {
         let most = if to.is_some() { most / REMOTE_SHARE } else { most };
         let class = client_limits::CallClass { long, remote: to.is_some() };
         let own = self.clients.enter(from, class, most)?;
+
         if let Some(to) = to {
             let slot = self.remote.enter(to, long).ok_or_else(|| {
                 metrics::counter!("causeway_route_away_refused_total").increment(1);
@@ -103,6 +104,7 @@ impl Router {
             })?;
             return Ok((slot, own));
         }
+
         let slots = if long { &self.waits } else { &self.calls };
         let text = "too many calls are in flight on this server; try again later";
         slots.clone().try_acquire_owned().map(|slot| (slot, own)).map_err(|_| Reason::Overloaded.status(text))

@@ -109,29 +109,31 @@ impl Router {
             let rights = rights.behind_tokens(self.acls.is_some());
             let admitted = authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
                 .inspect_err(|status| not_exported(from, status))?;
+
             let inner = Call { body: admitted.body.clone(), ..call.clone() };
-            let tried = if call.method.kind == Kind::Read {
+            let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
-                    tried = self.with_token(&inner, proof) => tried?,
+                    attempt = self.with_token(&inner, proof) => attempt?,
                     // `exports` changed: authorise the blocking query again.
                     Ok(()) = changes.changed() => continue,
                 }
             } else {
                 self.with_token(&inner, proof).await?
             };
-            let response = match tried {
-                Attempt::Again | Attempt::Doubt(_) => return Ok(tried),
+            let response = match attempt {
+                Attempt::Retry | Attempt::InDoubt(_) => return Ok(attempt),
                 Attempt::Answer(response) if refusal(&response).is_some() => return Ok(Attempt::Answer(response)),
                 Attempt::Answer(response) => response,
             };
-            let reading = self.exports.register_reader(from, call.method.path, &admitted.body);
+
+            let reader = self.exports.register_reader(from, call.method.path, &admitted.body);
             let response = if call.method.kind == Kind::Stream {
                 follow(response, admitted, rights, changes, self.store.clone())
             } else {
                 filtered(response, &admitted, &rights, &self.store).await?
             };
-            return Ok(Attempt::Answer(match reading {
-                Some(reading) => response.map(|body| hold_until_sent(body, reading)),
+            return Ok(Attempt::Answer(match reader {
+                Some(reader) => response.map(|body| hold_until_sent(body, reader)),
                 None => response,
             }));
         }
@@ -147,11 +149,12 @@ impl Router {
         }
         loop {
             let (token, foreign) = self.token_of(call);
-            let shown = Credential::new(token.as_deref(), foreign);
+            let credential = Credential::new(token.as_deref(), foreign);
             let who = match &call.identity {
                 Some(known) => known.clone()?,
-                None => resolve(acls, call, shown).await?,
+                None => resolve(acls, call, credential).await?,
             };
+
             let rights = &who.authorizer;
             let entry = if rights.is_everything() {
                 AccessDecision::Whole
@@ -169,6 +172,7 @@ impl Router {
             if let AccessDecision::Answer(message) = entry {
                 return Ok(Attempt::Answer(acl::resolver::filter::answer(message)));
             }
+
             let itemized;
             let call = match entry {
                 AccessDecision::Part(ReplyFilter::Inventory) => {
@@ -177,26 +181,28 @@ impl Router {
                 }
                 _ => call,
             };
-            let tried = if call.method.kind == Kind::Read && is_long(call.method, &call.meta) {
+
+            let attempt = if call.method.kind == Kind::Read && is_long(call.method, &call.meta) {
                 tokio::select! {
-                    tried = self.execute(call, proof) => tried?,
+                    attempt = self.execute(call, proof) => attempt?,
                     // The token's rights changed: authorise the blocking query again.
-                    () = acls.until_changed(shown, &who) => continue,
+                    () = acls.until_changed(credential, &who) => continue,
                 }
             } else {
                 self.execute(call, proof).await?
             };
-            let sees = if let AccessDecision::Part(sees) = entry { Some(sees) } else { None };
-            return Ok(match (tried, sees) {
-                (tried @ (Attempt::Again | Attempt::Doubt(_)), _) => tried,
+
+            let reply_filter = if let AccessDecision::Part(reply_filter) = entry { Some(reply_filter) } else { None };
+            return Ok(match (attempt, reply_filter) {
+                (attempt @ (Attempt::Retry | Attempt::InDoubt(_)), _) => attempt,
                 (Attempt::Answer(response), _) if refusal(&response).is_some() => Attempt::Answer(response),
-                (Attempt::Answer(response), sees) if call.method.kind == Kind::Stream => Attempt::Answer(
-                    acl::resolver::filter::follow(response, sees, who.clone(), (token, foreign), acls.clone()),
+                (Attempt::Answer(response), reply_filter) if call.method.kind == Kind::Stream => Attempt::Answer(
+                    acl::resolver::filter::follow(response, reply_filter, who.clone(), (token, foreign), acls.clone()),
                 ),
-                (Attempt::Answer(response), Some(sees)) => {
-                    Attempt::Answer(acl::resolver::filter::filtered(response, sees, rights).await?)
+                (Attempt::Answer(response), Some(reply_filter)) => {
+                    Attempt::Answer(acl::resolver::filter::filtered(response, reply_filter, rights).await?)
                 }
-                (tried, None) => tried,
+                (attempt, None) => attempt,
             });
         }
     }
@@ -205,21 +211,23 @@ impl Router {
         if proof != Proof::None {
             match timeout_at(call.deadline, self.consensus.make_current(proof == Proof::Quorum)).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Ok(Attempt::Again),
+                Ok(Err(_)) => return Ok(Attempt::Retry),
                 Err(_) => return Err(timed_out()),
             }
         }
+
         let long = proof != Proof::None && is_long(call.method, &call.meta);
         let request = call.request(&call.meta);
         let response = tokio::select! {
             response = timeout_at(call.deadline, self.call_services(request)) => response.map_err(|_| timed_out())??,
             // A deposed leader learns of no changes: retry the blocking query with the new one.
-            () = self.consensus.deposed(), if long => return Ok(Attempt::Again),
+            () = self.consensus.deposed(), if long => return Ok(Attempt::Retry),
         };
+
         if long {
             let current = timeout_at(call.deadline, self.consensus.make_current(false)).await;
             if current.map_err(|_| timed_out())?.is_err() {
-                return Ok(Attempt::Again);
+                return Ok(Attempt::Retry);
             }
         }
         Ok(classify(call, response, true))
@@ -227,14 +235,14 @@ impl Router {
 }
 
 /// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a secret derived from the query's token.
-async fn resolve(acls: &Acls, call: &Call, shown: Credential<'_>) -> Result<Arc<Identity>, Status> {
-    if let (Credential::Derived(derived), Some(from)) = (&shown, &call.meta.from)
+async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
+    if let (Credential::Derived(derived), Some(from)) = (&credential, &call.meta.from)
         && acl::authorize::executes_copy(call.method.path)
         && let Some(who) = acls.lent(neighbour(from), derived)
     {
         return Ok(who);
     }
-    acls.resolve(shown).await
+    acls.resolve(credential).await
 }
 
 /// Counts a refusal by `exports`. The label is the name in the certificate, since callers could invent any number of others.

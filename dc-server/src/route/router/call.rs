@@ -28,18 +28,22 @@ pub(super) struct Call {
     pub(super) digest: Option<RequestDigest>,
     /// The token's identity or refusal, where it was resolved before the call was handled.
     pub(super) identity: Option<Result<Arc<Identity>, Status>>,
+    /// When the call arrived.
     pub(super) start: Instant,
+    /// When the response must have begun.
     pub(super) deadline: Instant,
-    pub(super) hold: Instant,
+    /// When the call stops waiting for a leader or a gateway.
+    pub(super) hold_until: Instant,
 }
 
 /// Result of one attempt.
 pub(super) enum Attempt {
+    /// The response for the caller, which may be an error.
     Answer(Response),
     /// Nothing was changed, or the call may be repeated: retry with another leader, or in a moment.
-    Again,
+    Retry,
     /// Outcome unknown: retry with the idempotency key, or answer this if there is no time left.
-    Doubt(Status),
+    InDoubt(Status),
 }
 
 impl Call {
@@ -76,7 +80,7 @@ pub(super) fn refusal(response: &Response) -> Option<Reason> {
 }
 
 /// Whether the call was refused without any effect, and another server, or this one later, would accept it.
-pub(super) fn is_again(status: &Status) -> bool {
+pub(super) fn is_retryable(status: &Status) -> bool {
     matches!(Reason::of(status), Reason::NoLeader | Reason::Draining)
 }
 
@@ -93,8 +97,8 @@ pub(super) fn is_in_doubt(status: &Status, here: bool) -> bool {
 /// Classifies a response of this server (`here`) or another.
 pub(super) fn classify(call: &Call, response: Response, here: bool) -> Attempt {
     match Status::from_header_map(response.headers()).filter(|status| status.code() != tonic::Code::Ok) {
-        Some(status) if is_again(&status) => Attempt::Again,
-        Some(status) if may_repeat(call.method, &call.meta) && is_in_doubt(&status, here) => Attempt::Doubt(status),
+        Some(status) if is_retryable(&status) => Attempt::Retry,
+        Some(status) if may_repeat(call.method, &call.meta) && is_in_doubt(&status, here) => Attempt::InDoubt(status),
         _ => Attempt::Answer(response),
     }
 }

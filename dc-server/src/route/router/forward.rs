@@ -15,7 +15,7 @@ use crate::gateways::{may_try_another, priority};
 use crate::route::decide::may_repeat;
 
 fn asks_for_links(call: &Call) -> bool {
-    call.method.path == SITES && message::<SitesRequest>(&call.body).is_ok_and(|asked| asked.links)
+    call.method.path == SITES && message::<SitesRequest>(&call.body).is_ok_and(|request| request.links)
 }
 
 impl Router {
@@ -23,13 +23,13 @@ impl Router {
     pub(super) async fn forward_to_leader(&self, call: &Call, leader: u64) -> Result<Attempt, Status> {
         let membership = self.consensus.membership();
         let Some(channel) = self.consensus.network().channel(leader, membership.get_node(&leader)) else {
-            return Ok(Attempt::Again);
+            return Ok(Attempt::Retry);
         };
         match timeout_at(call.deadline, channel.call(call.next_hop())).await {
             Ok(Ok(response)) => Ok(classify(call, response, false)),
-            Ok(Err(broken)) if call.method.kind != Kind::Write || !broken.sent => Ok(Attempt::Again),
-            Ok(Err(broken)) => Ok(Attempt::Doubt(Reason::Doubtful.status(format!(
-                "the connection to the leader failed while the write was under way ({broken}); it may or may not have happened"
+            Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => Ok(Attempt::Retry),
+            Ok(Err(error)) => Ok(Attempt::InDoubt(Reason::Doubtful.status(format!(
+                "the connection to the leader failed while the write was under way ({error}); it may or may not have happened"
             )))),
             Err(_) => Err(timed_out()),
         }
@@ -58,46 +58,48 @@ impl Router {
     /// for a leader: the only gateway may be paused for a moment. A stopped gateway refuses the connection at once, which ends
     /// the retries.
     pub(super) async fn forward_to_gateway(&self, call: &Call) -> Result<Response, Status> {
-        let repeat = may_repeat(call.method, &call.meta);
+        let may_retry = may_repeat(call.method, &call.meta);
         let mut refused: Option<Response> = None;
         loop {
-            let (began, mut silent) = (Instant::now(), true);
+            let (began, mut all_silent) = (Instant::now(), true);
             let channels = match self.gateway_channels(call) {
                 Ok(channels) => channels,
                 Err(none) => return refused.ok_or(none),
             };
+
             for channel in channels {
                 let answer = timeout_at(call.deadline, channel.call(call.next_hop())).await;
-                silent &= !matches!(answer, Ok(Ok(_)));
+                all_silent &= !matches!(answer, Ok(Ok(_)));
                 match answer {
                     Ok(Ok(response)) => match refusal(&response) {
                         // This gateway has no path now, or has just started; another one may have one.
-                        Some(reason) if may_try_another(reason, repeat) => {
-                            let told = refused.as_ref().and_then(refusal);
-                            if told.is_none_or(|told| priority(reason) >= priority(told)) {
+                        Some(reason) if may_try_another(reason, may_retry) => {
+                            let earlier = refused.as_ref().and_then(refusal);
+                            if earlier.is_none_or(|earlier| priority(reason) >= priority(earlier)) {
                                 refused = Some(response);
                             }
                         }
                         Some(Reason::Draining) => {}
                         _ => return Ok(response),
                     },
-                    Ok(Err(broken)) if call.method.kind != Kind::Write || !broken.sent => {}
-                    Ok(Err(broken)) => {
-                        let text = format!("{UNREACHABLE} ({broken}); the write may or may not have happened");
+                    Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => {}
+                    Ok(Err(error)) => {
+                        let text = format!("{UNREACHABLE} ({error}); the write may or may not have happened");
                         refused = Some(Reason::Doubtful.status(text).into_http());
-                        if !repeat {
-                            silent = false;
+                        if !may_retry {
+                            all_silent = false;
                             break;
                         }
                     }
                     Err(_) => {
-                        let doubt = refused.filter(|told| refusal(told) == Some(Reason::Doubtful));
+                        let doubt = refused.filter(|earlier| refusal(earlier) == Some(Reason::Doubtful));
                         return doubt.map_or_else(|| Err(timed_out()), Ok);
                     }
                 }
             }
+
             // Ends before the caller's deadline, so that the caller learns the reason and may use a cached response.
-            if !silent || began.elapsed() < CONNECT_TIMEOUT || Instant::now() >= call.hold {
+            if !all_silent || began.elapsed() < CONNECT_TIMEOUT || Instant::now() >= call.hold_until {
                 let text = || format!("{UNREACHABLE}: no gateway of {} answers", self.datacenter);
                 // The gateway's refusal is more specific.
                 return refused.map_or_else(|| Err(Reason::Unreachable.status(text())), Ok);

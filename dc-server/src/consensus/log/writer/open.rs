@@ -1,5 +1,5 @@
 //! Reads the log's files at the start.
-#![allow(clippy::disallowed_methods, reason = "a part of the driver, which owns the log's files")]
+#![allow(clippy::disallowed_methods, reason = "this file reads and repairs the log's files")]
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use super::super::format::{self, Header, Kind, RecordScan, TailState};
 use super::super::memory::{EntryLocation, Memory, created_size};
 use super::{Segment, Tail, io_error, sync_dir, write_at};
 
+/// Replays the segments of a directory into the index.
 pub(super) struct Reader {
     pub(super) dir: PathBuf,
     pub(super) memory: Memory,
@@ -46,11 +47,13 @@ impl Reader {
             }
         }
         names.sort();
+
         // The newest segment may have been created when nothing was written to it yet, not even the seal of the one before.
-        let begun = match names.last() {
+        let unused_newest = match names.last() {
             Some((sequence, path)) if names.len() > 1 && is_unused(*sequence, path)? => Some(path.clone()),
             _ => None,
         };
+
         let mut tail = None;
         let count = names.len();
         for (i, (sequence, path)) in names.into_iter().enumerate() {
@@ -60,22 +63,24 @@ impl Reader {
                 let reason = format!("segment {:016x} before it is missing", sequence - 1);
                 return Err(self.damaged(&path, 0, &reason));
             }
-            if begun.is_some() && i + 1 == count && tail.is_some() {
+            if unused_newest.is_some() && i + 1 == count && tail.is_some() {
                 leftovers.push(path);
                 break;
             }
-            tail = self.read_segment(sequence, &path, i + 1 == count || begun.is_some() && i + 2 == count)?;
+            tail = self.read_segment(sequence, &path, i + 1 == count || unused_newest.is_some() && i + 2 == count)?;
         }
+
         if tail.is_none()
             && let Some(newest) = self.segments.last()
         {
             let reason = format!("it is full and segment {:016x} after it is missing", newest.sequence + 1);
             return Err(self.damaged(&newest.path, 0, &reason));
         }
-        self.memory.check().map_err(|e| {
+        self.memory.check_complete().map_err(|e| {
             let path = self.segments.first().map_or_else(|| self.dir.clone(), |s| s.path.clone());
             self.damaged(&path, 0, &e.0)
         })?;
+
         // Files are changed only if the whole log is sound.
         for LastSegment { path, file, bytes } in std::mem::take(&mut self.unsynced) {
             write_at(&file, &bytes, 0).map_err(io_error("write", &path))?;
@@ -88,6 +93,7 @@ impl Reader {
         Ok(tail)
     }
 
+    /// Replays one segment, and returns the position to continue at unless it is sealed. `last`: it may contain the last write.
     fn read_segment(&mut self, sequence: u64, path: &Path, last: bool) -> Result<Option<Tail>, LogError> {
         let mut bytes = std::fs::read(path).map_err(io_error("read", path))?;
         let length = bytes.len() as u64;
@@ -98,11 +104,12 @@ impl Reader {
             }
             _ => return Err(self.damaged(path, 0, "it does not begin as a segment of this log")),
         }
+
         // A segment gets its name only once this record is on disk.
         let RecordScan::Record(format::Record { kind: Kind::State, payload, .. }) =
-            format::read(&bytes, format::HEADER, sequence)
+            format::read(&bytes, format::HEADER_BYTES, sequence)
         else {
-            return Err(self.damaged(path, format::HEADER, "its first record does not match its checksum"));
+            return Err(self.damaged(path, format::HEADER_BYTES, "its first record does not match its checksum"));
         };
         let size = created_size(payload);
         if (bytes.len() as u64) < size {
@@ -112,9 +119,10 @@ impl Reader {
                 &format!("the file ends here, and was made with {size} bytes"),
             ));
         }
+
         let file = Arc::new(OpenOptions::new().read(true).write(true).open(path).map_err(io_error("open", path))?);
         let mut segment = Segment { sequence, path: path.to_owned(), file: file.clone(), last: None };
-        let mut at = format::HEADER;
+        let mut at = format::HEADER_BYTES;
         let mut sealed = false;
         let mut torn = false;
         loop {
@@ -123,17 +131,18 @@ impl Reader {
                     if sealed {
                         return Err(self.damaged(path, at, "records follow the one that ends the segment"));
                     }
-                    let head = format::OVERHEAD - 1;
+                    let head = format::RECORD_OVERHEAD_BYTES - 1;
                     let len = u32::try_from(record.payload.len()).unwrap_or(u32::MAX);
-                    let place = EntryLocation { segment: sequence, offset: (at + head) as u64, len };
-                    if let Err(error) = self.memory.replay(record.kind, record.payload, place) {
+                    let location = EntryLocation { segment: sequence, offset: (at + head) as u64, len };
+                    if let Err(error) = self.memory.replay(record.kind, record.payload, location) {
                         return Err(self.damaged(path, at, &error.0));
                     }
                     if record.kind == Kind::Entry {
                         segment.last = segment.last.max(self.memory.last().map(|id| id.index));
                     }
                     sealed = record.kind == Kind::Seal;
-                    (self.batch, at) = (record.batch, record.next);
+                    self.batch = record.batch;
+                    at = record.next;
                 }
                 RecordScan::End => break,
                 RecordScan::Bad(_) if !last || sealed => {
@@ -148,6 +157,7 @@ impl Reader {
                 },
             }
         }
+
         if !last && !sealed {
             return Err(self.damaged(path, at, "the segment ends before its end"));
         }
@@ -162,6 +172,7 @@ impl Reader {
         } else {
             bytes.truncate(at);
         }
+
         if last {
             self.unsynced.push(LastSegment { path: path.to_owned(), file: file.clone(), bytes });
         }
@@ -180,7 +191,7 @@ impl Reader {
 /// Whether this segment contains only its first record.
 fn is_unused(sequence: u64, path: &Path) -> Result<bool, LogError> {
     let bytes = std::fs::read(path).map_err(io_error("read", path))?;
-    let RecordScan::Record(state) = format::read(&bytes, format::HEADER, sequence) else { return Ok(false) };
+    let RecordScan::Record(state) = format::read(&bytes, format::HEADER_BYTES, sequence) else { return Ok(false) };
     Ok(format::read_header(&bytes) == Header::Segment(sequence)
         && state.kind == Kind::State
         && format::read(&bytes, state.next, sequence) == RecordScan::End)
