@@ -18,5 +18,13 @@ pub mod store;
 #[cfg(test)]
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 
+/// Configuration of property tests: the same cases in every run, and no files of failures.
+#[cfg(test)]
+fn proptest_config(cases: u32) -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, RngSeed};
+
+    Config { cases, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}
+
 pub use rpc::config::validate::check as check_config_entry;
 pub use server::{Dependencies, Server, ServerConfig, StartError};

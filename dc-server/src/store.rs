@@ -16,6 +16,8 @@ mod federation;
 #[doc(hidden)]
 pub mod fuzz;
 mod health;
+#[cfg(test)]
+mod invariants;
 mod journal;
 mod kv;
 pub(crate) mod query;

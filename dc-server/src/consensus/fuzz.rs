@@ -33,6 +33,7 @@ fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
                 if memory.replay(record.kind, record.payload, place).is_err() {
                     break;
                 }
+                memory.check_invariants();
                 out.push((record.kind, record.payload.to_vec()));
                 (at, batch) = (record.next, record.batch);
             }

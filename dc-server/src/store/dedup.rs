@@ -262,6 +262,31 @@ impl DedupTable {
         self.evicted_ms = time.forgot.then_some(time.forgot_ms);
     }
 
+    /// Panics if the table contradicts itself or exceeds its limits.
+    #[cfg(test)]
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(self.order.len(), self.by_id.len(), "the two indexes have different numbers of records");
+        assert!(self.order.len() <= MAX_RECORDS, "the table has {} records", self.order.len());
+        assert!(self.bytes <= MAX_TABLE_BYTES, "the table has {} bytes", self.bytes);
+
+        let mut bytes = 0;
+        let mut oldest_ms = None;
+        let mut previous_ms = self.evicted_ms.unwrap_or(0);
+        for (index, id) in &self.order {
+            let Some(record) = self.by_id.get(id) else { panic!("the key at index {index} has no record") };
+            assert_eq!(record.index, *index, "a record is listed under another index");
+            assert!(record.at_ms >= previous_ms, "record {index} is older than an earlier or evicted one");
+            let age_ms = record.at_ms - *oldest_ms.get_or_insert(record.at_ms);
+            assert!(age_ms <= MAX_RECORD_AGE_MS, "record {index} did not evict one that was {age_ms} ms old");
+            assert!(record.outcome.encoded_len() <= MAX_RESPONSE_BYTES, "the response of record {index} is too long");
+            previous_ms = record.at_ms;
+            bytes += record.bytes();
+        }
+
+        assert!(previous_ms <= self.now_ms, "a record or an eviction is ahead of the log time");
+        assert_eq!(self.bytes, bytes, "the size of the table is not the sum of its records");
+    }
+
     fn insert(&mut self, id: Id, recorded: Record) {
         self.bytes += recorded.bytes();
         self.order.insert(recorded.index, id);
@@ -287,6 +312,8 @@ impl DedupTable {
 mod tests {
     use std::collections::BTreeMap;
 
+    use proptest::prelude::{any, prop_oneof, proptest};
+    use proptest::sample::Index;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
@@ -336,8 +363,59 @@ mod tests {
                     Lookup::NoKey | Lookup::KeyReused => panic!("it has a key, and no digest"),
                 }
                 assert!(calls.order.len() <= MAX_RECORDS && calls.order.len() == calls.by_id.len(), "seed {seed}");
+                // The table is too large for the whole check after every step.
+                if index % 1000 == 0 {
+                    calls.check_invariants();
+                }
             }
             println!("seed {seed}: {} done, {refused} refused, {} remembered", recorded.len(), calls.order.len());
+        }
+    }
+
+    proptest! {
+        #![proptest_config(crate::proptest_config(32))]
+
+        /// Most steps add a second of log time, so that the longer runs evict records by age.
+        #[test]
+        fn invariants_hold_across_retries_evictions_and_snapshots(
+            steps in proptest::collection::vec(
+                (
+                    prop_oneof![1 => 0..MAX_TIME_STEP_MS, 4 => MAX_TIME_STEP_MS..3 * MAX_TIME_STEP_MS],
+                    proptest::option::weighted(0.3, any::<Index>()),
+                    prop_oneof![9 => 0..100_usize, 1 => MAX_RESPONSE_BYTES - 20..MAX_RESPONSE_BYTES + 20],
+                    proptest::bool::weighted(0.01),
+                ),
+                0..900,
+            ),
+        ) {
+            let mut table = DedupTable::default();
+            let mut clock_ms = 0;
+            // The log index of each applied write, which is also its key, and the time of its creation.
+            let mut applied: Vec<(u64, u64)> = Vec::new();
+
+            for (index, (elapsed_ms, retry, response_bytes, snapshot)) in (1_u64..).zip(steps) {
+                clock_ms += elapsed_ms;
+                let retried = retry.filter(|_| !applied.is_empty()).map(|retry| *retry.get(&applied));
+                let (id, created_ms) = retried.unwrap_or((index, clock_ms));
+                match table.look_up(Some(&call(id.into(), clock_ms - created_ms, elapsed_ms))) {
+                    Lookup::New(key) => {
+                        assert!(retried.is_none(), "write {id} is applied again at {index}");
+                        table.record(key, index, &Outcome { error: "x".repeat(response_bytes), ..outcome(index) });
+                        applied.push((id, created_ms));
+                    }
+                    Lookup::Retry(response) => assert!(retried.is_some() && response.index == id),
+                    Lookup::Expired => assert!(clock_ms - created_ms > MAX_RECORD_AGE_MS, "write {id} expired early"),
+                    other => panic!("a write with a key and no digest is {other:?}"),
+                }
+
+                if snapshot {
+                    let mut restored = DedupTable::default();
+                    restored.restore_time(&table.time().unwrap_or_default());
+                    table.records().for_each(|record| assert!(restored.restore(record)));
+                    table = restored;
+                }
+                table.check_invariants();
+            }
         }
     }
 

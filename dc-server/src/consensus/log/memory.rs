@@ -315,6 +315,35 @@ impl Memory {
             _ => Ok(()),
         }
     }
+
+    /// Panics if the index contradicts itself. It holds after every change, also during a replay.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.first_cached <= self.slots.len(), "the cache begins after the last slot");
+        if let (Some(first), Some(purged)) = (self.first(), self.positions.purged) {
+            assert!(first > purged.index, "entry {first} remains after the purge up to {}", purged.index);
+        }
+
+        let mut cached_bytes = 0;
+        for (offset, slot) in self.slots.iter().enumerate() {
+            let index = self.first + offset as u64;
+            if let Some(entry) = &slot.entry {
+                assert!(offset >= self.first_cached, "entry {index} is cached before the start of the cache");
+                assert_eq!(entry.log_id, LogId { leader_id: slot.leader, index }, "an entry is in another's slot");
+                cached_bytes += entry_size(entry);
+            } else {
+                assert!(offset < self.first_cached, "entry {index} was evicted before an older one");
+                assert!(slot.location.is_some(), "entry {index} is neither in memory nor on disk");
+            }
+        }
+
+        assert_eq!(self.cached_bytes, cached_bytes, "the size of the cache is not the sum of its entries");
+        let can_evict = self.slots.get(self.first_cached).is_some_and(|slot| slot.location.is_some());
+        assert!(
+            cached_bytes <= self.budget || !can_evict,
+            "the cache exceeds its budget with an entry that is on disk"
+        );
+    }
 }
 
 fn invalid_record(error: impl std::fmt::Display) -> RecordError {
@@ -324,6 +353,8 @@ fn invalid_record(error: impl std::fmt::Display) -> RecordError {
 #[cfg(test)]
 mod tests {
     use openraft::vote::RaftLeaderId as _;
+    use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
+    use proptest::sample::Index;
 
     use super::*;
     use crate::consensus::types::entry_out;
@@ -355,6 +386,75 @@ mod tests {
                 StoredEntry::OnDisk(location) => location.offset,
             })
             .collect()
+    }
+
+    /// A change that openraft or the writer makes.
+    #[derive(Debug, Clone)]
+    enum Step {
+        Append,
+        /// The oldest queued entry reaches the disk.
+        Sync,
+        /// A new leader removes this entry and all later ones.
+        Truncate(Index),
+        /// Purges up to an entry, or beyond the last one as after a snapshot from the leader.
+        Purge(Index),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            10 => Just(Step::Append),
+            8 => Just(Step::Sync),
+            1 => any::<Index>().prop_map(Step::Truncate),
+            1 => any::<Index>().prop_map(Step::Purge),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(crate::proptest_config(256))]
+
+        #[test]
+        fn the_index_agrees_with_a_list_of_entries(
+            budget in 0..2048_usize,
+            steps in proptest::collection::vec(step(), 0..100),
+        ) {
+            let mut memory = Memory::new(budget);
+            // The entries, each with whether it is on disk.
+            let mut model: Vec<(LogId, bool)> = Vec::new();
+            let mut purged: Option<LogId> = None;
+            let mut term = 1;
+
+            for step in steps {
+                let next = model.last().map(|(id, _)| *id).or(purged).map_or(0, |id| id.index + 1);
+                match step {
+                    Step::Append => {
+                        memory.push(entry(term, next), None).unwrap();
+                        model.push((id(term, next), false));
+                    }
+                    Step::Sync => {
+                        if let Some((id, synced)) = model.iter_mut().find(|(_, synced)| !*synced) {
+                            memory.set_location(id, EntryLocation { offset: id.index, ..LOCATION });
+                            *synced = true;
+                        }
+                    }
+                    Step::Truncate(from) => {
+                        model.truncate(from.index(model.len() + 1));
+                        memory.truncate(model.last().map(|(id, _)| *id).or(purged).map(|id| id.index));
+                        term += 1;
+                    }
+                    Step::Purge(through) => {
+                        let last = model.get(through.index(model.len() + 1)).map_or(id(term, next + 3), |(id, _)| *id);
+                        memory.purge(last);
+                        model.retain(|(id, _)| id.index > last.index);
+                        purged = Some(last);
+                    }
+                }
+
+                memory.check_invariants();
+                memory.check_complete().unwrap();
+                assert_eq!(memory.last(), model.last().map(|(id, _)| *id).or(purged));
+                assert_eq!(indexes(&memory, 0, u64::MAX), model.iter().map(|(id, _)| id.index).collect::<Vec<_>>());
+            }
+        }
     }
 
     #[test]

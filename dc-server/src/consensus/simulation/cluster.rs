@@ -31,6 +31,7 @@ pub(super) struct Member {
     pub(super) process: Arc<Process>,
     pub(super) consensus: Arc<Consensus>,
     pub(super) store: Arc<Store>,
+    pub(super) log: disk::Log,
     /// Number of acknowledged writes that were already looked up in its store.
     pub(super) looked: Arc<Mutex<usize>>,
 }
@@ -154,7 +155,7 @@ impl Cluster {
         }
         self.lan.listen(i, Some(Listener { process: Arc::clone(&process), channel }));
         self.gossip.tell(slot.id, i, MemberStatus::Alive);
-        self.members[i] = Some(Member { process, consensus, store, looked: Arc::default() });
+        self.members[i] = Some(Member { process, consensus, store, log, looked: Arc::default() });
         self.history.set_members(self.members.clone());
     }
 

@@ -104,6 +104,13 @@ impl Log {
         Self { disk, memory: Arc::new(Mutex::new(memory)), writer }
     }
 
+    /// Panics if the index of the log contradicts itself or lacks entries.
+    pub(super) fn check_invariants(&self) {
+        let memory = lock(&self.memory);
+        memory.check_invariants();
+        memory.check_complete().unwrap();
+    }
+
     /// Last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         lock(&self.memory).positions.purged

@@ -168,12 +168,27 @@ impl History {
     pub(super) fn judge(&self) {
         for (i, member) in self.members().iter().enumerate() {
             let Some(member) = member else { continue };
-            let wrong =
-                self.judge_age(member).or_else(|| Self::judge_term(member)).or_else(|| self.judge_store(member));
+            let wrong = Self::judge_structures(member)
+                .or_else(|| self.judge_age(member))
+                .or_else(|| Self::judge_term(member))
+                .or_else(|| self.judge_store(member));
             if let Some(reason) = wrong {
                 self.violate(format!("server {i} {reason}"));
             }
         }
+    }
+
+    /// The index of the log and the tables of the store keep their invariants. A panic would only end the task of a client, so it
+    /// is turned into a violation.
+    fn judge_structures(member: &Member) -> Option<String> {
+        let check = std::panic::AssertUnwindSafe(|| {
+            member.log.check_invariants();
+            member.store.state().check_invariants();
+        });
+        let panic = std::panic::catch_unwind(check).err()?;
+        let message =
+            panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+        Some(format!("breaks an invariant: {}", message.unwrap_or_default()))
     }
 
     /// A server with a staleness of `age` has every write acknowledged before that. A suspended one says nothing.

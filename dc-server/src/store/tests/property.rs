@@ -1,203 +1,225 @@
-//! Random commands give the same bytes whether they are applied one by one, in batches, or across a snapshot and restore.
+//! Property tests of the store: arbitrary commands give the same bytes whether they are applied one by one, in batches, with
+//! retries, or across a snapshot and restore. The invariants of the state are checked after every step.
+
+use std::cell::Cell;
 
 use causeway_proto::command::{Call, ReapTombstones};
 use causeway_proto::kv::Entry;
 use causeway_proto::txn::{self, KvOp, NodeOp, ServiceOp, TxnRequest, op};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use proptest::bool::weighted;
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::{Strategy, any, prop_oneof, proptest};
+use proptest::sample::{Index, Select, select};
 
 use super::*;
+use crate::proptest_config;
 
-fn pick<'a>(rng: &mut StdRng, of: &[&'a str]) -> &'a str {
-    of[rng.random_range(0..of.len())]
-}
-
+// There are few names, some of which differ only in case, so that commands often meet the same rows.
 const NODES: [&str; 5] = ["a", "A", "b", "c", "d"];
 const SERVICES: [&str; 4] = ["web", "Web", "db", "x"];
-const IDS: [&str; 3] = ["1", "2", ""];
+const SERVICE_IDS: [&str; 3] = ["1", "2", ""];
 const CHECKS: [&str; 4] = ["serfHealth", "c1", "c2", "c3"];
-const STATES: [&str; 3] = ["passing", "warning", "critical"];
+const STATUSES: [&str; 3] = ["passing", "warning", "critical"];
 const KEYS: [&str; 6] = ["a", "a/b", "a/b/c", "a/c", "b", "ä"];
 
-fn random_node(rng: &mut StdRng) -> Node {
-    let id = if rng.random_bool(0.3) { uuid(rng.random_range(1..4)) } else { String::new() };
-    Node { id, address: format!("10.0.0.{}", rng.random_range(0..3)), ..node(pick(rng, &NODES)) }
+fn one_of(values: &[&'static str]) -> Select<&'static str> {
+    select(values.to_vec())
 }
 
-fn random_service(rng: &mut StdRng) -> Service {
-    let tags: &[&str] = [&["t"][..], &["t", "u"], &[]][rng.random_range(0..3)];
-    service(pick(rng, &IDS), pick(rng, &SERVICES), tags)
+fn any_session_id() -> impl Strategy<Value = String> {
+    (1..5_u32).prop_map(uuid)
 }
 
-fn random_command(rng: &mut StdRng) -> command::Command {
+fn any_node() -> impl Strategy<Value = Node> {
+    (option::weighted(0.3, 1..4_u32), 0..3_u8, one_of(&NODES)).prop_map(|(id, host, name)| Node {
+        id: id.map(uuid).unwrap_or_default(),
+        address: format!("10.0.0.{host}"),
+        ..node(name)
+    })
+}
+
+fn any_service() -> impl Strategy<Value = Service> {
+    (one_of(&SERVICE_IDS), one_of(&SERVICES), 0..=2_usize)
+        .prop_map(|(id, name, tags)| service(id, name, &["t", "u"][..tags]))
+}
+
+fn any_registration() -> impl Strategy<Value = RegisterRequest> {
+    let any_check = (one_of(&CHECKS), one_of(&["", "", "1", "2", "web"]), one_of(&STATUSES))
+        .prop_map(|(id, service, status)| check(id, service, status));
+    (any_node(), option::weighted(0.7, any_service()), vec(any_check, 0..3), weighted(0.2)).prop_map(
+        |(node, service, checks, skip_node_update)| RegisterRequest {
+            node: Some(node),
+            service,
+            checks,
+            skip_node_update,
+        },
+    )
+}
+
+fn any_kv_request() -> impl Strategy<Value = ApplyRequest> {
+    let index = (0..3_u64, 0..100_u64).prop_map(|(factor, index)| factor * index);
+    (0..8_i32, index, 0..2_u64, option::weighted(0.7, any_session_id()), one_of(&KEYS), one_of(&["1", "2"])).prop_map(
+        |(verb, index, flags, session, key, value)| ApplyRequest {
+            verb,
+            index,
+            flags,
+            session: session.unwrap_or_default(),
+            ..kv(Verb::Set, key, value)
+        },
+    )
+}
+
+fn any_session() -> impl Strategy<Value = Session> {
+    (any_session_id(), one_of(&NODES), one_of(&["", "release", "delete"]), option::of(one_of(&CHECKS))).prop_map(
+        |(id, node, behavior, check)| Session {
+            behavior: behavior.into(),
+            node_checks: check.into_iter().map(String::from).collect(),
+            ..session(&id, node)
+        },
+    )
+}
+
+fn any_txn_op() -> impl Strategy<Value = txn::Op> {
+    let kv_verb = one_of(&["set", "lock", "unlock", "delete", "delete-tree", "get", "check-not-exists"]);
+    let catalog_verb = || one_of(&["set", "delete", "get"]);
+    let kv_op = (kv_verb, one_of(&KEYS), any_session_id()).prop_map(|(verb, key, session)| {
+        op::Op::Kv(KvOp { verb: verb.into(), entry: Some(Entry { key: key.into(), session, ..Entry::default() }) })
+    });
+    let node_op = (catalog_verb(), any_node())
+        .prop_map(|(verb, node)| op::Op::Node(NodeOp { verb: verb.into(), node: Some(node) }));
+    let service_op = (catalog_verb(), one_of(&NODES), any_service()).prop_map(|(verb, node, service)| {
+        op::Op::Service(ServiceOp { verb: verb.into(), node: node.into(), service: Some(service) })
+    });
+    prop_oneof![kv_op.boxed(), node_op.boxed(), service_op.boxed()].prop_map(|op| txn::Op { op: Some(op) })
+}
+
+fn any_command() -> impl Strategy<Value = command::Command> {
     use command::Command as C;
-    match rng.random_range(0..12) {
-        0..=2 => {
-            let node = random_node(rng);
-            let service = rng.random_bool(0.7).then(|| random_service(rng));
-            let checks = (0..rng.random_range(0..3))
-                .map(|_| check(pick(rng, &CHECKS), pick(rng, &["", "", "1", "2", "web"]), pick(rng, &STATES)))
-                .collect();
-            C::Register(RegisterRequest { node: Some(node), service, checks, skip_node_update: rng.random_bool(0.2) })
-        }
-        3 => {
-            let (service, check) = (pick(rng, &["", "1", "2", "web"]), pick(rng, &["", "serfHealth", "c1"]));
-            deregister(pick(rng, &NODES), service, check)
-        }
-        4..=7 => C::Kv(ApplyRequest {
-            verb: rng.random_range(0..8),
-            index: rng.random_range(0..3) * rng.random_range(0..100),
-            flags: rng.random_range(0..2),
-            session: if rng.random_bool(0.7) { uuid(rng.random_range(1..5)) } else { String::new() },
-            ..kv(Verb::Set, pick(rng, &KEYS), pick(rng, &["1", "2"]))
-        }),
-        8 => C::SessionCreate(Session {
-            behavior: pick(rng, &["", "release", "delete"]).into(),
-            node_checks: if rng.random_bool(0.5) { vec![pick(rng, &CHECKS).into()] } else { vec![] },
-            ..session(&uuid(rng.random_range(1..5)), pick(rng, &NODES))
-        }),
-        9 => C::SessionDestroy(DestroyRequest { id: uuid(rng.random_range(1..5)) }),
-        10 => {
-            let ops = (0..rng.random_range(1..4)).map(|_| random_op(rng)).collect();
-            C::Txn(TxnRequest { ops })
-        }
-        _ => C::ReapTombstones(ReapTombstones { through_index: rng.random_range(0..50) }),
+
+    let deregistration = (one_of(&NODES), one_of(&["", "1", "2", "web"]), one_of(&["", "serfHealth", "c1"]));
+    prop_oneof![
+        4 => any_kv_request().prop_map(C::Kv).boxed(),
+        3 => any_registration().prop_map(C::Register).boxed(),
+        1 => deregistration.prop_map(|(node, service, check)| deregister(node, service, check)).boxed(),
+        1 => any_session().prop_map(C::SessionCreate).boxed(),
+        1 => any_session_id().prop_map(|id| C::SessionDestroy(DestroyRequest { id })).boxed(),
+        1 => vec(any_txn_op(), 1..4).prop_map(|ops| C::Txn(TxnRequest { ops })).boxed(),
+        1 => (0..50_u64).prop_map(|through_index| C::ReapTombstones(ReapTombstones { through_index })).boxed(),
+    ]
+}
+
+/// One entry of a generated log.
+#[derive(Debug, Clone)]
+struct Step {
+    /// Selects an earlier entry to repeat in place of `command`, if there is one.
+    retry: Option<Index>,
+    /// The age of the idempotency key and the time since the previous command, in milliseconds. `None`: there is no key.
+    times: Option<(u64, u64)>,
+    command: command::Command,
+}
+
+impl Step {
+    /// The idempotency key for this log index. Keys are distinct however a case shrinks, and do not sort like the log.
+    fn call(&self, index: u64) -> Option<Call> {
+        let id = u128::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).to_be_bytes().to_vec();
+        self.times.map(|(age_ms, elapsed_ms)| Call { id, age_ms, elapsed_ms, ..Call::default() })
+    }
+
+    fn retried<'a, T>(&self, earlier: &'a [T]) -> Option<&'a T> {
+        self.retry.filter(|_| !earlier.is_empty()).map(|retry| retry.get(earlier))
     }
 }
 
-fn random_op(rng: &mut StdRng) -> txn::Op {
-    let op = match rng.random_range(0..3) {
-        0 => {
-            let verb = pick(rng, &["set", "lock", "unlock", "delete", "delete-tree", "get", "check-not-exists"]).into();
-            let session = uuid(rng.random_range(1..5));
-            op::Op::Kv(KvOp { verb, entry: Some(Entry { key: pick(rng, &KEYS).into(), session, ..Entry::default() }) })
-        }
-        1 => op::Op::Node(NodeOp { verb: pick(rng, &["set", "delete", "get"]).into(), node: Some(random_node(rng)) }),
-        _ => op::Op::Service(ServiceOp {
-            verb: pick(rng, &["set", "delete", "get"]).into(),
-            node: pick(rng, &NODES).into(),
-            service: Some(random_service(rng)),
-        }),
-    };
-    txn::Op { op: Some(op) }
+fn any_step(retry_probability: f64) -> impl Strategy<Value = Step> {
+    let retry = option::weighted(retry_probability, any::<Index>());
+    let times = option::weighted(0.6, (0..5_u64, 0..2000_u64));
+    (retry, times, any_command()).prop_map(|(retry, times, command)| Step { retry, times, command })
 }
 
-fn random_call(rng: &mut StdRng) -> Option<Call> {
-    let id = rng.random::<u128>().to_be_bytes().to_vec();
-    rng.random_bool(0.6).then(|| Call {
-        id,
-        age_ms: rng.random_range(0..5),
-        elapsed_ms: rng.random_range(0..2000),
-        asked: Vec::new(),
-    })
+fn apply_checked(store: &Store, index: u64, command: &Command) -> Applied {
+    let applied = store.apply(index, command);
+    store.state().check_invariants();
+    applied
 }
 
 /// A log with retried commands has the same effect as one without the retries.
 #[test]
 fn a_command_that_comes_again_does_nothing_and_gets_the_same_answer() {
-    let mut again = 0;
-    for seed in 0..60 {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let (with, without) = (Store::new(), Store::new());
-        let mut first: Vec<(Command, Applied)> = Vec::new();
-        for index in 1..150 {
-            if !first.is_empty() && rng.random_bool(0.3) {
-                let (command, applied) = &first[rng.random_range(0..first.len())];
-                let repeated = with.apply(index, command);
-                assert_eq!(repeated.outcome, applied.outcome, "seed {seed}");
+    let retries = Cell::new(0);
+    proptest!(proptest_config(64), |(steps in vec(any_step(0.3), 1..300))| {
+        let with_retries = Store::new();
+        let without_retries = Store::new();
+        let mut first_attempts: Vec<(Command, Applied)> = Vec::new();
+
+        for (index, step) in (1..).zip(steps) {
+            if let Some((command, applied)) = step.retried(&first_attempts) {
+                let repeated = apply_checked(&with_retries, index, command);
+                assert_eq!(repeated.outcome, applied.outcome);
                 assert!(repeated.events.is_empty());
-                without.advance(index);
-                again += 1;
+                without_retries.advance(index);
+                retries.set(retries.get() + 1);
                 continue;
             }
-            let call = random_call(&mut rng).unwrap_or_else(|| Call { id: vec![7; 15], ..Call::default() });
-            let named = call.id.len() == 16;
-            let command =
-                Command { call: Some(Call { elapsed_ms: 0, ..call }), command: Some(random_command(&mut rng)) };
-            let applied = with.apply(index, &command);
-            assert_eq!(without.apply(index, &command), applied, "seed {seed}");
-            if named {
-                first.push((command, applied));
+
+            // A key of the wrong length counts as none.
+            let call = step.call(index).unwrap_or_else(|| Call { id: vec![7; 15], ..Call::default() });
+            let command = Command { call: Some(Call { elapsed_ms: 0, ..call }), command: Some(step.command) };
+            let applied = apply_checked(&with_retries, index, &command);
+            assert_eq!(apply_checked(&without_retries, index, &command), applied);
+            if step.times.is_some() {
+                first_attempts.push((command, applied));
             }
         }
-        assert_eq!(bytes(&with.state()), bytes(&without.state()), "seed {seed}");
-    }
-    assert!(again > 1000);
+
+        assert_eq!(bytes(&with_retries.state()), bytes(&without_retries.state()));
+    });
+    assert!(retries.get() > 1000, "only {} retries were generated", retries.get());
 }
 
-#[test]
-fn the_same_commands_give_the_same_bytes() {
-    for seed in 0..60 {
-        let mut rng = StdRng::seed_from_u64(seed);
+proptest! {
+    #![proptest_config(proptest_config(64))]
+
+    #[test]
+    fn the_same_commands_give_the_same_bytes(
+        steps in vec(any_step(0.1), 1..150),
+        batch_sizes in vec(any::<Index>(), 16),
+        snapshot_at in any::<Index>(),
+    ) {
         let mut commands: Vec<(u64, Command)> = Vec::new();
-        for index in 1..=rng.random_range(1..150) {
-            // A tenth are retries.
-            let command = match commands.len() {
-                n if n > 0 && rng.random_bool(0.1) => commands[rng.random_range(0..n)].1.clone(),
-                _ => Command { call: random_call(&mut rng), command: Some(random_command(&mut rng)) },
+        for (index, step) in (1..).zip(steps) {
+            let command = match step.retried(&commands) {
+                Some((_, earlier)) => earlier.clone(),
+                None => Command { call: step.call(index), command: Some(step.command) },
             };
             commands.push((index, command));
         }
 
         let one_by_one = Store::new();
-        let applied: Vec<_> = commands.iter().map(|(index, command)| one_by_one.apply(*index, command)).collect();
+        let applied: Vec<_> = commands.iter().map(|(index, command)| apply_checked(&one_by_one, *index, command)).collect();
         let expected = bytes(&one_by_one.state());
 
         let batched = Store::new();
         let mut from_batches = Vec::new();
+        let mut batch_sizes = batch_sizes.iter();
         let mut rest = commands.as_slice();
         while !rest.is_empty() {
-            let (batch, later) = rest.split_at(rng.random_range(1..=rest.len()));
+            let (batch, later) = rest.split_at(batch_sizes.next().map_or(rest.len(), |size| 1 + size.index(rest.len())));
             from_batches.extend(batched.apply_batch(batch));
+            batched.state().check_invariants();
             rest = later;
         }
-        assert_eq!(from_batches, applied, "seed {seed}: outcomes and events");
-        assert_eq!(bytes(&batched.state()), expected, "seed {seed}: batches");
+        assert_eq!(from_batches, applied, "outcomes and events of batches");
+        assert_eq!(bytes(&batched.state()), expected, "the state after batches");
 
-        let (early, late) = commands.split_at(rng.random_range(0..commands.len()));
-        let first = Store::new();
-        first.apply_batch(early);
-        let second = Store::new();
-        second.restore(&mut bytes(&first.state()).as_slice()).unwrap();
-        let after: Vec<_> = late.iter().map(|(index, command)| second.apply(*index, command)).collect();
-        assert_eq!(after, applied[early.len()..], "seed {seed}: outcomes after a restore");
-        assert_eq!(bytes(&second.state()), expected, "seed {seed}: over a snapshot");
-
-        for state in [one_by_one.state(), batched.state(), second.state()] {
-            consistent(&state, seed);
-        }
+        let (early, late) = commands.split_at(snapshot_at.index(commands.len()));
+        let saved = Store::new();
+        saved.apply_batch(early);
+        let restored = Store::new();
+        restored.restore(&mut bytes(&saved.state()).as_slice()).unwrap();
+        restored.state().check_invariants();
+        let after: Vec<_> = late.iter().map(|(index, command)| apply_checked(&restored, *index, command)).collect();
+        assert_eq!(after, applied[early.len()..], "outcomes after a restore");
+        assert_eq!(bytes(&restored.state()), expected, "the state after a restore");
     }
-}
-
-/// Checks that the tables agree with each other.
-fn consistent(state: &State, seed: u64) {
-    let mut instances = 0;
-    for (key, row) in &state.nodes {
-        assert_eq!(&*crate::store::fold(&row.node.name), &**key, "seed {seed}");
-        for (id, service) in &row.services {
-            let joined = &state.service(&service.name).expect("a row").instances[&(key.clone(), id.clone())];
-            // The same allocation: nothing is stored twice.
-            assert!(Arc::ptr_eq(&joined.service, service) && Arc::ptr_eq(&joined.node, &row.node), "seed {seed}");
-            let checks: Vec<_> = row.checks_of("").chain(row.checks_of(id)).collect();
-            assert_eq!(joined.checks.len(), checks.len(), "seed {seed}");
-            assert!(joined.checks.iter().zip(checks).all(|(one, other)| Arc::ptr_eq(one, other)), "seed {seed}");
-            instances += 1;
-        }
-        assert_eq!(row.checks_of.values().map(|ids| ids.len()).sum::<usize>(), row.checks.len(), "seed {seed}");
-        for id in &row.sessions {
-            assert!(state.sessions.contains_key(id), "seed {seed}");
-        }
-    }
-    assert_eq!(state.services.values().map(|row| row.instances.len()).sum::<usize>(), instances, "seed {seed}");
-    assert!(state.services.keys().eq(state.names.keys()), "seed {seed}");
-    assert_eq!(state.nodes.values().map(|row| row.sessions.len()).sum::<usize>(), state.sessions.len(), "seed {seed}");
-    for (key, id) in &state.node_ids {
-        assert_eq!(&*state.nodes[id].node.id, &**key, "seed {seed}");
-    }
-    for entry in state.kv.values().filter(|entry| !entry.session.is_empty()) {
-        assert!(state.sessions.contains_key(entry.session.as_str()), "seed {seed}: a lock without its session");
-        assert!(state.held[entry.session.as_str()].contains(entry.key.as_str()), "seed {seed}");
-    }
-    let held = state.kv.values().filter(|entry| !entry.session.is_empty()).count();
-    assert_eq!(state.held.values().map(imbl::OrdSet::len).sum::<usize>(), held, "seed {seed}");
 }
