@@ -332,7 +332,7 @@ async fn leadership_is_handed_to_a_server_that_answers() {
     };
     soon("the leader's notice of its silence", known).await;
     let refused = leader.consensus.transfer_leadership(Some(silent), SOON).await.unwrap_err();
-    assert!(refused.contains("does not answer"), "{refused}");
+    assert!(refused.to_string().contains("does not answer"), "{refused}");
     leader.consensus.transfer_leadership(None, SOON).await.unwrap();
     assert_eq!(leader.consensus.leadership(), Leadership::There(b.consensus.id()));
 }
@@ -391,7 +391,7 @@ async fn the_feature_level_does_not_rise_while_an_earlier_release_is_taken_in() 
     // Both start at once; the second sees the effect of the first.
     let (raised, added) = futures::join!(leader.raise_feature_level(2), leader.add_learner(8, peer(8)));
     raised.unwrap();
-    assert_eq!(added.unwrap_err(), "s8 knows feature level 1, and needs 2: upgrade it");
+    assert_eq!(added.unwrap_err().to_string(), "s8 knows feature level 1, and needs 2: upgrade it");
     let (added, raised) = futures::join!(leader.add_learner(9, peer(9)), leader.raise_feature_level(feature::KNOWN));
     added.unwrap();
     let refused = raised.unwrap_err();

@@ -28,6 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use self::files::{Files, open_files};
+pub use self::transfer::TransferError;
 use super::OpenError;
 use super::election_timeout::{ElectionTimeout, INTERVAL};
 use super::log::Options;
@@ -90,6 +91,36 @@ pub enum Leadership {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this server is not the leader, or has lost its lease")]
 pub struct NotLeading;
+
+/// Why the Raft configuration was not created or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    /// The new server could not apply the log.
+    #[error("{node} knows feature level {supported}, and needs {required}: upgrade it")]
+    FeatureLevel {
+        /// The name of the server.
+        node: String,
+        /// The highest level that it supports.
+        supported: u32,
+        /// The level of the datacenter.
+        required: u32,
+    },
+    /// This server does not lead, or no quorum confirmed the change in time.
+    #[error("{NO_QUORUM}")]
+    NoQuorum,
+    /// openraft refused the change, or has stopped.
+    #[error(transparent)]
+    Raft(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl From<RaftError<Types, ClientWriteError<Types>>> for MembershipError {
+    fn from(error: RaftError<Types, ClientWriteError<Types>>) -> Self {
+        match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Self::NoQuorum,
+            error => Self::Raft(error.into()),
+        }
+    }
+}
 
 /// Reports changes of leadership.
 pub type LeadershipWatch = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
@@ -232,7 +263,7 @@ impl Consensus {
         let Parts { id, log, machine, store, files, suspended_ms } = parts;
         let raft_error = |reason: String| OpenError::Raft { dir: settings.dir.clone(), reason };
         let applied = machine.last_applied();
-        let config = config(&settings).map_err(raft_error)?;
+        let config = config(&settings).map_err(|error| raft_error(error.to_string()))?;
         let lease = Duration::from_millis(config.election_timeout_max);
         let contact = Arc::new(LeaderContact::new(suspended_ms));
         let clock = Arc::new(SuspendedClock::new(suspended_ms));
@@ -491,8 +522,8 @@ impl Consensus {
     }
 
     /// Founds a cluster of these voters. Fails if this server already belongs to one.
-    pub async fn initialize(&self, voters: BTreeMap<u64, Peer>) -> Result<(), String> {
-        self.raft.initialize(voters).await.map_err(|e| e.to_string())
+    pub async fn initialize(&self, voters: BTreeMap<u64, Peer>) -> Result<(), MembershipError> {
+        self.raft.initialize(voters).await.map_err(|error| MembershipError::Raft(error.into()))
     }
 
     /// Whether a read of the local store is current by the lease alone.
@@ -588,18 +619,16 @@ impl Consensus {
     }
 
     /// Adds a server as a learner. Fails if it could not apply the log; the error is for our own log.
-    pub async fn add_learner(&self, id: u64, peer: Peer) -> Result<(), String> {
+    pub async fn add_learner(&self, id: u64, peer: Peer) -> Result<(), MembershipError> {
         let proposed = self.proposed_level.lock().await;
         let raising = if proposed.0 == self.term() { proposed.1 } else { feature::FIRST };
-        let (level, knows) =
-            (raising.max(self.feature_level()), self.levels.load().get(&id).copied().unwrap_or(feature::FIRST));
-        if knows < level {
-            return Err(format!("{} knows feature level {knows}, and needs {level}: upgrade it", peer.node));
+        let required = raising.max(self.feature_level());
+        let supported = self.levels.load().get(&id).copied().unwrap_or(feature::FIRST);
+        if supported < required {
+            return Err(MembershipError::FeatureLevel { node: peer.node, supported, required });
         }
-        self.raft.add_learner(id, peer, false).await.map(drop).map_err(|error| match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NO_QUORUM.to_owned(),
-            error => error.to_string(),
-        })
+        self.raft.add_learner(id, peer, false).await?;
+        Ok(())
     }
 
     /// Proposes a command and returns once it is applied here. Refused if a server of this datacenter does not support it.
@@ -724,7 +753,7 @@ fn leads_alone(turn: &RaftServerMetrics<Types>, own: u64) -> bool {
         && memberships.iter().all(|membership| membership.nodes().all(|(id, _)| *id == own))
 }
 
-fn config(settings: &Settings) -> Result<Config, String> {
+fn config(settings: &Settings) -> Result<Config, openraft::ConfigError> {
     let stretch = u64::from(settings.multiplier.clamp(1, MAX_MULTIPLIER));
     Config {
         cluster_name: "causeway".into(),
@@ -743,5 +772,4 @@ fn config(settings: &Settings) -> Result<Config, String> {
         ..Config::default()
     }
     .validate()
-    .map_err(|e| e.to_string())
 }

@@ -30,7 +30,7 @@ use super::reconcile::{self, CatalogNode, SERF_HEALTH};
 use crate::access::acl::Acls;
 use crate::access::signing;
 use crate::consensus::network::Addresses;
-use crate::consensus::node::{NO_QUORUM, leadership};
+use crate::consensus::node::{MembershipError, leadership};
 use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
 use crate::feature;
@@ -196,7 +196,7 @@ impl Leader {
                 tracing::info!(servers = ?names, "bootstrapping the cluster");
                 match self.consensus.initialize(voters).await {
                     Ok(()) => return,
-                    Err(error) => tracing::warn!(error, "cannot bootstrap the cluster; retrying"),
+                    Err(error) => tracing::warn!(error = error.to_string(), "cannot bootstrap the cluster; retrying"),
                 }
             }
             let _ = timeout(Duration::from_secs(1), members.changed()).await;
@@ -407,9 +407,10 @@ impl Leader {
             ) {
                 tracing::info!(?change, "changing the Raft configuration");
                 let changed = timeout(PATIENCE, peers::membership::change(&self.consensus, change)).await;
-                match changed.unwrap_or_else(|_| Err(NO_QUORUM.to_owned())) {
+                match changed.unwrap_or(Err(MembershipError::NoQuorum)) {
                     Ok(()) => self.duties.servers.ran(Instant::now()),
                     Err(error) => {
+                        let error = error.to_string();
                         self.duties.servers.failed(Instant::now(), &error);
                         tracing::warn!(error, "cannot change the Raft configuration; retrying");
                         break;

@@ -67,7 +67,7 @@ impl<L: Log> Service<L> {
             return Err(refused("TokenLocality 'global' can only be used in the primary datacenter"));
         }
         let config = Config::of(method).map_err(|e| refused(&e.to_string()))?;
-        acls.keys().check(&config).await.map_err(|reason| refused(&reason))
+        acls.keys().check(&config).await.map_err(|error| refused(&error.to_string()))
     }
 
     /// Whether an item is a token that is valid only in this datacenter.

@@ -772,7 +772,7 @@ async fn a_leader_that_offered_its_place_has_no_lease() {
     let term = consensus.term();
     let handed = consensus.transfer_leadership(Some(heir_id), Duration::from_millis(20)).await;
     // Once the leader knows that it does not respond, no transfer is attempted.
-    let offered = !handed.is_err_and(|reason| reason.contains("does not answer"));
+    let offered = !handed.is_err_and(|error| error.to_string().contains("does not answer"));
     let leased = consensus.is_current() && consensus.term() == term;
     assert!(!offered || !leased, "a read by the lease, while another may lead");
 }

@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::ring;
+use tower::BoxError;
 
 use super::claims::Claims;
 use super::config::{Cluster, Config, KeySource, Source, fetchable};
@@ -53,6 +54,35 @@ const FETCHES: usize = 4;
 pub struct FetchError {
     url: String,
     reason: String,
+}
+
+/// Why the keys of a new configuration could not be fetched.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("error checking {field}: {cause}")]
+pub struct CheckError {
+    /// The field of the configuration that has the URL.
+    field: &'static str,
+    cause: FetchError,
+}
+
+/// Why an HTTP request failed.
+#[derive(Debug, thiserror::Error)]
+enum HttpError {
+    #[error("it answered {0}; redirects are not followed: name the place that they lead to")]
+    Redirect(StatusCode),
+    #[error("it answered {0}")]
+    Status(StatusCode),
+    #[error("{0} ({MAX_LENGTH} bytes are the most)")]
+    Body(BoxError),
+    /// TLS could not be configured, or the connection failed.
+    #[error(transparent)]
+    Transport(BoxError),
+}
+
+impl HttpError {
+    fn transport(error: impl Into<BoxError>) -> Self {
+        Self::Transport(error.into())
+    }
 }
 
 fn failed(url: &str, reason: impl std::fmt::Display) -> FetchError {
@@ -185,15 +215,13 @@ impl Keys {
     }
 
     /// Checks that the keys for a new configuration can be fetched.
-    pub async fn check(&self, config: &Config) -> Result<(), String> {
-        let (of, place) = match &config.source {
+    pub async fn check(&self, config: &Config) -> Result<(), CheckError> {
+        let (field, place) = match &config.source {
             Source::Given(_) | Source::Cluster(_) => return Ok(()),
             Source::Set(place) => ("JWKSURL", place),
             Source::Discovery { place, .. } => ("OIDCDiscoveryURL", place),
         };
-        self.get(place, &config.source, Duration::ZERO)
-            .await
-            .map_err(|error| format!("error checking {of}: {error}"))?;
+        self.get(place, &config.source, Duration::ZERO).await.map_err(|cause| CheckError { field, cause })?;
         Ok(())
     }
 
@@ -285,7 +313,7 @@ async fn ask(
     exchange(stream, request).await.map_err(|reason| fail(&reason))
 }
 
-fn request(uri: &Uri, bearer: Option<&str>, body: Option<String>) -> Result<Request<Full<Bytes>>, String> {
+fn request(uri: &Uri, bearer: Option<&str>, body: Option<String>) -> Result<Request<Full<Bytes>>, http::Error> {
     let path = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
     let mut request = if body.is_some() { Request::post(path) } else { Request::get(path) }
         .header(header::HOST, uri.authority().map_or("", http::uri::Authority::as_str))
@@ -296,36 +324,34 @@ fn request(uri: &Uri, bearer: Option<&str>, body: Option<String>) -> Result<Requ
     if body.is_some() {
         request = request.header(header::CONTENT_TYPE, "application/json");
     }
-    request.body(Full::from(body.unwrap_or_default())).map_err(|e| e.to_string())
+    request.body(Full::from(body.unwrap_or_default()))
 }
 
 /// TLS configuration that trusts these CA certificates (PEM), or the system's.
-async fn trusting(authorities: &str) -> Result<Arc<ClientConfig>, String> {
+async fn trusting(authorities: &str) -> Result<Arc<ClientConfig>, HttpError> {
     if authorities.is_empty() {
-        let system = tokio::task::spawn_blocking(Material::system).await.map_err(|e| e.to_string())?;
-        return Ok(https_client(&system.map_err(|e| e.to_string())?, None));
+        let system = tokio::task::spawn_blocking(Material::system).await.map_err(HttpError::transport)?;
+        return Ok(https_client(&system.map_err(HttpError::transport)?, None));
     }
     let verifier = Arc::new(HostVerifier::trusting([authorities.as_bytes()]));
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?;
+        .map_err(HttpError::transport)?;
     Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
 }
 
-async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Bytes, String>
+async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Bytes, HttpError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let response = http1::request(stream, request).await.map_err(|e| e.to_string())?;
+    let response = http1::request(stream, request).await.map_err(HttpError::transport)?;
     match response.status() {
         StatusCode::OK | StatusCode::CREATED => {}
-        code if code.is_redirection() => {
-            return Err(format!("it answered {code}; redirects are not followed: name the place that they lead to"));
-        }
-        code => return Err(format!("it answered {code}")),
+        code if code.is_redirection() => return Err(HttpError::Redirect(code)),
+        code => return Err(HttpError::Status(code)),
     }
     let body = Limited::new(response.into_body(), MAX_LENGTH).collect().await;
-    body.map(http_body_util::Collected::to_bytes).map_err(|e| format!("{e} ({MAX_LENGTH} bytes are the most)"))
+    body.map(http_body_util::Collected::to_bytes).map_err(HttpError::Body)
 }
 
 #[cfg(test)]

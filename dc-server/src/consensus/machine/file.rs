@@ -21,6 +21,29 @@ pub const PREFIX: usize = 20;
 /// Longest head, bytes: enough for a configuration of a few thousand servers.
 pub const MAX_HEAD: usize = 1 << 20;
 
+/// Why the head of a snapshot file cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HeadError {
+    /// The file does not begin with [`MAGIC`].
+    #[error("it is not a snapshot")]
+    NotSnapshot,
+    /// The file has this other version of the format.
+    #[error("it has format {0} and this executable knows {VERSION}")]
+    Version(u32),
+    /// The head is longer than [`MAX_HEAD`].
+    #[error("its head is too long")]
+    TooLong,
+    /// The head is damaged.
+    #[error("its head does not match its checksum")]
+    Checksum,
+    /// The head is not a protobuf message.
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// The message is incomplete or has invalid values.
+    #[error(transparent)]
+    Invalid(#[from] MessageError),
+}
+
 /// Describes a snapshot, on the wire (with a vote) or on disk (without).
 pub fn head(meta: &SnapshotMeta, vote: Option<&Vote>, size: u64) -> wire::SnapshotHead {
     wire::SnapshotHead {
@@ -58,28 +81,28 @@ pub fn encode(meta: &SnapshotMeta) -> Vec<u8> {
 }
 
 /// Decodes the prefix into the length and checksum of the head.
-pub fn read_prefix(prefix: &[u8; PREFIX]) -> Result<(usize, u32), String> {
+pub fn read_prefix(prefix: &[u8; PREFIX]) -> Result<(usize, u32), HeadError> {
     let word = |at: usize| u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
     if prefix[..8] != MAGIC {
-        return Err("it is not a snapshot".into());
+        return Err(HeadError::NotSnapshot);
     }
     if word(8) != VERSION {
-        return Err(format!("it has format {} and this executable knows {VERSION}", word(8)));
+        return Err(HeadError::Version(word(8)));
     }
     let len = word(12) as usize;
     if len > MAX_HEAD {
-        return Err("its head is too long".into());
+        return Err(HeadError::TooLong);
     }
     Ok((len, word(16)))
 }
 
 /// Verifies and decodes the head.
-pub fn read_head(bytes: &[u8], crc: u32) -> Result<SnapshotMeta, String> {
+pub fn read_head(bytes: &[u8], crc: u32) -> Result<SnapshotMeta, HeadError> {
     if crc32fast::hash(bytes) != crc {
-        return Err("its head does not match its checksum".into());
+        return Err(HeadError::Checksum);
     }
-    let head = wire::SnapshotHead::decode(bytes).map_err(|e| e.to_string())?;
-    meta(&head).map_err(|e| e.to_string())
+    let head = wire::SnapshotHead::decode(bytes)?;
+    Ok(meta(&head)?)
 }
 
 /// A snapshot's file name, without extension. Names sort in the order of the log.
@@ -105,7 +128,7 @@ mod tests {
         SnapshotMeta { last_log_id: Some(id(20)), last_membership: StoredMembership::new(Some(id(4)), members) }
     }
 
-    fn read(bytes: &[u8]) -> Result<SnapshotMeta, String> {
+    fn read(bytes: &[u8]) -> Result<SnapshotMeta, Box<dyn std::error::Error>> {
         let prefix = bytes.first_chunk::<PREFIX>().ok_or("short")?;
         let (len, crc) = read_prefix(prefix)?;
         read_head(bytes.get(PREFIX..PREFIX + len).ok_or("short")?, crc)

@@ -17,7 +17,7 @@ use openraft::type_config::alias::SnapshotOf;
 use super::{SnapshotError, file};
 use crate::consensus::log::writer::sync_dir;
 use crate::consensus::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
-use crate::store::{Entry, Event, State, Store};
+use crate::store::{Entry, Event, RestoreError, State, Store};
 
 /// Name and description of the background job that writes snapshots.
 const SNAPSHOTS: (&str, &str) = ("raft-snapshots", "writes the store to disk, so that the log can be cut");
@@ -155,7 +155,7 @@ impl Machine {
                     return Ok(machine);
                 }
                 Err(reason) => {
-                    tracing::error!(file = %path.display(), why = reason, "cannot read a snapshot; trying the previous one");
+                    tracing::error!(file = %path.display(), why = reason.to_string(), "cannot read a snapshot; trying the previous one");
                     newest_error.get_or_insert_with(|| format!("{}: {reason}", path.display()));
                 }
             }
@@ -463,19 +463,29 @@ fn write(
     Ok(SnapshotFile { path, offset: head.len() as u64, size, _received: None })
 }
 
+/// Why a snapshot file cannot be restored.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotFileError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Head(#[from] file::HeadError),
+    #[error(transparent)]
+    State(#[from] RestoreError),
+}
+
 /// Restores a snapshot file into the store, which stays unchanged if the file is not sound.
-fn restore(path: &Path, store: &Store) -> Result<(SnapshotMeta, SnapshotFile), String> {
-    let io = |e: io::Error| e.to_string();
-    let mut input = File::open(path).map_err(io)?;
+fn restore(path: &Path, store: &Store) -> Result<(SnapshotMeta, SnapshotFile), SnapshotFileError> {
+    let mut input = File::open(path)?;
     let mut prefix = [0; file::PREFIX];
-    input.read_exact(&mut prefix).map_err(io)?;
+    input.read_exact(&mut prefix)?;
     let (len, crc) = file::read_prefix(&prefix)?;
     let mut head = vec![0; len];
-    input.read_exact(&mut head).map_err(io)?;
+    input.read_exact(&mut head)?;
     let meta = file::read_head(&head, crc)?;
     let offset = (file::PREFIX + len) as u64;
-    let size = input.metadata().map_err(io)?.len() - offset;
-    store.restore(&mut BufReader::with_capacity(256 << 10, input)).map_err(|e| e.to_string())?;
+    let size = input.metadata()?.len() - offset;
+    store.restore(&mut BufReader::with_capacity(256 << 10, input))?;
     Ok((meta, SnapshotFile { path: path.to_owned(), offset, size, _received: None }))
 }
 

@@ -198,7 +198,7 @@ impl Pilot {
             self.consensus
                 .transfer_leadership(None, PATIENCE)
                 .await
-                .map_err(|reason| Reason::Refused.status(reason))?;
+                .map_err(|error| Reason::Refused.status(error.to_string()))?;
             return Err(Reason::NoLeader.status(NO_LEADER));
         }
         tracing::info!(server = peer.node, id = peer.uuid, "an operator removed a server from the Raft configuration");
@@ -238,7 +238,10 @@ impl Pilot {
                 Some(found.ok_or_else(unknown)?)
             }
         };
-        self.consensus.transfer_leadership(successor, PATIENCE).await.map_err(|reason| Reason::Refused.status(reason))
+        self.consensus
+            .transfer_leadership(successor, PATIENCE)
+            .await
+            .map_err(|error| Reason::Refused.status(error.to_string()))
     }
 }
 

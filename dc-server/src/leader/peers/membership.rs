@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, RaftError};
 
 use super::{Change, Configuration};
 use crate::consensus::Consensus;
-use crate::consensus::node::NO_QUORUM;
+use crate::consensus::node::MembershipError;
 
 /// The Raft configuration as this server knows it.
 pub fn configuration(consensus: &Consensus) -> Configuration {
@@ -25,7 +24,7 @@ pub fn configuration(consensus: &Consensus) -> Configuration {
 }
 
 /// Makes one change, on the leader. The error is for the log.
-pub async fn change(consensus: &Consensus, change: Change) -> Result<(), String> {
+pub async fn change(consensus: &Consensus, change: Change) -> Result<(), MembershipError> {
     let raft = consensus.raft();
     let one = |id| BTreeSet::from([id]);
     let done = match change {
@@ -41,8 +40,5 @@ pub async fn change(consensus: &Consensus, change: Change) -> Result<(), String>
         // To the new voters, as openraft's own second step; back to the old ones if the change would remove this leader.
         Change::Finish => raft.change_membership(ChangeMembers::AddVoterIds(one(consensus.id())), false).await,
     };
-    done.map(|_| ()).map_err(|error| match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NO_QUORUM.to_owned(),
-        error => error.to_string(),
-    })
+    done.map(drop).map_err(MembershipError::from)
 }
