@@ -21,7 +21,7 @@ mod simulation;
 #[doc(hidden)]
 pub mod staleness;
 #[cfg(test)]
-pub(crate) mod suite;
+mod suite;
 mod suspension;
 #[cfg(test)]
 mod tests;

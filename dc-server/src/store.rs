@@ -31,7 +31,7 @@ mod tests;
 mod txn;
 mod watch;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 pub(crate) use acl::{reference as acl_reference, same as same_acl};
 use arc_swap::ArcSwap;
@@ -40,6 +40,7 @@ use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;
 pub use health::CheckStatus;
 pub use kv::MAX_KEY;
+use parking_lot::Mutex;
 pub use restore::{MAX_PIECE, MAX_STATE};
 pub use snapshot::RestoreError;
 pub(crate) use state::fold;
@@ -135,7 +136,7 @@ impl Store {
 
     /// Applies one command as log entry `index`, and wakes the watchers of what it changed.
     pub fn apply(&self, index: u64, command: &command::Command) -> Applied {
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
         let applied = apply(&mut state, index, command, 0, &mut touched);
@@ -154,7 +155,7 @@ impl Store {
         if entries.is_empty() {
             return Vec::new();
         }
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
         let one = |(index, entry): &(u64, Entry)| match entry {
@@ -176,7 +177,7 @@ impl Store {
 
     /// Records that a log entry without a command was applied.
     pub fn advance(&self, index: u64) {
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         let mut state = State::clone(&self.state.load());
         state.index = state.index.max(index + state.shift);
         self.state.store(Arc::new(state));
@@ -190,7 +191,7 @@ impl Store {
     /// Replaces the state by a snapshot and wakes every watcher. If the snapshot is incomplete or damaged, the state stays.
     pub fn restore(&self, input: &mut impl std::io::Read) -> Result<(), RestoreError> {
         let state = snapshot::read(input, &self.state.load().acls.datacenter)?;
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.writer.lock();
         self.state.store(Arc::new(state));
         self.watches.wake_all();
         Ok(())

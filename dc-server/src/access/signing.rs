@@ -4,51 +4,30 @@
 pub mod signer;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+
+use causeway_util::rate::Rate;
 
 /// Checks whether the second argument proves, for the first, that the sender knows a gossip key. Always true without gossip encryption.
 pub type ProofCheck = Arc<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// Certificates a second, as Consul's `csr_max_per_second`; also the burst size.
-const PER_SECOND: f64 = 50.0;
-
-/// Rate limit for certificates.
-#[derive(Debug)]
-pub(crate) struct IssueRate {
-    left: f64,
-    at: Option<Instant>,
-}
-
-impl Default for IssueRate {
-    fn default() -> Self {
-        Self { left: PER_SECOND, at: None }
-    }
-}
-
-impl IssueRate {
-    /// Takes a permit; `false`: the limit is reached.
-    pub(crate) fn take(&mut self, now: Instant) -> bool {
-        let passed = self.at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        self.at = Some(now);
-        self.left = (self.left + passed.as_secs_f64() * PER_SECOND).min(PER_SECOND);
-        let may = self.left >= 1.0;
-        if may {
-            self.left -= 1.0;
-        }
-        may
-    }
-}
+/// Rate limit for certificates, as Consul's `csr_max_per_second`.
+const ISSUE_RATE: Rate = Rate { per_second: 50.0, burst: 50 };
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
+    use causeway_util::rate::Bucket;
+
     use super::*;
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "any instant does")]
     fn fifty_in_a_second() {
-        let (mut pace, now) = (IssueRate::default(), Instant::now());
-        assert_eq!((0..200).filter(|_| pace.take(now)).count(), 50);
-        assert_eq!((0..200).filter(|_| pace.take(now + Duration::from_millis(500))).count(), 25);
-        assert_eq!((0..200).filter(|_| pace.take(now + Duration::from_secs(60))).count(), 50);
+        let mut bucket = Bucket::new(ISSUE_RATE);
+        let now = Instant::now();
+        assert_eq!((0..200).filter(|_| bucket.take(now)).count(), 50);
+        assert_eq!((0..200).filter(|_| bucket.take(now + Duration::from_millis(500))).count(), 25);
+        assert_eq!((0..200).filter(|_| bucket.take(now + Duration::from_secs(60))).count(), 50);
     }
 }

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
@@ -17,6 +17,8 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{LinearizerOption, ReadPolicy};
+use parking_lot::Mutex;
+use tempfile::TempDir;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -24,7 +26,6 @@ use super::log::Options;
 use super::network::{Addresses, Channels};
 use super::node::{Consensus, Leadership, Settings};
 use super::service::RaftService;
-use super::suite::Dir;
 use super::types::{Peer, vote_out};
 use crate::feature;
 use crate::leader::peers::membership::{change, configuration};
@@ -143,7 +144,7 @@ impl Raft for Gate {
 struct Member {
     consensus: Consensus,
     gate: Gate,
-    dir: Dir,
+    dir: TempDir,
 }
 
 impl Member {
@@ -167,10 +168,10 @@ fn address(i: u16) -> SocketAddr {
 
 impl Lan {
     /// Starts a member, reachable for the others.
-    async fn open(&self, i: u16, dir: Dir, multiplier: u32) -> Member {
+    async fn open(&self, i: u16, dir: TempDir, multiplier: u32) -> Member {
         let settings = Settings {
             uuid: format!("0000000{i}-0000-0000-0000-000000000000"),
-            dir: dir.0.clone(),
+            dir: dir.path().to_owned(),
             multiplier,
             snapshot_threshold: 10_000,
             snapshot_interval: Duration::from_secs(600),
@@ -179,13 +180,13 @@ impl Lan {
         };
         let lan = self.clone();
         let others: Channels = Arc::new(move |to| {
-            let channel = lan.0.lock().unwrap().get(&to).cloned();
+            let channel = lan.0.lock().get(&to).cloned();
             channel.unwrap_or_else(|| Channel::closed(Status::unavailable("it is not there")))
         });
         let store = Arc::new(Store::new());
         let consensus = Consensus::open(settings, store, others, Addresses::default(), Arc::new(|_| {})).await.unwrap();
         let gate = Gate::new(consensus.service());
-        self.0.lock().unwrap().insert(address(i), Channel::new(RaftServer::new(gate.clone())));
+        self.0.lock().insert(address(i), Channel::new(RaftServer::new(gate.clone())));
         Member { consensus, gate, dir }
     }
 
@@ -193,7 +194,7 @@ impl Lan {
     async fn cluster(&self, multiplier: u32) -> [Member; 3] {
         let mut members = Vec::new();
         for i in 0..3 {
-            members.push(self.open(i, Dir::new("cluster"), multiplier).await);
+            members.push(self.open(i, TempDir::new().unwrap(), multiplier).await);
         }
         let peer = |i: u16| Peer { node: format!("s{i}"), uuid: String::new(), address: address(i).to_string() };
         let voters: BTreeMap<u64, Peer> = (0..3).zip(&members).map(|(i, m)| (m.consensus.id(), peer(i))).collect();
@@ -308,7 +309,7 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
     a.gate.seen.send_modify(|seen| seen.candidates.clear());
     let b = lan.open(2, dir, 1).await;
     // Nobody reaches it, so it hears of no leader, but it reaches everyone.
-    lan.0.lock().unwrap().remove(&address(2));
+    lan.0.lock().remove(&address(2));
     let id = b.consensus.id();
     let mut seen = a.gate.seen.subscribe();
     let many = b.consensus.lease() * 5;
@@ -413,7 +414,7 @@ async fn a_leader_that_hands_over_is_not_awaited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_ticks_only_while_there_are_other_servers() {
     let lan = Lan::default();
-    let alone = lan.open(0, Dir::new("cluster"), 1).await;
+    let alone = lan.open(0, TempDir::new().unwrap(), 1).await;
     let peer = |i: u16| Peer { node: format!("s{i}"), uuid: String::new(), address: address(i).to_string() };
     alone.consensus.initialize(BTreeMap::from([(alone.consensus.id(), peer(0))])).await.unwrap();
     // They change with each tick.
@@ -429,7 +430,7 @@ async fn raft_ticks_only_while_there_are_other_servers() {
         assert!(alone.consensus.is_current());
         alone.consensus.make_current(true).await.unwrap();
         alone.write("second").await.unwrap();
-        let other = lan.open(1, Dir::new("cluster"), 1).await;
+        let other = lan.open(1, TempDir::new().unwrap(), 1).await;
         let id = other.consensus.id();
         alone.consensus.levels().store(Arc::new(HashMap::from([(id, feature::KNOWN)])));
         alone.consensus.add_learner(id, peer(1)).await.unwrap();

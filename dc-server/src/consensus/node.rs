@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use causeway_proto::command;
@@ -186,7 +186,7 @@ pub struct Consensus {
     stopping: watch::Sender<bool>,
     started: Instant,
     clock: Arc<SuspendedClock>,
-    log_time: std::sync::Mutex<LogTime>,
+    log_time: parking_lot::Mutex<LogTime>,
 }
 
 /// The parts on which a server's Raft runs.
@@ -313,7 +313,7 @@ impl Consensus {
             stopping: watch::channel(false).0,
             started: Instant::now(),
             clock,
-            log_time: std::sync::Mutex::default(),
+            log_time: parking_lot::Mutex::default(),
         };
         Ok(consensus)
     }
@@ -579,7 +579,7 @@ impl Consensus {
     /// Milliseconds since this leader's last call of this function, for the time that the log itself carries.
     pub fn elapsed_ms(&self) -> u64 {
         let term = self.term();
-        let mut time = self.log_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut time = self.log_time.lock();
         time.advance(term, as_ms(self.started.elapsed()))
     }
 

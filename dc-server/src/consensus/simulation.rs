@@ -34,9 +34,8 @@ use std::time::Duration;
 use cluster::Cluster;
 use faults::{Fault, plan};
 use steps::Recorder;
+use tempfile::TempDir;
 use tokio::time::Instant;
-
-use super::suite::Dir;
 
 /// Servers that found a cluster, and slots for servers.
 const FOUNDERS: usize = 3;
@@ -61,10 +60,10 @@ struct Operations {
 /// Runs a cluster with these faults. The error names the broken invariant and shows the trace.
 fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Operations, String> {
     runtime::seed(seed);
-    let dir = Dir::new("simulation");
+    let dir = TempDir::new().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let mut cluster = Cluster::found(&dir.0, recorder).await;
+        let mut cluster = Cluster::found(dir.path(), recorder).await;
         let history = cluster.history.clone();
         let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(clients::run(n, history.clone()))).collect();
         cluster.suffer(faults).await;

@@ -4,9 +4,9 @@
 //! minute. So updates that a leader loses are simply sent again.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use causeway_proto::coordinate::{Batch, Coordinate, NodeCoordinate};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Coordinates in one command (Consul's `CoordinateUpdateBatchSize`).
@@ -32,7 +32,7 @@ struct Pending {
 
 impl PendingCoordinates {
     fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// Adds an update, or drops it if there is no room: its agent sends it again.

@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock for the leader's timers")]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::command::{Command, Outcome, ReapTombstones, command};
@@ -15,6 +15,7 @@ use causeway_proto::status::RaftConfigurationRequest;
 use causeway_proto::status::status_client::StatusClient;
 use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -83,7 +84,7 @@ impl Timers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Expiry> {
-        self.expiry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.expiry.lock()
     }
 }
 

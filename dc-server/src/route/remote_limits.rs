@@ -2,8 +2,9 @@
 //! for local calls.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Callers choose the names. Beyond this number, datacenters without calls in flight are evicted.
@@ -31,7 +32,7 @@ impl RemoteLimits {
 
     /// Takes a slot for a call; `None`: the datacenter has reached its limit.
     pub(super) fn enter(&self, datacenter: &str, long: bool) -> Option<OwnedSemaphorePermit> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         if !slots.contains_key(datacenter) {
             if slots.len() >= MAX_DATACENTERS {
                 let (calls, waits) = (self.calls, self.waits);
@@ -71,7 +72,7 @@ mod tests {
         let held = limits.enter("dc2", false).unwrap();
         for i in 0..10 * MAX_DATACENTERS {
             drop(limits.enter(&format!("x{i}"), false).unwrap());
-            assert!(limits.slots.lock().unwrap().len() <= MAX_DATACENTERS);
+            assert!(limits.slots.lock().len() <= MAX_DATACENTERS);
         }
         assert!(limits.enter("dc2", false).is_none());
         drop(held);

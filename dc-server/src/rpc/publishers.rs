@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::rejection::Reason;
 use causeway_proto::snapshot::Piece;
 use causeway_proto::view::ViewEvent;
 use futures::Stream;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -80,10 +81,6 @@ impl io::Write for PieceWriter {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A subject with subscribers.
 #[derive(Debug)]
 struct Channel {
@@ -98,7 +95,7 @@ struct Channel {
 
 impl Channel {
     fn join(&self) -> (SubjectState, broadcast::Receiver<Arc<ViewEvent>>) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.clone(), self.deltas.subscribe())
     }
 }
@@ -133,14 +130,14 @@ impl ViewPublishers {
 
     /// Number of subjects with subscribers, for statistics.
     pub fn followed(&self) -> usize {
-        lock(&self.channels).len()
+        self.channels.lock().len()
     }
 
     pub(super) fn follow(self: &Arc<Self>, subject: Subject, most: usize) -> Result<Subscriber, Status> {
         if self.stop.is_cancelled() {
             return Err(draining());
         }
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let followed = channels.len();
         let channel = match channels.get_mut(&subject) {
             Some((channel, followers)) => {
@@ -195,9 +192,9 @@ async fn publish(store: Arc<Store>, channel: Arc<Channel>, mut watch: Watch) {
             () = watch.changed() => {}
         }
         let state = SubjectState::at(&store.state(), &channel.subject);
-        let before = lock(&channel.state).clone();
+        let before = channel.state.lock().clone();
         let events: Vec<_> = state.since(&before).into_iter().map(Arc::new).collect();
-        let mut current = lock(&channel.state);
+        let mut current = channel.state.lock();
         *current = state;
         for event in events {
             // Fails without subscribers at this moment; the next one starts with the current state.
@@ -279,7 +276,7 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        let mut channels = lock(&self.publishers.channels);
+        let mut channels = self.publishers.channels.lock();
         if let Some((channel, followers)) = channels.get_mut(&self.channel.subject) {
             *followers -= 1;
             if *followers == 0 {

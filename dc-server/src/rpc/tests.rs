@@ -2,7 +2,6 @@
 //! Calls the services in process, with a log that applies commands at once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -24,6 +23,7 @@ use causeway_proto::txn::{self, KvOp, TxnRequest, op};
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
 use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent};
+use parking_lot::Mutex;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
@@ -60,11 +60,11 @@ impl Log for AtOnce {
     }
 
     fn lock_delay(&self, key: &str) -> bool {
-        self.delayed.lock().unwrap().contains(key)
+        self.delayed.lock().contains(key)
     }
 
     async fn renew_session(&self, id: &str) -> Result<(), Status> {
-        self.renewed.lock().unwrap().push(id.to_owned());
+        self.renewed.lock().push(id.to_owned());
         if self.ends.swap(false, Ordering::SeqCst) {
             let end = command::command::Command::SessionDestroy(DestroyRequest { id: id.to_owned() });
             self.propose(command::Command { command: Some(end), ..command::Command::default() }).await?;
@@ -89,7 +89,7 @@ impl Log for AtOnce {
     ) -> Result<ExecuteReply, Status> {
         assert!(within <= Duration::from_secs(2));
         let datacenter = meta.datacenter.clone().unwrap_or_default();
-        self.shown.lock().unwrap().push((datacenter.clone(), meta.token.clone().unwrap_or_default()));
+        self.shown.lock().push((datacenter.clone(), meta.token.clone().unwrap_or_default()));
         let found = causeway_proto::catalog::ServiceHealth::default();
         match datacenter.as_str() {
             "dc2" => Ok(ExecuteReply::default()),
@@ -288,7 +288,7 @@ async fn keys_and_values() {
     assert_eq!(Reason::of(&status), Reason::TooLarge);
     let status = kv.apply(apply(Verb::Set, "", 0)).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide key"));
-    bench.log.delayed.lock().unwrap().insert("l".into());
+    bench.log.delayed.lock().insert("l".into());
     assert!(!kv.apply(apply(Verb::Lock, "l", 0)).await.unwrap().into_inner().done, "not during the lock delay");
     let status = kv.apply(apply(Verb::Lock, "free", 0)).await.unwrap_err();
     assert_eq!(Reason::of(&status), Reason::Refused, "no such session");
@@ -361,7 +361,7 @@ async fn sessions() {
     assert_eq!((id.len(), id.as_bytes()[14]), (36, b'4'));
     let renewed = sessions.renew(RenewRequest { id: id.clone() }).await.unwrap().into_inner().sessions;
     assert_eq!((renewed.len(), renewed[0].behavior.as_str()), (1, "release"));
-    assert_eq!(*bench.log.renewed.lock().unwrap(), [id.as_str()]);
+    assert_eq!(*bench.log.renewed.lock(), [id.as_str()]);
     let unknown = "00000009-0000-4000-8000-000000000000".to_owned();
     assert!(sessions.renew(RenewRequest { id: unknown.clone() }).await.unwrap().into_inner().sessions.is_empty());
     let brief = sessions.create(create(on_a())).await.unwrap().into_inner().id;
@@ -409,7 +409,7 @@ async fn transactions() {
     let read = client.read(TxnRequest { ops: vec![op("get", "k", 0)] }).await.unwrap();
     assert!(AnswerMeta::of(&read).known_leader);
     assert_eq!(read.into_inner().results.len(), 1);
-    bench.log.delayed.lock().unwrap().insert("l".into());
+    bench.log.delayed.lock().insert("l".into());
     let reply =
         client.apply(TxnRequest { ops: vec![op("set", "k", 0), op("lock", "l", 0)] }).await.unwrap().into_inner();
     assert_eq!(
@@ -646,7 +646,7 @@ async fn a_write_with_a_name_is_done_once() {
     let lock = ApplyRequest { verb: Verb::Lock.into(), key: "k".into(), session: first.id, ..ApplyRequest::default() };
     let mut kv = KvClient::new(bench.channel.clone());
     assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
-    bench.log.delayed.lock().unwrap().insert("k".into());
+    bench.log.delayed.lock().insert("k".into());
     assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
     assert!(!kv.apply(lock).await.unwrap().into_inner().done, "another one is delayed");
 }

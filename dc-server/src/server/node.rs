@@ -1,6 +1,6 @@
 //! Provides the services with the replicated log, the leader's duties and the other datacenters.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::command;
@@ -13,6 +13,7 @@ use causeway_proto::operator::{HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{ExecuteRemoteRequest, ExecuteReply};
 use causeway_proto::rejection::{NO_LEADER, Reason};
+use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::consensus::{Consensus, Leadership};
@@ -101,7 +102,7 @@ impl rpc::Log for Node {
 
     async fn datacenters(&self) -> Option<Vec<String>> {
         let listed = self.others().await;
-        let mut last = self.last_listed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_listed.lock();
         if listed.is_some() {
             *last = listed;
         }

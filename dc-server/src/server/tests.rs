@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -29,12 +29,13 @@ use causeway_rpc::serve;
 use causeway_rpc::serve::serve;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
+use parking_lot::Mutex;
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 
 use crate::access::acl;
-use crate::consensus::suite::Dir;
 use crate::{Dependencies, PATIENCE, Server, ServerConfig, feature};
 
 /// After this time a leader without a quorum has no lease.
@@ -49,7 +50,7 @@ struct Running {
 
 /// A datacenter whose servers can be killed and restarted.
 struct Site {
-    dirs: Vec<Arc<Dir>>,
+    dirs: Vec<Arc<TempDir>>,
     running: BTreeMap<usize, Running>,
     members: watch::Sender<Members>,
     list: Mutex<BTreeMap<usize, Member>>,
@@ -68,7 +69,7 @@ fn uuid(i: usize) -> String {
 impl Site {
     fn new(count: usize, tune: fn(&mut ServerConfig)) -> Self {
         Self {
-            dirs: (0..count).map(|_| Arc::new(Dir::new("site"))).collect(),
+            dirs: (0..count).map(|_| Arc::new(TempDir::new().unwrap())).collect(),
             running: BTreeMap::new(),
             members: watch::Sender::new(Members::default()),
             list: Mutex::default(),
@@ -78,7 +79,7 @@ impl Site {
 
     async fn start(&mut self, i: usize, expect: usize) {
         let member = self.start_at("127.0.0.1:0".parse().unwrap(), i, expect).await;
-        self.list.lock().unwrap().insert(i, member);
+        self.list.lock().insert(i, member);
         self.publish();
     }
 
@@ -86,7 +87,7 @@ impl Site {
     async fn start_at(&mut self, addr: SocketAddr, i: usize, expect: usize) -> Member {
         let listener = TcpListener::bind(addr).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let mut config = ServerConfig::new(&format!("s{i}"), &uuid(i), "dc1", self.dirs[i].0.clone(), addr);
+        let mut config = ServerConfig::new(&format!("s{i}"), &uuid(i), "dc1", self.dirs[i].path().to_owned(), addr);
         config.bootstrap_expect = expect;
         config.log.segment_bytes = 256 << 10;
         // Elections on a busy machine take long: wait as long as a call may take.
@@ -122,17 +123,17 @@ impl Site {
 
     /// A killed server keeps its directory locked until its calls have ended.
     async fn wait_unlocked(&self, i: usize) {
-        if let Ok(lock) = std::fs::File::open(self.dirs[i].0.join("raft/LOCK")) {
+        if let Ok(lock) = std::fs::File::open(self.dirs[i].path().join("raft/LOCK")) {
             until("the directory to be free", || lock.try_lock().ok()).await;
         }
     }
 
     fn publish(&self) {
-        self.members.send_replace(Arc::new(self.list.lock().unwrap().values().cloned().collect()));
+        self.members.send_replace(Arc::new(self.list.lock().values().cloned().collect()));
     }
 
     fn mark(&self, i: usize, status: MemberStatus) {
-        self.list.lock().unwrap().get_mut(&i).unwrap().status = status;
+        self.list.lock().get_mut(&i).unwrap().status = status;
         self.publish();
     }
 
@@ -279,7 +280,7 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
     .await;
     let (addr_of_newcomer, status) = ("127.0.0.1:1".parse().unwrap(), MemberStatus::Alive);
     let newcomer = Member { name: "newcomer".to_owned(), addr: addr_of_newcomer, tags: BTreeMap::default(), status };
-    site.list.lock().unwrap().insert(2, newcomer);
+    site.list.lock().insert(2, newcomer);
     site.publish();
     // This comes after the leader's own write, and is refused like that.
     let refused = site.put(leader, "alone", "1").await.unwrap_err();
@@ -309,7 +310,7 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
         (site.running[&0].server.consensus().membership().voter_ids().count() == 2).then_some(())
     })
     .await;
-    let snapshots = std::fs::read_dir(site.dirs[1].0.join("raft/snapshots")).unwrap().count();
+    let snapshots = std::fs::read_dir(site.dirs[1].path().join("raft/snapshots")).unwrap().count();
     assert!(snapshots >= 1, "it came by the log alone");
     assert_eq!(site.get(1, "k7", Consistency::Consistent).await.unwrap().as_deref(), Some("v"));
     site.put(1, "after", "x").await.unwrap();
@@ -334,12 +335,12 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
     });
     // A server of release 0.1.0 as gossip describes it.
     let of_first_release = |site: &Site, i: usize| {
-        site.list.lock().unwrap().get_mut(&i).unwrap().tags.remove(tag::FEATURE_LEVEL);
+        site.list.lock().get_mut(&i).unwrap().tags.remove(tag::FEATURE_LEVEL);
         site.publish();
     };
     let upgraded = |site: &Site, i: usize| {
         let level = feature::KNOWN.to_string();
-        site.list.lock().unwrap().get_mut(&i).unwrap().tags.insert(tag::FEATURE_LEVEL.to_owned(), level);
+        site.list.lock().get_mut(&i).unwrap().tags.insert(tag::FEATURE_LEVEL.to_owned(), level);
         site.publish();
     };
     let is_in = |site: &Site, i: usize| {
@@ -412,7 +413,7 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
         let any = "127.0.0.1:0".parse().unwrap();
         (site.start_at(any, 2, 0).await, site.start_at(any, 3, 0).await)
     };
-    site.list.lock().unwrap().extend([(2, outdated), (3, newcomer)]);
+    site.list.lock().extend([(2, outdated), (3, newcomer)]);
     of_first_release(&site, 2);
     until("the newcomer to have everything", || (level(&site, 3) == feature::KNOWN).then_some(())).await;
     assert!(is_in(&site, 3) && !is_in(&site, 2));
@@ -622,7 +623,8 @@ async fn memory_vouches_only_for_what_is_proven() {
 async fn one_directory_serves_one_process() {
     let mut site = Site::new(1, |c| c.bootstrap = true);
     site.start(0, 0).await;
-    let config = ServerConfig::new("s0", &uuid(0), "dc1", site.dirs[0].0.clone(), "127.0.0.1:1".parse().unwrap());
+    let config =
+        ServerConfig::new("s0", &uuid(0), "dc1", site.dirs[0].path().to_owned(), "127.0.0.1:1".parse().unwrap());
     let world = || Dependencies {
         members: site.members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
@@ -654,8 +656,8 @@ async fn another_datacenter_without_a_gateway_is_no_path() {
 /// It is paused, or its machine is busy: connecting to it times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_gateway_may_be_silent_for_a_while() {
-    let dir = Dir::new("silent");
-    let config = ServerConfig::new("s0", &uuid(0), "dc1", dir.0.clone(), "127.0.0.1:1".parse().unwrap());
+    let dir = TempDir::new().unwrap();
+    let config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
     let gateway = Channel::from_fn(move |_| {
@@ -711,14 +713,19 @@ async fn a_server_that_lost_its_log_has_another_name() {
     assert_eq!(site.running[&lost].server.raft_id(), before, "the name stays with the directory");
 
     // A part of the log is not enough, and is left unchanged.
-    let dir = site.dirs[lost].0.join("raft");
+    let dir = site.dirs[lost].path().join("raft");
     for part in ["wal", "owner"] {
         site.kill(lost).await;
         site.wait_unlocked(lost).await;
         let aside = dir.with_extension("aside");
         std::fs::rename(dir.join(part), &aside).unwrap();
-        let config =
-            ServerConfig::new("s", &uuid(lost), "dc1", site.dirs[lost].0.clone(), "127.0.0.1:1".parse().unwrap());
+        let config = ServerConfig::new(
+            "s",
+            &uuid(lost),
+            "dc1",
+            site.dirs[lost].path().to_owned(),
+            "127.0.0.1:1".parse().unwrap(),
+        );
         let world = Dependencies {
             members: site.members.subscribe(),
             dialer: Dialer::new(None, "dc1", "consul"),
@@ -921,8 +928,8 @@ fn access_control(default: DefaultPolicy) -> acl::Settings {
 async fn memory_answers_tokens_that_see_some_nodes() {
     const READER: &str = "9f2b7c1e-0000-4000-8000-000000000002";
     const ROOT: &str = "9f2b7c1e-0000-4000-8000-000000000001";
-    let dir = Dir::new("some");
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc1", dir.0.clone(), "127.0.0.1:1".parse().unwrap());
+    let dir = TempDir::new().unwrap();
+    let mut config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
     config.bootstrap = true;
     let access = access_control(DefaultPolicy::Deny);
     access.initial_management.set(Some(ROOT.to_owned()));
@@ -979,8 +986,8 @@ async fn memory_answers_tokens_that_see_some_nodes() {
 /// The primary datacenter may be slow to resolve a token. Large reads of others are answered meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_read_has_no_place_before_its_token_is_resolved() {
-    let dir = Dir::new("large");
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc2", dir.0.clone(), "127.0.0.1:1".parse().unwrap());
+    let dir = TempDir::new().unwrap();
+    let mut config = ServerConfig::new("s0", &uuid(0), "dc2", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
     config.bootstrap = true;
     config.primary_datacenter = Some("dc1".into());
     config.acl = Some(access_control(DefaultPolicy::Allow));

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::state::{ChangeSet, Name, State, fold};
@@ -85,10 +86,6 @@ pub(super) struct Watches {
     topics: AtomicUsize,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Watches {
     pub(super) fn len(&self) -> usize {
         self.topics.load(Ordering::Relaxed)
@@ -99,12 +96,12 @@ impl Watches {
         topic.hash(&mut hasher);
         // A remainder by the array's own length is always a valid index.
         let place = usize::try_from(hasher.finish() % SHARDS as u64).unwrap_or(0);
-        lock(self.shards.get(place).unwrap_or(&self.shards[0]))
+        self.shards.get(place).unwrap_or(&self.shards[0]).lock()
     }
 
     fn subscribe(&self, topic: &Topic) -> watch::Receiver<()> {
         if let Topic::Prefix(prefix) = topic {
-            let mut prefixes = lock(&self.prefixes);
+            let mut prefixes = self.prefixes.lock();
             if let Some(sender) = prefixes.channels.get(prefix.as_bytes()) {
                 return sender.subscribe();
             }
@@ -127,14 +124,14 @@ impl Watches {
     /// Number of watchers of a topic.
     fn waiting(&self, topic: &Topic) -> usize {
         if let Topic::Prefix(prefix) = topic {
-            return lock(&self.prefixes).channels.get(prefix.as_bytes()).map_or(0, watch::Sender::receiver_count);
+            return self.prefixes.lock().channels.get(prefix.as_bytes()).map_or(0, watch::Sender::receiver_count);
         }
         self.shard(topic).get(topic).map_or(0, watch::Sender::receiver_count)
     }
 
     fn unsubscribe(&self, topic: &Topic, receiver: watch::Receiver<()>) {
         if let Topic::Prefix(prefix) = topic {
-            let mut prefixes = lock(&self.prefixes);
+            let mut prefixes = self.prefixes.lock();
             drop(receiver);
             let idle = prefixes.channels.get(prefix.as_bytes()).is_some_and(|s| s.receiver_count() == 0);
             if idle {
@@ -194,7 +191,7 @@ impl Watches {
             self.wake_topic(topic);
         }
         if !touched.keys.is_empty() {
-            let prefixes = lock(&self.prefixes);
+            let prefixes = self.prefixes.lock();
             for key in &touched.keys {
                 for length in prefixes.lengths.keys() {
                     let Some(prefix) = key.as_bytes().get(..*length) else { break };
@@ -209,11 +206,11 @@ impl Watches {
     /// Wakes all watchers, since the state was replaced.
     pub(super) fn wake_all(&self) {
         for shard in &self.shards {
-            for sender in lock(shard).values() {
+            for sender in shard.lock().values() {
                 sender.send_replace(());
             }
         }
-        for sender in lock(&self.prefixes).channels.values() {
+        for sender in self.prefixes.lock().channels.values() {
             sender.send_replace(());
         }
     }

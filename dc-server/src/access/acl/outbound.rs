@@ -76,11 +76,12 @@ pub fn require_complete(channel: Channel) -> Channel {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use std::time::Duration;
 
     use causeway_proto::access::{DefaultPolicy, Tokens};
     use causeway_proto::member::Members;
+    use parking_lot::Mutex;
     use tokio::sync::watch;
 
     use super::super::{DownPolicy, Settings};
@@ -113,7 +114,7 @@ mod tests {
         let record = arrived.clone();
         let channel = acls.for_replication(Channel::from_fn(move |request: Request| {
             let meta = Meta::read(request.headers());
-            record.lock().unwrap().push((meta.datacenter.unwrap_or_default(), meta.token));
+            record.lock().push((meta.datacenter.unwrap_or_default(), meta.token));
             async { Ok(Reason::Internal.status("").into_http()) }
         }));
         for (to, own) in [("dc1", None), ("dc3", None), ("dc3", Some("of dc3")), ("", None)] {
@@ -125,6 +126,6 @@ mod tests {
         }
         let wanted = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
         let wanted = wanted.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
-        assert_eq!(*arrived.lock().unwrap(), wanted);
+        assert_eq!(*arrived.lock(), wanted);
     }
 }

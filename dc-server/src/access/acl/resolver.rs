@@ -6,7 +6,7 @@ mod replication;
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use causeway_proto::access::{ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset};
@@ -18,6 +18,7 @@ use causeway_proto::acl::{
 };
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -52,7 +53,7 @@ static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
 pub(crate) fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (wall, now) = (u64::try_from(since.as_nanos()).unwrap_or(u64::MAX), Instant::now());
-    lock(&CLOCK).get_or_insert_with(|| Clock::new(wall, now)).tell(wall, now)
+    CLOCK.lock().get_or_insert_with(|| Clock::new(wall, now)).tell(wall, now)
 }
 
 /// Unix time in milliseconds.
@@ -75,10 +76,6 @@ pub(crate) async fn delete_reset_file(file: Option<&Path>) {
     {
         tracing::warn!(%error, file = %file.display(), "cannot delete the bootstrap reset file; it has no effect any more");
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The primary's answer about a token.
@@ -249,7 +246,7 @@ impl Acls {
     fn identity(&self, state: &State, token: &Token) -> Option<Arc<Identity>> {
         let inner = &*self.0;
         let index = state.acl_index(Kind::Unspecified);
-        let kept = inner.own.read().unwrap_or_else(PoisonError::into_inner);
+        let kept = inner.own.read();
         if let Some((at, who)) = kept.get(&token.accessor_id)
             && *at == index
         {
@@ -260,7 +257,7 @@ impl Acls {
             .inspect_err(|error| tracing::error!(accessor = token.accessor_id, %error, "cannot parse the rules of a token; refusing the token"))
             .ok()?;
         let who = Arc::new(who);
-        let mut kept = inner.own.write().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = inner.own.write();
         if kept.len() >= MAX_IDENTITIES {
             kept.clear();
         }
@@ -277,7 +274,7 @@ impl Acls {
         }
         let key = DerivedToken::new(secret, &self.0.datacenter);
         let is_unknown = |told: &PrimaryAnswer| told.who.is_none() && told.at + UNKNOWN > began;
-        self.primary().is_some() && !lock(&self.0.told).get(&key).is_some_and(is_unknown)
+        self.primary().is_some() && !self.0.told.lock().get(&key).is_some_and(is_unknown)
     }
 
     /// Resolves a credential. An unknown token is refused, whatever the reason that it cannot be resolved.
@@ -364,7 +361,7 @@ impl Acls {
         let state = self.0.store.state();
         let index = state.acl_index(Kind::Token);
         let accessor = {
-            let mut all = lock(all);
+            let mut all = all.lock();
             if all.get(datacenter).is_none_or(|(of, _)| *of != index) {
                 if all.len() >= MAX_DATACENTERS {
                     all.clear();
@@ -394,7 +391,7 @@ impl Acls {
             (state.acl_index(Kind::Unspecified), state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some())
         };
         let mut before = None;
-        if let Some(told) = lock(&inner.told).get(&key) {
+        if let Some(told) = inner.told.lock().get(&key) {
             let holds = if told.who.is_some() { inner.settings.ttl } else { UNKNOWN };
             let same = told.index == index;
             if told.at.elapsed() < holds && (same || told.who.is_none()) {
@@ -444,7 +441,7 @@ impl Acls {
     }
 
     fn cache(&self, key: DerivedToken, index: u64, who: Option<Arc<Identity>>) {
-        let mut told = lock(&self.0.told);
+        let mut told = self.0.told.lock();
         if told.len() >= MAX_IDENTITIES {
             told.retain(|_, told| told.who.is_some());
         }

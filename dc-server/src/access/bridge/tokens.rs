@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::access::{DefaultPolicy, DerivedToken, NOT_FOUND};
@@ -10,6 +10,7 @@ use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
 use causeway_proto::meta::{Meta, neighbour};
 use causeway_proto::rejection::Reason;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use super::Settings;
@@ -40,7 +41,7 @@ impl Tokens {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     /// Resolves the token of a call from another datacenter. While the primary is unreachable, only known tokens may continue.

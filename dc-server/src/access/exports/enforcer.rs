@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "follows the streams of answers, and reads the clock")]
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -15,6 +15,7 @@ use causeway_util::rate::{Bucket, Rate};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
@@ -50,7 +51,7 @@ pub(crate) struct ReaderGuard {
 
 impl Drop for ReaderGuard {
     fn drop(&mut self) {
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.readers.lock();
         readers.end(Instant::now(), &self.service, &self.datacenter);
     }
 }
@@ -101,14 +102,14 @@ impl Exports {
     pub(crate) fn register_reader(&self, from: &str, path: &str, request: &Bytes) -> Option<ReaderGuard> {
         let service = readers::service(path, request)?;
         let datacenter = from.split(',').next().unwrap_or_default().trim().to_ascii_lowercase();
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.readers.lock();
         readers.begin(Instant::now(), &service, &datacenter);
         Some(ReaderGuard { readers: Arc::clone(&self.readers), service, datacenter })
     }
 
     /// Datacenters that read a service from this server now, or did in the last minutes.
     pub(crate) fn readers(&self, service: &str) -> Vec<Reader> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner).of(Instant::now(), service)
+        self.readers.lock().of(Instant::now(), service)
     }
 
     /// Applies the rate limit to another datacenter's call. `from`: the chain of [`causeway_proto::meta::FROM`], which ends with
@@ -116,7 +117,7 @@ impl Exports {
     pub fn count(&self, from: &str) -> Result<(), Status> {
         let site = neighbour(from).to_ascii_lowercase();
         let Some(rate) = self.policy.borrow().rate(&site) else { return Ok(()) };
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.calls.lock();
         if calls.len() >= SITES {
             calls.clear();
         }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use causeway_util::redact;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
+use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -182,7 +183,7 @@ impl Keys {
         source: &Source,
         since: Instant,
     ) -> Result<Arc<Vec<Key>>, FetchError> {
-        let cached = || self.kept.lock().unwrap_or_else(PoisonError::into_inner).get(place).cloned();
+        let cached = || self.kept.lock().get(place).cloned();
         let Some(first) = cached() else { return self.get(place, source, APART).await };
         let mut refetched = first.refetched.lock().await;
 
@@ -226,7 +227,7 @@ impl Keys {
     }
 
     fn known(&self, place: &KeySource, age: Duration) -> Option<Arc<Vec<Key>>> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         kept.get(place).filter(|kept| kept.at.elapsed() < age).map(|kept| kept.keys.clone())
     }
 
@@ -243,7 +244,7 @@ impl Keys {
             }
             let at = Instant::now();
             let keys = Arc::new(keys_of(place, source, &self.proxy).await?);
-            let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.kept.lock();
             if kept.len() >= MAX_PLACES {
                 kept.clear();
             }
@@ -365,13 +366,13 @@ mod tests {
         let asked = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&asked);
         let proxy = Proxy::new(move |target| {
-            noted.lock().unwrap().push(target.to_owned());
+            noted.lock().push(target.to_owned());
             Some(Box::pin(async { Err(io::Error::other("the proxy is away")) }))
         });
         let place = |url: &str| KeySource { url: url.to_owned(), authorities: String::new() };
         let error = fetch(&place("https://login.example/keys"), &proxy).await.unwrap_err();
         assert_eq!(
-            (error.reason.as_str(), asked.lock().unwrap().as_slice()),
+            (error.reason.as_str(), asked.lock().as_slice()),
             ("the proxy is away", &["login.example:443".to_owned()][..])
         );
         let error = fetch(&place("https://127.0.0.1:1/keys"), &proxy).await.unwrap_err();

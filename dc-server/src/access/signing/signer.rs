@@ -1,7 +1,7 @@
 //! Signs agents' certificates, and creates the authority for them.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock for certificates and their pace")]
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock for certificates and their rate limit")]
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwapOption;
@@ -11,9 +11,11 @@ use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::signing::signing_server::{Signing as Service, SigningServer};
 use causeway_proto::signing::{Authority as Kept, SetAuthority, SignReply, SignRequest};
+use causeway_util::rate::Bucket;
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
-use super::{IssueRate, ProofCheck};
+use super::{ISSUE_RATE, ProofCheck};
 use crate::store::{State, Store};
 
 /// Longest request, bytes.
@@ -29,7 +31,7 @@ struct SigningService {
     domain: String,
     life: Duration,
     proven: ProofCheck,
-    pace: Mutex<IssueRate>,
+    rate_limit: Mutex<Bucket>,
 }
 
 #[tonic::async_trait]
@@ -41,7 +43,7 @@ impl Service for SigningService {
             return Err(Reason::Denied.status(text));
         }
         // After the proof: otherwise callers without the key could use up the agents' rate.
-        if !self.pace.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now()) {
+        if !self.rate_limit.lock().take(Instant::now()) {
             return Err(Reason::Overloaded.status("too many agents request certificates; retry in a moment"));
         }
         let state = self.store.state();
@@ -69,7 +71,8 @@ pub(crate) fn channel(
     proven: ProofCheck,
 ) -> Channel {
     let (datacenter, domain) = (datacenter.to_owned(), domain.to_owned());
-    let service = SigningService { store, datacenter, domain, life, proven, pace: Mutex::default() };
+    let service =
+        SigningService { store, datacenter, domain, life, proven, rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)) };
     Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST))
 }
 

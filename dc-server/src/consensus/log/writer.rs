@@ -9,13 +9,14 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use open::Reader;
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -138,7 +139,7 @@ impl Log {
             let (segment, tail) = writer.create_segment(batch).map_err(io_error("prepare a segment in", dir))?;
             writer.tail = Some(tail);
             writer.batch = batch.wrapping_add(1);
-            lock(&shared.files).push(segment);
+            shared.files.lock().push(segment);
         }
 
         let weak = Arc::downgrade(&shared);
@@ -148,31 +149,31 @@ impl Log {
                 writer.run(&queue, || weak.upgrade());
             })
             .map_err(io_error("start the log's thread for", dir))?;
-        *lock(&shared.thread) = Some(thread);
+        *shared.thread.lock() = Some(thread);
         Ok(Self(shared))
     }
 
     /// Whether nothing was ever written.
     pub fn is_blank(&self) -> bool {
-        let memory = lock(&self.0.memory);
+        let memory = self.0.memory.lock();
         memory.last().is_none() && memory.positions == LogPositions::default()
     }
 
     /// Last purged entry: up to here only a snapshot has the entries.
     pub fn purged(&self) -> Option<LogId> {
-        lock(&self.0.memory).positions.purged
+        self.0.memory.lock().positions.purged
     }
 
     /// Whether every entry known to be committed is in the log or was applied. Otherwise the log has lost acknowledged writes.
     pub fn has_committed(&self, applied: Option<LogId>) -> bool {
-        let memory = lock(&self.0.memory);
+        let memory = self.0.memory.lock();
         memory.positions.committed <= memory.last().max(applied)
     }
 
     /// Writes and syncs the queued jobs and ends the thread.
     pub async fn close(&self) {
         let _ = self.0.jobs.send(Job::Stop);
-        let thread = lock(&self.0.thread).take();
+        let thread = self.0.thread.lock().take();
         if let Some(thread) = thread {
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }
@@ -200,10 +201,10 @@ impl Log {
     /// Finds entries, and opens the files of those that are not cached. A purge comes before or after both, never between them: it would
     /// delete the files.
     fn find(&self, from: u64, to: u64, limit: usize) -> FoundEntries {
-        let memory = lock(&self.0.memory);
+        let memory = self.0.memory.lock();
         let entries = memory.range(from, to, limit);
         let is_cached = entries.iter().drained(|entry| matches!(entry, StoredEntry::Cached(_)));
-        let files = if is_cached { Vec::new() } else { lock(&self.0.files).clone() };
+        let files = if is_cached { Vec::new() } else { self.0.files.lock().clone() };
         FoundEntries { entries, files }
     }
 }
@@ -274,7 +275,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.0.memory).positions.vote)
+        Ok(self.0.memory.lock().positions.vote)
     }
 }
 
@@ -282,7 +283,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let memory = lock(&self.0.memory);
+        let memory = self.0.memory.lock();
         Ok(LogState { last_purged_log_id: memory.positions.purged, last_log_id: memory.last() })
     }
 
@@ -291,18 +292,18 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        lock(&self.0.memory).positions.vote = Some(*vote);
+        self.0.memory.lock().positions.vote = Some(*vote);
         self.record(Kind::Vote, vote_out(vote).encode_to_vec()).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        lock(&self.0.memory).positions.committed = committed;
+        self.0.memory.lock().positions.committed = committed;
         // Written with the next job; waking the thread each time would cost more than the rest of a write.
         if self.0.is_idle.swap(false, Ordering::SeqCst) { self.send(Job::Committed) } else { Ok(()) }
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(lock(&self.0.memory).positions.committed)
+        Ok(self.0.memory.lock().positions.committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -318,7 +319,7 @@ impl RaftLogStorage<Types> for Log {
 
         let permit = self.0.append_slots.clone().acquire_owned().await.map_err(|_| closed())?;
         {
-            let mut memory = lock(&self.0.memory);
+            let mut memory = self.0.memory.lock();
             for entry in entries {
                 memory.push(entry, None).map_err(io::Error::other)?;
             }
@@ -327,12 +328,12 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        lock(&self.0.memory).truncate(last.map(|id| id.index));
+        self.0.memory.lock().truncate(last.map(|id| id.index));
         self.record(Kind::Truncate, encode_position(last.as_ref())).await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
-        lock(&self.0.memory).purge(id);
+        self.0.memory.lock().purge(id);
         self.send(Job::Purge(id))
     }
 }
@@ -419,7 +420,7 @@ impl Writer {
             }
             idle = batch.records.is_empty();
 
-            let committed = || shared().and_then(|shared| lock(&shared.memory).positions.committed);
+            let committed = || shared().and_then(|shared| shared.memory.lock().positions.committed);
             if let Some(shared) = shared() {
                 shared.is_idle.store(idle, Ordering::SeqCst);
             }
@@ -500,7 +501,7 @@ impl Writer {
                 self.tail = Some(next);
                 self.batch = self.batch.wrapping_add(1);
                 if let Some(shared) = shared {
-                    lock(&shared.files).push(segment);
+                    shared.files.lock().push(segment);
                 }
             }
 
@@ -541,11 +542,11 @@ impl Writer {
 
         if let Some(shared) = shared {
             if let Some(last) = locations.iter().map(|(id, _)| id.index).max()
-                && let Some(segment) = lock(&shared.files).iter_mut().find(|s| s.sequence == tail.sequence)
+                && let Some(segment) = shared.files.lock().iter_mut().find(|s| s.sequence == tail.sequence)
             {
                 segment.last = segment.last.max(Some(last));
             }
-            let mut memory = lock(&shared.memory);
+            let mut memory = shared.memory.lock();
             for (id, location) in locations.drain(..) {
                 memory.set_location(&id, location);
             }
@@ -586,7 +587,7 @@ impl Writer {
     fn delete_purged(&self, shared: &Shared, purged: LogId) {
         let mut purged_segments = Vec::new();
         {
-            let mut files = lock(&shared.files);
+            let mut files = shared.files.lock();
             while files.len() > 1 && files.first().is_some_and(|s| s.last.is_none_or(|last| last <= purged.index)) {
                 purged_segments.push(files.remove(0));
             }
@@ -651,11 +652,6 @@ fn read_at(file: &File, mut bytes: &mut [u8], mut at: u64) -> io::Result<()> {
     Ok(())
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code that holds one of these locks panics in the middle of a change.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn closed() -> io::Error {
     io::Error::other("the Raft log is closed")
 }
@@ -670,9 +666,9 @@ mod tests {
     use openraft::EntryPayload;
     use openraft::type_config::TypeConfigExt;
     use openraft::vote::RaftLeaderId as _;
+    use tempfile::TempDir;
 
     use super::*;
-    use crate::consensus::suite::Dir;
     use crate::consensus::types::{Command, LeaderId};
 
     fn id(index: u64) -> LogId {
@@ -682,9 +678,9 @@ mod tests {
     /// A deposed leader may do both at once.
     #[tokio::test]
     async fn entries_that_were_found_can_be_read_after_a_purge() {
-        let dir = Dir::new("log");
+        let dir = TempDir::new().unwrap();
         // Every entry on disk is evicted from memory.
-        let mut log = Log::open(&dir.0, Options { segment_bytes: 4096, memory_bytes: 0 }).unwrap();
+        let mut log = Log::open(dir.path(), Options { segment_bytes: 4096, memory_bytes: 0 }).unwrap();
         let entry =
             |index| Entry { log_id: id(index), payload: EntryPayload::Normal(Command(vec![7_u8; 1000].into())) };
         let (sender, done) = <Types as TypeConfigExt>::oneshot();
@@ -694,7 +690,7 @@ mod tests {
         log.purge(id(15)).await.unwrap();
         // The writer deletes the files before it ends.
         log.close().await;
-        assert!(!segment_path(&dir.0, 1).exists());
+        assert!(!segment_path(dir.path(), 1).exists());
         assert_eq!(found.read().unwrap(), (0..20).map(entry).collect::<Vec<_>>());
         // Without the purged ones, the rest would leave a gap.
         assert!(log.limited_get_log_entries(10, 20).await.unwrap().is_empty());

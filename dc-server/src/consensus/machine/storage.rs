@@ -4,8 +4,8 @@
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use causeway_proto::jobs;
@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
+use parking_lot::Mutex;
 
 use super::{SnapshotError, file};
 use crate::consensus::log::writer::sync_dir;
@@ -151,7 +152,7 @@ impl Machine {
                 Ok((meta, file)) => {
                     machine.note(meta.last_log_id);
                     machine.membership = meta.last_membership.clone();
-                    *lock(&machine.current) = Some((meta, file));
+                    *machine.current.lock() = Some((meta, file));
                     return Ok(machine);
                 }
                 Err(reason) => {
@@ -284,7 +285,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let early = self.begun.is_some_and(|at| at.elapsed() < self.interval);
         // A snapshot larger than the bytes written since the last one costs more than it saves.
-        let size = lock(&self.current).as_ref().map_or(0, |(_, snapshot)| snapshot.size);
+        let size = self.current.lock().as_ref().map_or(0, |(_, snapshot)| snapshot.size);
         if !force && early && self.bytes < size.max(WORTH) {
             return None;
         }
@@ -317,12 +318,12 @@ impl RaftStateMachine<Types> for Machine {
         .await?;
         self.note(meta.last_log_id);
         self.membership = meta.last_membership.clone();
-        *lock(&self.current) = Some((meta.clone(), installed));
+        *self.current.lock() = Some((meta.clone(), installed));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, SnapshotFile>>> {
-        Ok(lock(&self.current).clone().map(|(meta, snapshot)| SnapshotOf::<Types, _> { meta, snapshot }))
+        Ok(self.current.lock().clone().map(|(meta, snapshot)| SnapshotOf::<Types, _> { meta, snapshot }))
     }
 }
 
@@ -362,7 +363,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         };
         job.ran(Instant::now());
 
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         // A newer snapshot may have been installed meanwhile.
         if current.as_ref().is_none_or(|(have, _)| have.last_log_id <= self.meta.last_log_id) {
             *current = Some((self.meta.clone(), snapshot.clone()));
@@ -506,22 +507,19 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::consensus::suite::Dir;
 
     /// Raft drops a snapshot that is no newer than its data. A leader sends those when it misses the response to one.
     #[tokio::test]
     async fn a_received_snapshot_that_is_not_installed_is_deleted() {
-        let dir = Dir::new("incoming");
-        let files = || std::fs::read_dir(&dir.0).unwrap().count();
+        let dir = TempDir::new().unwrap();
+        let files = || std::fs::read_dir(dir.path()).unwrap().count();
         let meta = SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() };
-        let incoming = Incoming::begin(Arc::new(dir.0.clone()), meta, 3).await.unwrap();
+        let incoming = Incoming::begin(Arc::new(dir.path().to_owned()), meta, 3).await.unwrap();
         let snapshot = incoming.piece(b"abc".to_vec()).await.unwrap().finish().await.unwrap();
         assert_eq!(files(), 1);
         drop(snapshot);

@@ -2,10 +2,10 @@
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant as True;
 
 use super::runtime::Process;
@@ -83,7 +83,7 @@ impl Clock {
     }
 
     fn stopped(&self) -> MutexGuard<'_, StoppedTime> {
-        self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stopped.lock()
     }
 
     fn read(&self, now: True) -> Instant {

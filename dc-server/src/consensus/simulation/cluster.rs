@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
 use causeway_proto::member::MemberStatus;
 use causeway_proto::raft::raft_server::RaftServer;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::disk::{self, Disk};

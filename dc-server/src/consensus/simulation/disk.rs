@@ -5,12 +5,13 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
@@ -37,29 +38,25 @@ struct Records {
     written: Vec<Record>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Disk {
     /// Simulates a power failure.
     pub(super) fn crash(&self) {
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let kept = usize::try_from(between(0, records.written.len() as u64 + 1)).unwrap_or_default();
         let written = std::mem::take(&mut records.written);
         records.synced.extend(written.into_iter().take(kept));
     }
 
     fn write(&self, kind: Kind, payload: Vec<u8>) {
-        lock(&self.records).written.push((kind, payload));
+        self.records.lock().written.push((kind, payload));
     }
 
     /// Makes everything written before durable.
     async fn sync(&self) {
-        let written = lock(&self.records).written.len();
+        let written = self.records.lock().written.len();
         let time = between(50, self.slowest_ms.load(Ordering::Relaxed).max(1) * 1000);
         tokio::time::sleep(Duration::from_micros(time)).await;
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let synced: Vec<Record> = records.written.drain(..written).collect();
         records.synced.extend(synced);
     }
@@ -83,7 +80,7 @@ impl Log {
     /// Reads the log from the disk.
     pub(super) fn open(disk: Arc<Disk>, process: &Arc<Process>) -> Self {
         let mut memory = Memory::new(usize::MAX);
-        for (kind, payload) in &lock(&disk.records).synced {
+        for (kind, payload) in &disk.records.lock().synced {
             memory.replay(*kind, payload, LOCATION).unwrap();
         }
         memory.check_complete().unwrap();
@@ -106,19 +103,19 @@ impl Log {
 
     /// Panics if the index of the log contradicts itself or lacks entries.
     pub(super) fn check_invariants(&self) {
-        let memory = lock(&self.memory);
+        let memory = self.memory.lock();
         memory.check_invariants();
         memory.check_complete().unwrap();
     }
 
     /// Last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
-        lock(&self.memory).positions.purged
+        self.memory.lock().positions.purged
     }
 
     /// Same check as in the real log.
     pub(super) fn has_committed(&self, applied: Option<LogId>) -> bool {
-        let memory = lock(&self.memory);
+        let memory = self.memory.lock();
         memory.positions.committed <= memory.last().max(applied)
     }
 
@@ -135,18 +132,18 @@ impl Log {
 
     /// Vote, commit index and last purged entry.
     pub(super) fn positions(&self) -> LogPositions {
-        lock(&self.memory).positions
+        self.memory.lock().positions
     }
 
     /// What a crash could lose: how many entries, and whether a vote.
     pub(super) fn unsynced(&self) -> (u64, bool) {
-        let records = lock(&self.disk.records);
+        let records = self.disk.records.lock();
         let count = |wanted: Kind| records.written.iter().filter(|(kind, _)| *kind == wanted).count() as u64;
         (count(Kind::Entry), count(Kind::Vote) > 0)
     }
 
     pub(super) fn entries(&self, from: u64, to: u64) -> Vec<Entry> {
-        let held = lock(&self.memory).range(from, to, usize::MAX);
+        let held = self.memory.lock().range(from, to, usize::MAX);
         let entry = |held| match held {
             StoredEntry::Cached(entry) => entry,
             StoredEntry::OnDisk(place) => panic!("an entry was dropped from memory: {place:?}"),
@@ -174,7 +171,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.memory).positions.vote)
+        Ok(self.memory.lock().positions.vote)
     }
 }
 
@@ -182,7 +179,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let memory = lock(&self.memory);
+        let memory = self.memory.lock();
         Ok(LogState { last_purged_log_id: memory.positions.purged, last_log_id: memory.last() })
     }
 
@@ -191,18 +188,18 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        lock(&self.memory).positions.vote = Some(*vote);
+        self.memory.lock().positions.vote = Some(*vote);
         self.record(Kind::Vote, vote_out(vote).encode_to_vec()).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        lock(&self.memory).positions.committed = committed;
+        self.memory.lock().positions.committed = committed;
         self.disk.write(Kind::Committed, encode_position(committed.as_ref()));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(lock(&self.memory).positions.committed)
+        Ok(self.memory.lock().positions.committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -212,18 +209,18 @@ impl RaftLogStorage<Types> for Log {
     {
         for entry in entries {
             self.disk.write(Kind::Entry, entry_out(&entry).encode_to_vec());
-            lock(&self.memory).push(entry, None).map_err(io::Error::other)?;
+            self.memory.lock().push(entry, None).map_err(io::Error::other)?;
         }
         self.wake(Waiting::Entries(callback))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        lock(&self.memory).truncate(last.map(|id| id.index));
+        self.memory.lock().truncate(last.map(|id| id.index));
         self.record(Kind::Truncate, encode_position(last.as_ref())).await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
-        lock(&self.memory).purge(id);
+        self.memory.lock().purge(id);
         self.disk.write(Kind::Purge, encode_position(Some(&id)));
         Ok(())
     }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::cluster::Member;
@@ -52,7 +53,7 @@ impl History {
     }
 
     fn events(&self) -> MutexGuard<'_, Events> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+        self.events.lock()
     }
 
     /// Sets the running servers.
@@ -231,7 +232,7 @@ impl History {
             return Some(format!("has {own:?} after entry {}, and another has {others:?}", state.index()));
         }
         loop {
-            let mut looked = member.looked.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut looked = member.looked.lock();
             let (at, key) = events.written.get(*looked).filter(|(at, _)| *at <= state.index())?;
             if index(key) == 0 {
                 return Some(format!("has lost {key}, which was written at {at}"));

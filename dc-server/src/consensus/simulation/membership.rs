@@ -1,10 +1,11 @@
 //! Simulated gossip, and the leader's duty to adapt the Raft configuration to it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::member::MemberStatus;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::lan;
 use super::runtime::between;
@@ -28,7 +29,7 @@ pub(super) fn peer(slot: usize) -> Peer {
 
 impl Gossip {
     fn servers(&self) -> MutexGuard<'_, BTreeMap<u64, Candidate>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn tell(&self, id: u64, slot: usize, status: MemberStatus) {

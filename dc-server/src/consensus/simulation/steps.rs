@@ -4,7 +4,7 @@
 //! orders leaders by term and then by ID, and may have several in a term: each is a term of the model. Its first index is 0, the model's 1.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
@@ -12,6 +12,7 @@ use causeway_proto::raft as wire;
 use causeway_proto::raft::append_reply::Outcome;
 use http_body_util::{BodyExt as _, Full};
 use openraft::EntryPayload;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -116,7 +117,7 @@ async fn whole(body: Body) -> Result<(Bytes, Option<http::HeaderMap>), Transport
 
 impl Recorder {
     fn recorded(&self) -> MutexGuard<'_, Recorded> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Ends the recording.

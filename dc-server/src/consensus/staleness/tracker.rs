@@ -2,10 +2,10 @@
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock")]
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::Instant as _;
+use parking_lot::Mutex;
 
 use super::{Call, Staleness};
 use crate::consensus::types::Instant;
@@ -65,14 +65,14 @@ impl LeaderContact {
         let _ = self.last_call.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
         self.term.fetch_max(call.leader.0, Ordering::Relaxed);
         {
-            let mut backed = self.last_backed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut backed = self.last_backed.lock();
             // Release 0.1.0 does not date its calls.
             if call.sent == 0 || backed.as_ref().is_none_or(|last| last.leader != call.leader || last.sent < call.sent)
             {
                 *backed = Some(call);
             }
         }
-        let current_at = self.staleness.lock().unwrap_or_else(PoisonError::into_inner).heard(call, applied);
+        let current_at = self.staleness.lock().heard(call, applied);
         self.current_at.store(current_at.unwrap_or(NEVER), Ordering::Relaxed);
     }
 
@@ -93,7 +93,7 @@ impl LeaderContact {
 
     /// Time since the last call of a leader that had a quorum; [`Duration::MAX`] if there was none.
     pub(in crate::consensus) fn quorum_silence(&self) -> Duration {
-        let came = self.last_backed.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|call| call.came);
+        let came = self.last_backed.lock().as_ref().map(|call| call.came);
         came.map_or(Duration::MAX, |came| self.elapsed().saturating_sub(Duration::from_millis(came)))
     }
 

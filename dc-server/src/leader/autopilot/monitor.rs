@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "this file reads the clocks and asks other servers")]
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::jobs::{self, Job};
@@ -15,6 +15,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::ChangeMembershipError::InProgress;
 use openraft::errors::{ClientWriteError, RaftError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -70,7 +71,7 @@ impl Pilot {
     }
 
     fn state(&self) -> MutexGuard<'_, PilotState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn servers(&self) -> Vec<Candidate> {

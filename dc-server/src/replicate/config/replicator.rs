@@ -1,7 +1,7 @@
 //! Replicates the primary datacenter's config entries, on the leader.
 #![allow(clippy::disallowed_methods, reason = "this file reads the clock, and draws jitter for what it tries again")]
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::command::Command;
@@ -10,6 +10,7 @@ use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, List
 use causeway_proto::jobs::Job;
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_proto::rejection::Reason;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::{changes, local_entries};
@@ -45,13 +46,13 @@ impl ConfigReplica {
 
     /// Its source and age, for responses.
     pub fn source(&self) -> Source {
-        let confirmed = *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+        let confirmed = *self.confirmed.lock();
         let age_ms = confirmed.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
         Source { datacenter: self.primary.clone(), age_ms, known: confirmed.is_some() }
     }
 
     fn confirm(&self, at: Option<Instant>) {
-        *self.confirmed.lock().unwrap_or_else(PoisonError::into_inner) = at;
+        *self.confirmed.lock() = at;
     }
 }
 

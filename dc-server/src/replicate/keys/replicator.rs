@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::command::{Command, Outcome, command};
@@ -18,6 +18,7 @@ use causeway_proto::name::is_reserved_key;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{Replication, ReplicationReply, ReplicationRequest};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
@@ -80,7 +81,7 @@ impl ReplicatedPrefixes {
     }
 
     fn reports(&self) -> MutexGuard<'_, BTreeMap<Job, Report>> {
-        self.0.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reports.lock()
     }
 
     /// The replication to whose target a write of this datacenter belongs. `tree`: the write affects all keys with this prefix.

@@ -77,7 +77,7 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
     let caller = Meta { token: Some("caller".into()), ..Meta::default() };
     let request = caller.request(ExecuteRequest { id_or_name: "copy".into(), ..ExecuteRequest::default() });
     assert_eq!(client.execute(request).await.unwrap().into_inner().datacenter, "dc4");
-    let shown = bench.log.shown.lock().unwrap().clone();
+    let shown = bench.log.shown.lock().clone();
     let lent = |dc: &str| (dc.to_owned(), of(dc).lent("dc1").text());
     assert_eq!(shown, [("dc2".to_owned(), "caller".to_owned()), lent("dc3"), lent("dc4")]);
     // They are not listed.

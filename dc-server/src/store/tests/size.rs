@@ -49,7 +49,7 @@ fn a_change_makes_anew_what_it_changes_and_nothing_else() {
 #[test]
 fn readers_never_wait_for_writers() {
     let log = Arc::new(filled(400));
-    let writing = log.store.writer.lock().unwrap();
+    let writing = log.store.writer.lock();
     let (done, answered) = mpsc::channel();
     let reader = {
         let log = log.clone();
