@@ -46,9 +46,9 @@ pub fn needed(command: &Command) -> u32 {
     match &command.command {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
         // The restored state may have a higher level than this datacenter.
-        Some(Kind::Restore(piece)) if piece.offset == 0 => of_snapshot(&piece.bytes),
-        Some(Kind::Register(request)) if registration::says_more(request) => registration::LEVEL,
-        Some(Kind::Txn(txn)) if registration::registers_more(txn) => registration::LEVEL,
+        Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
+        Some(Kind::Register(request)) if registration::says_more(request) => registration::LEVEL_TAG,
+        Some(Kind::Txn(txn)) if registration::registers_more(txn) => registration::LEVEL_TAG,
         Some(Kind::Acl(change)) if change.set.iter().any(grants_more) => 3,
         Some(Kind::Acl(change)) if change.set.iter().any(is_derived) => 2,
         Some(
@@ -102,14 +102,14 @@ pub fn raise(level: u32) -> Command {
 }
 
 /// Tag of field 1 as a number. In a command this field is a message, so release 0.1.0 refuses the entry.
-const LEVEL: u8 = 0x08;
+const LEVEL_TAG: u8 = 0x08;
 
 /// Encodes a command for the log. If its level is above [`FIRST`], that comes first.
 pub fn encode(command: &Command) -> Vec<u8> {
     let level = needed(command);
     let mut out = Vec::with_capacity(command.encoded_len() + 6);
     if level > FIRST {
-        out.push(LEVEL);
+        out.push(LEVEL_TAG);
         encode_varint(level.into(), &mut out);
     }
     // Encoding into a vector cannot run out of space.
@@ -130,7 +130,7 @@ pub enum EntryError {
 
 /// Decodes a command from the log.
 pub fn decode(mut bytes: bytes::Bytes) -> Result<Command, EntryError> {
-    if bytes.first() == Some(&LEVEL) {
+    if bytes.first() == Some(&LEVEL_TAG) {
         let _ = bytes.split_to(1);
         let level = decode_varint(&mut bytes)?;
         if level > KNOWN.into() {
@@ -186,7 +186,7 @@ mod tests {
         // As release 0.1.0 decodes it: it must not take the entry for an empty command.
         assert!(Command::decode(entry.as_slice()).is_err());
         assert_eq!(decode(encode(&raise(KNOWN + 1)).into()), Err(EntryError::Level(u64::from(KNOWN) + 1)));
-        assert!(matches!(decode(vec![LEVEL].into()), Err(EntryError::Malformed(_))));
+        assert!(matches!(decode(vec![LEVEL_TAG].into()), Err(EntryError::Malformed(_))));
     }
 
     #[test]
@@ -226,27 +226,27 @@ mod tests {
 
     #[test]
     fn snapshot_needs_its_own_level() {
-        let piece = |version, offset| {
+        let chunk = |version, offset| {
             let header = SnapshotHeader { version, last_index: 7, ..SnapshotHeader::default() };
             let record = SnapshotRecord { record: Some(snapshot_record::Record::Header(header)) };
             let bytes = record.encode_length_delimited_to_vec();
             let request = RestoreRequest { id: "r".into(), offset, bytes, last: false };
             Command { call: None, command: Some(Kind::Restore(request)) }
         };
-        assert_eq!([piece(1, 0), piece(2, 0), piece(9, 0), piece(9, 5)].map(|c| needed(&c)), [1, 2, 9, 1]);
+        assert_eq!([chunk(1, 0), chunk(2, 0), chunk(9, 0), chunk(9, 5)].map(|c| needed(&c)), [1, 2, 9, 1]);
     }
 
     #[test]
     fn level_is_raised_once_every_server_knows_it() {
         let servers = [(1, "s1"), (2, "s2"), (3, "s3")];
-        let ask =
+        let objections_to =
             |level, known: &[(u64, u32)]| objections(level, 1, servers.into_iter(), &known.iter().copied().collect());
-        assert_eq!(ask(2, &[(2, 2), (3, 3)]), Vec::<String>::new());
+        assert_eq!(objections_to(2, &[(2, 2), (3, 3)]), Vec::<String>::new());
         assert_eq!(
-            ask(2, &[(2, 1)]),
+            objections_to(2, &[(2, 1)]),
             ["s2 knows 1: upgrade it", "s3 is not among the members: start it, or remove it"]
         );
-        assert_eq!(ask(KNOWN + 1, &[(2, 9), (3, 9)]), [format!("s1 knows {KNOWN}: upgrade it")]);
+        assert_eq!(objections_to(KNOWN + 1, &[(2, 9), (3, 9)]), [format!("s1 knows {KNOWN}: upgrade it")]);
         assert_eq!([of_tag(""), of_tag("2")], [1, 2]);
     }
 }

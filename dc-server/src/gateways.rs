@@ -10,14 +10,14 @@ use causeway_proto::rejection::Reason;
 pub use client::Gateways;
 
 /// Minimum interval of blocking queries to a source that has changed each time.
-const NEWS_EVERY: Duration = Duration::from_millis(20);
+const CHANGED_QUERY_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum interval of blocking queries to a source that returns without a change, instead of waiting for one.
-const NO_NEWS_EVERY: Duration = Duration::from_millis(250);
+const UNCHANGED_QUERY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Pause before the next blocking query to a datacenter, so that it is never polled in a tight loop. `after`, `index`: the index
+/// Delay before the next blocking query to a datacenter, so that it is never polled in a tight loop. `after`, `index`: the index
 /// before and after the last one.
-pub(crate) fn query_pause(after: u64, index: u64) -> Duration {
-    if index == 0 || index == after { NO_NEWS_EVERY } else { NEWS_EVERY }
+pub(crate) fn query_delay(after: u64, index: u64) -> Duration {
+    if index == 0 || index == after { UNCHANGED_QUERY_INTERVAL } else { CHANGED_QUERY_INTERVAL }
 }
 
 /// Whether to try another gateway after this refusal. `repeat`: the call may be repeated.
@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_always_answers_at_once_is_left_alone_for_a_moment() {
-        assert_eq!([query_pause(0, 7), query_pause(7, 8), query_pause(8, 7)], [NEWS_EVERY; 3]);
-        assert_eq!([query_pause(0, 0), query_pause(7, 0), query_pause(7, 7)], [NO_NEWS_EVERY; 3]);
+        assert_eq!([query_delay(0, 7), query_delay(7, 8), query_delay(8, 7)], [CHANGED_QUERY_INTERVAL; 3]);
+        assert_eq!([query_delay(0, 0), query_delay(7, 0), query_delay(7, 7)], [UNCHANGED_QUERY_INTERVAL; 3]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub mod store;
 
 /// Deadline of tests for events that must happen. Generous, since it measures no speed.
 #[cfg(test)]
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Configuration of property tests: the same cases in every run, and no files of failures.
 #[cfg(test)]

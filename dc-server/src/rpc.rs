@@ -154,7 +154,7 @@ impl Default for Limits {
 }
 
 /// A source of random bits.
-pub type Chance = Arc<dyn Fn() -> u128 + Send + Sync>;
+pub type Random = Arc<dyn Fn() -> u128 + Send + Sync>;
 
 /// State shared by all handlers.
 pub struct Handlers<L> {
@@ -166,8 +166,8 @@ pub struct Handlers<L> {
     pub datacenter: String,
     /// Limits on writes and views.
     pub limits: Limits,
-    /// Generates UUIDs and jitter; see [`publishers::chance`].
-    pub chance: Chance,
+    /// Generates UUIDs and jitter; see [`publishers::random`].
+    pub random: Random,
     /// Publishers of views. The creator of the handlers must stop them with [`ViewPublishers::stop`].
     pub publishers: Arc<ViewPublishers>,
     /// Autopilot configuration until the leader has written one.
@@ -201,7 +201,7 @@ impl<L: Log> Handlers<L> {
             log,
             datacenter,
             limits: Limits::default(),
-            chance: publishers::chance(),
+            random: publishers::random(),
             publishers,
             autopilot: store::autopilot::defaults(),
             acls: None,
@@ -248,10 +248,10 @@ impl<L: Log> Handlers<L> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
         // A fraction from 53 random bits; only blocking queries need one.
-        let chance =
-            if meta.min_index > 0 { ((self.chance)() >> 75) as u64 as f64 / (1_u64 << 53) as f64 } else { 0.0 };
+        let random =
+            if meta.min_index > 0 { ((self.random)() >> 75) as u64 as f64 / (1_u64 << 53) as f64 } else { 0.0 };
         let (value, index) =
-            blocking::block(&self.store, &meta, topics, beside, read, time_left(headers), chance, &self.stop).await;
+            blocking::block(&self.store, &meta, topics, beside, read, time_left(headers), random, &self.stop).await;
         Ok(self.answer(index).response(value))
     }
 

@@ -217,7 +217,7 @@ impl Server {
             datacenter: config.datacenter.clone(),
             has_token_for: acls.clone().map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
         };
-        let signs = config.sign_agents.map(|life| (config.datacenter.clone(), config.domain.clone(), life));
+        let signs = config.sign_agents.map(|lifetime| (config.datacenter.clone(), config.domain.clone(), lifetime));
         let leader = Leader {
             replicator,
             consensus,
@@ -259,8 +259,8 @@ impl Server {
 
     /// The service that issues certificates to agents that prove to know a gossip key, if enabled. The channel serves nothing else.
     pub fn signing(&self, proven: ProofCheck) -> Option<Channel> {
-        let (datacenter, domain, life) = self.signs.as_ref()?;
-        Some(signing::signer::channel(self.node.store.clone(), datacenter, domain, *life, proven))
+        let (datacenter, domain, lifetime) = self.signs.as_ref()?;
+        Some(signing::signer::channel(self.node.store.clone(), datacenter, domain, *lifetime, proven))
     }
 
     /// Trust anchors for agents' certificates, also for those that another server of this datacenter issued.
@@ -344,10 +344,10 @@ impl Server {
         for (id, peer) in membership.nodes().filter(|(id, _)| **id != own) {
             let Some(channel) = consensus.network().channel(*id, Some(peer)) else { continue };
             let mut client = StatusClient::new(channel);
-            let asked =
+            let requested =
                 tokio::time::timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
                     .await;
-            if let Ok(Ok(reply)) = asked {
+            if let Ok(Ok(reply)) = requested {
                 let servers = reply.into_inner().servers;
                 if servers.iter().any(|s| s.leader) && !servers.iter().any(|s| s.id == self.uuid) {
                     return false;

@@ -39,9 +39,9 @@ use causeway_proto::command::{self, Outcome};
 use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;
 pub use health::CheckStatus;
-pub use kv::MAX_KEY;
+pub use kv::MAX_KEY_BYTES;
 use parking_lot::Mutex;
-pub use restore::{MAX_PIECE, MAX_STATE};
+pub use restore::{MAX_CHUNK_BYTES, MAX_STATE_BYTES};
 pub use snapshot::RestoreError;
 pub(crate) use state::fold;
 use state::{ChangeSet, Writer};
@@ -251,8 +251,8 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         }
     };
 
-    if let Some(C::Restore(piece)) = &command.command {
-        let taken = restore::add_piece(state, index, piece);
+    if let Some(C::Restore(chunk)) = &command.command {
+        let taken = restore::add_chunk(state, index, chunk);
         let error = taken.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let outcome = Outcome { index: state.index, done: error.is_empty(), error, ..Outcome::default() };
         let restored = taken.ok().flatten();

@@ -101,7 +101,7 @@ pub struct Identity {
     /// Its permissions.
     pub authorizer: Arc<Authorizer>,
     /// The primary's answer; `None`: the token is in this store.
-    pub told: Option<Arc<ResolveReply>>,
+    pub primary_reply: Option<Arc<ResolveReply>>,
 }
 
 impl Identity {
@@ -146,22 +146,22 @@ pub fn holdings(state: &State, token: &Token) -> Holdings {
 }
 
 /// The token for a credential, if this store has it and it has not expired.
-pub fn find<'a>(state: &'a State, shown: Credential<'_>, now_ms: u64) -> Option<&'a Arc<Token>> {
-    let found = shown.find(state)?;
+pub fn find<'a>(state: &'a State, credential: Credential<'_>, now_ms: u64) -> Option<&'a Arc<Token>> {
+    let found = credential.find(state)?;
     (found.expiration_time_ms == 0 || found.expiration_time_ms > now_ms).then_some(found)
 }
 
 /// The identity of a token in this store.
 pub fn identify(state: &State, token: &Token, datacenter: &str, default: DefaultPolicy) -> Result<Identity, RuleError> {
-    let held = holdings(state, token);
+    let grants = holdings(state, token);
     let authorizer =
-        compile(datacenter, held.policies.iter().map(AsRef::as_ref), &held.services, &held.nodes, default)?;
+        compile(datacenter, grants.policies.iter().map(AsRef::as_ref), &grants.services, &grants.nodes, default)?;
     Ok(Identity {
         accessor: token.accessor_id.clone(),
         local: token.local,
         expires_ms: token.expiration_time_ms,
         authorizer: Arc::new(authorizer.of_token(&token.accessor_id)),
-        told: None,
+        primary_reply: None,
     })
 }
 
@@ -179,6 +179,6 @@ pub fn identify_remote(
         local: reply.local,
         expires_ms,
         authorizer: Arc::new(authorizer.of_token(&reply.accessor_id)),
-        told: Some(Arc::new(reply)),
+        primary_reply: Some(Arc::new(reply)),
     })
 }

@@ -21,7 +21,7 @@ use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
-use self::tokens::{Caller, TTL, Tokens};
+use self::tokens::{CACHE_TTL, Caller, Tokens};
 use crate::access::acl::authorize::{AccessDecision, Need, ReplyFilter, VisibleInstances};
 use crate::access::acl::{self, DownPolicy, Identity};
 use crate::access::exports::enforcer::Exports;
@@ -82,7 +82,7 @@ impl Bridge {
             let mut changes = self.exports.watch();
             let rights: Rights = changes.borrow_and_update().rights(from, &self.datacenter);
             let admitted = exports::authorize::authorize(method.path, &rights, &body, &self.store.state())?;
-            let (who, filter) = self.authorize(method.path, &meta, &admitted.body).await?;
+            let (identity, filter) = self.authorize(method.path, &meta, &admitted.body).await?;
             let sent = match filter {
                 Some(ReplyFilter::Inventory) => exports::authorize::itemized(&admitted.body)?,
                 _ => admitted.body.clone(),
@@ -95,8 +95,8 @@ impl Bridge {
             }
             if method.kind == Kind::Stream {
                 let store = Arc::clone(&self.store);
-                let response = match who {
-                    Some(who) => response.map(|body| self.follow(body, meta, who)),
+                let response = match identity {
+                    Some(identity) => response.map(|body| self.follow(body, meta, identity)),
                     None => response,
                 };
                 return Ok(exports::enforcer::follow(response, admitted, rights, changes, store));
@@ -107,7 +107,9 @@ impl Bridge {
                 continue;
             }
             let response = match self.authorize(method.path, &meta, &admitted.body).await? {
-                (Some(who), Some(filter)) => acl::resolver::filter::filtered(response, filter, &who.authorizer).await?,
+                (Some(identity), Some(filter)) => {
+                    acl::resolver::filter::filtered(response, filter, &identity.authorizer).await?
+                }
                 _ => response,
             };
             return exports::enforcer::filtered(response, &admitted, &rights, &self.store).await;
@@ -120,25 +122,25 @@ impl Bridge {
         if need == Need::Open {
             return Ok((None, None));
         }
-        let Some(who) = self.tokens.resolve(meta).await? else { return Ok((None, None)) };
-        if who.authorizer.is_everything() {
-            return Ok((Some(who), None));
+        let Some(identity) = self.tokens.resolve(meta).await? else { return Ok((None, None)) };
+        if identity.authorizer.is_everything() {
+            return Ok((Some(identity), None));
         }
 
-        let decision = acl::authorize::authorize(need, &who.authorizer, body, &self.store.state(), false)?;
+        let decision = acl::authorize::authorize(need, &identity.authorizer, body, &self.store.state(), false)?;
         match acl::authorize::refine(path, decision) {
-            AccessDecision::Whole => Ok((Some(who), None)),
-            AccessDecision::Part(filter) => Ok((Some(who), Some(filter))),
+            AccessDecision::Whole => Ok((Some(identity), None)),
+            AccessDecision::Part(filter) => Ok((Some(identity), Some(filter))),
             AccessDecision::Answer(_) => Err(Reason::Denied.status(DENIED)),
         }
     }
 
     /// Filters a view by a token. The view ends when the token's permissions change, so that its client subscribes again.
-    fn follow(self: Arc<Self>, body: Body, meta: Meta, who: Arc<Identity>) -> Body {
-        let was = Arc::clone(&who);
+    fn follow(self: Arc<Self>, body: Body, meta: Meta, identity: Arc<Identity>) -> Body {
+        let was = Arc::clone(&identity);
         let changed = async move {
             loop {
-                tokio::time::sleep(TTL).await;
+                tokio::time::sleep(CACHE_TTL).await;
                 if !self.tokens.resolve(&meta).await.is_ok_and(|now| now.is_some_and(|now| now.is(&was))) {
                     return;
                 }
@@ -153,7 +155,7 @@ impl Bridge {
             }
             let mut out = BytesMut::new();
             while let Some(event) = take(&mut buffer)? {
-                put(&mut out, &visible.filter(&who.authorizer, event)?.0);
+                put(&mut out, &visible.filter(&identity.authorizer, event)?.0);
             }
             Ok(Frame::data(out.freeze()))
         };

@@ -29,7 +29,7 @@ use self::remote_keys::FetchError;
 use crate::store::State;
 
 /// Longest metadata of a login, bytes.
-const MAX_META: usize = 4 * 1024;
+const MAX_META_BYTES: usize = 4 * 1024;
 
 /// Why a login failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum LoginError {
     /// Consul's text if no rule grants anything.
     #[error("{DENIED}")]
     Nothing,
-    #[error("Meta is longer than {MAX_META} bytes")]
+    #[error("Meta is longer than {MAX_META_BYTES} bytes")]
     Meta,
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -71,7 +71,7 @@ fn description(meta: &BTreeMap<String, String>) -> Result<String, LoginError> {
     }
     let text = serde_json::to_string(meta).unwrap_or_default();
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
-    if text.len() > MAX_META { Err(LoginError::Meta) } else { Ok(format!("token created via login: {text}")) }
+    if text.len() > MAX_META_BYTES { Err(LoginError::Meta) } else { Ok(format!("token created via login: {text}")) }
 }
 
 /// The token that a login creates, with everything that the binding rules grant.

@@ -33,7 +33,7 @@ use crate::leader::peers::{Change, Rules, Tracker};
 use crate::store::Store;
 
 /// Generous deadline: nothing here takes this long.
-const SOON: Duration = Duration::from_secs(300);
+const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What a member has received.
 #[derive(Debug, Default)]
@@ -209,22 +209,22 @@ impl Lan {
 }
 
 /// Multiplier of Raft's times in most tests here, so that heartbeats are in time on a busy machine.
-const SLOWLY: u32 = 10;
+const SLOW_MULTIPLIER: u32 = 10;
 
 async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, done).await.unwrap_or_else(|_| panic!("{what}: not in {SOON:?}"))
+    tokio::time::timeout(TEST_TIMEOUT, done).await.unwrap_or_else(|_| panic!("{what}: not in {TEST_TIMEOUT:?}"))
 }
 
 /// The response to an entry must not count for the message after it, which carries its commit. Otherwise a leader that no longer
 /// reaches its followers would trust late responses, and serve overwritten data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_vouches_for_its_own_message_alone() {
-    let [leader, a, b] = Lan::default().cluster(SLOWLY).await;
+    let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let next = leader.last_log() + 1;
     a.gate.hold(true);
     b.gate.hold(true);
     let write = async { leader.write("second").await };
-    let asked = async {
+    let waited = async {
         for follower in [&a, &b] {
             follower.gate.has("the entry", |seen| seen.entries >= next).await;
         }
@@ -242,7 +242,7 @@ async fn an_answer_vouches_for_its_own_message_alone() {
         a.gate.let_all_go();
         b.gate.let_all_go();
     };
-    let (written, ()) = futures::join!(write, asked);
+    let (written, ()) = futures::join!(write, waited);
     written.unwrap();
     soon("a proof once all answers come", async { while leader.consensus.make_current(true).await.is_err() {} }).await;
 }
@@ -250,7 +250,7 @@ async fn an_answer_vouches_for_its_own_message_alone() {
 /// openraft sends a heartbeat as a stream of one message, which is undocumented. The network relies on it to recognise heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_heartbeat_does_not_wait_behind_entries() {
-    let [leader, a, b] = Lan::default().cluster(SLOWLY).await;
+    let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let next = leader.last_log() + 1;
     a.gate.hold(false);
     b.gate.hold(false);
@@ -271,7 +271,7 @@ async fn a_heartbeat_does_not_wait_behind_entries() {
 /// The clock of a lease stops while the machine is suspended, and another leader may be elected meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_machine_was_suspended_has_no_lease() {
-    let [leader, a, b] = Lan::default().cluster(SLOWLY).await;
+    let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let leased = async {
         loop {
             a.gate.hold(true);
@@ -313,9 +313,9 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
     let id = b.consensus.id();
     let mut seen = a.gate.seen.subscribe();
     let many = b.consensus.lease() * 5;
-    let asked = tokio::time::timeout(many, seen.wait_for(|seen| seen.candidates.contains(&id))).await;
-    assert!(asked.is_err(), "it asked for a vote before its promises were over");
-    drop(asked);
+    let waited = tokio::time::timeout(many, seen.wait_for(|seen| seen.candidates.contains(&id))).await;
+    assert!(waited.is_err(), "it asked for a vote before its promises were over");
+    drop(waited);
     b.consensus.settle().await;
     a.gate.has("its request for a vote after that", |seen| seen.candidates.contains(&id)).await;
 }
@@ -323,7 +323,7 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
 /// openraft reports how much of the log a server had even after that server died.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_to_a_server_that_answers() {
-    let [leader, a, b] = Lan::default().cluster(SLOWLY).await;
+    let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let silent = a.consensus.id();
     a.gate.hold(true);
     let known = async {
@@ -332,16 +332,16 @@ async fn leadership_is_handed_to_a_server_that_answers() {
         }
     };
     soon("the leader's notice of its silence", known).await;
-    let refused = leader.consensus.transfer_leadership(Some(silent), SOON).await.unwrap_err();
+    let refused = leader.consensus.transfer_leadership(Some(silent), TEST_TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("does not answer"), "{refused}");
-    leader.consensus.transfer_leadership(None, SOON).await.unwrap();
+    leader.consensus.transfer_leadership(None, TEST_TIMEOUT).await.unwrap();
     assert_eq!(leader.consensus.leadership(), Leadership::There(b.consensus.id()));
 }
 
 /// Otherwise both servers of the smaller set stay indispensable, while three are listed as voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
-    let [leader, stays, leaves] = Lan::default().cluster(SLOWLY).await;
+    let [leader, stays, leaves] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let voters = voters_after_half_a_removal(&leader, &stays, leaves.consensus.id()).await;
     assert_eq!(voters, [leader.consensus.id(), stays.consensus.id()].into());
 }
@@ -349,7 +349,7 @@ async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
 /// The server that was to be removed may have been elected since. It must not remove itself without handing over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_a_removal_of_the_leader_is_taken_back() {
-    let all = Lan::default().cluster(SLOWLY).await;
+    let all = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let voters = voters_after_half_a_removal(&all[0], &all[1], all[0].consensus.id()).await;
     assert_eq!(voters, all.iter().map(|member| member.consensus.id()).collect());
 }
@@ -358,8 +358,8 @@ async fn half_a_removal_of_the_leader_is_taken_back() {
 async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u64) -> BTreeSet<u64> {
     let (consensus, mut metrics) = (&leader.consensus, leader.consensus.metrics());
     stays.gate.hold(false);
-    let mut joint = async |wanted: bool| {
-        while configuration(consensus).is_joint != wanted {
+    let mut joint = async |expected: bool| {
+        while configuration(consensus).is_joint != expected {
             metrics.changed().await.unwrap();
         }
     };
@@ -373,17 +373,17 @@ async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u6
     let (mut tracker, now) = (Tracker::default(), std::time::Instant::now());
     let mut next = |now| tracker.next(now, consensus.id(), &[], &configuration(consensus), &Rules::default());
     assert_eq!(next(now), None, "it may still be in progress");
-    assert_eq!(next(now + SOON), Some(Change::Finish));
+    assert_eq!(next(now + TEST_TIMEOUT), Some(Change::Finish));
     change(consensus, Change::Finish).await.unwrap();
     soon("a uniform configuration", joint(false)).await;
-    assert_eq!(next(now + SOON), None);
+    assert_eq!(next(now + TEST_TIMEOUT), None);
     configuration(consensus).voters
 }
 
 /// A check made before the level rises would admit a server that cannot read the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_feature_level_does_not_rise_while_an_earlier_release_is_taken_in() {
-    let members = Lan::default().cluster(SLOWLY).await;
+    let members = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let leader = &members[0].consensus;
     let mut levels: HashMap<u64, u32> = members.iter().map(|m| (m.consensus.id(), feature::KNOWN)).collect();
     levels.extend([(8, 1), (9, 2)]);
@@ -402,7 +402,7 @@ async fn the_feature_level_does_not_rise_while_an_earlier_release_is_taken_in() 
 /// It sends no more heartbeats, and the chosen successor may fail to take over: waiting for it would be in vain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_hands_over_is_not_awaited() {
-    let [leader, a, b] = Lan::default().cluster(SLOWLY).await;
+    let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     assert!(!a.consensus.is_leader_leaving());
     let from = Some(vote_out(&leader.consensus.metrics().borrow_watched().vote));
     let request = wire::TransferRequest { from, to: b.consensus.id(), last_log: None };

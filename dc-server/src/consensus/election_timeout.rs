@@ -9,17 +9,17 @@
 use std::time::Duration;
 
 /// Interval between two measurements of this process's lateness.
-pub(super) const INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const LATENESS_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Lateness that is normal on every machine.
-const NORMAL: Duration = Duration::from_millis(50);
+const NORMAL_LATENESS: Duration = Duration::from_millis(50);
 /// Tasks through which a heartbeat passes; each may be as late as this one.
-const TASKS: u32 = 10;
+const HEARTBEAT_TASKS: u32 = 10;
 /// Upper bound on the extension. Calls that need a leader are held for 7 s (`rpc_hold_timeout`), which must also cover the election.
 const MAX_EXTENSION: Duration = Duration::from_secs(5);
 /// How long repeated lateness is remembered, at least.
-const MEMORY: Duration = Duration::from_secs(15);
+const REPEATED_LATENESS_WINDOW: Duration = Duration::from_secs(15);
 /// How long a single late wake-up counts.
-const SINGLE: Duration = Duration::from_secs(1);
+const SINGLE_LATENESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// Recent lateness of this process.
 #[derive(Debug, Default)]
@@ -35,24 +35,24 @@ pub(super) struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// Records that a task that slept for [`INTERVAL`] woke `late`. `now`: since the start.
+    /// Records that a task that slept for [`LATENESS_PROBE_INTERVAL`] woke `late`. `now`: since the start.
     pub(super) fn record(&mut self, now: Duration, late: Duration) {
-        if now.saturating_sub(self.turned) > MEMORY {
+        if now.saturating_sub(self.turned) > REPEATED_LATENESS_WINDOW {
             (self.before, self.now, self.turned) = (self.now, Default::default(), now);
         }
         self.now = two_largest([self.now, [late, Duration::ZERO]]);
         if now > self.until {
             self.last = Duration::ZERO;
         }
-        if late > NORMAL && late >= self.last {
-            (self.last, self.until) = (late, now + SINGLE);
+        if late > NORMAL_LATENESS && late >= self.last {
+            (self.last, self.until) = (late, now + SINGLE_LATENESS_WINDOW);
         }
     }
 
     /// Extension of the election timeout beyond the lease.
     pub(super) fn extension(&self) -> Duration {
         let [_, repeated] = two_largest([self.now, self.before]);
-        (self.last.max(repeated).saturating_sub(NORMAL) * TASKS).min(MAX_EXTENSION)
+        (self.last.max(repeated).saturating_sub(NORMAL_LATENESS) * HEARTBEAT_TASKS).min(MAX_EXTENSION)
     }
 }
 
@@ -71,39 +71,39 @@ mod tests {
 
     #[test]
     fn who_runs_in_time_waits_no_longer_than_it_has_to() {
-        let mut patience = ElectionTimeout::default();
+        let mut timeout = ElectionTimeout::default();
         for look in 0..1000 {
-            patience.record(INTERVAL * look, ms(u64::from(look % 50)));
-            assert_eq!(patience.extension(), Duration::ZERO);
+            timeout.record(LATENESS_PROBE_INTERVAL * look, ms(u64::from(look % 50)));
+            assert_eq!(timeout.extension(), Duration::ZERO);
         }
     }
 
     #[test]
     fn who_runs_late_waits_longer_and_no_longer_than_a_bound() {
-        let mut patience = ElectionTimeout::default();
-        patience.record(ms(100), ms(150));
-        assert_eq!(patience.extension(), ms(1000));
-        patience.record(ms(200), ms(0));
-        assert_eq!(patience.extension(), ms(1000), "what the leader sent meanwhile is still to be read");
-        patience.record(ms(300), ms(60_000));
-        assert_eq!(patience.extension(), MAX_EXTENSION);
+        let mut timeout = ElectionTimeout::default();
+        timeout.record(ms(100), ms(150));
+        assert_eq!(timeout.extension(), ms(1000));
+        timeout.record(ms(200), ms(0));
+        assert_eq!(timeout.extension(), ms(1000), "what the leader sent meanwhile is still to be read");
+        timeout.record(ms(300), ms(60_000));
+        assert_eq!(timeout.extension(), MAX_EXTENSION);
     }
 
     #[test]
     fn one_pause_is_forgotten_at_once_and_repeated_ones_are_not() {
-        let mut patience = ElectionTimeout::default();
+        let mut timeout = ElectionTimeout::default();
         // Measurements without lateness, from `at` on.
-        let in_time = |patience: &mut ElectionTimeout, at: Duration, looks: u32| {
-            (1..=looks).for_each(|look| patience.record(at + INTERVAL * look, ms(1)));
+        let in_time = |timeout: &mut ElectionTimeout, at: Duration, looks: u32| {
+            (1..=looks).for_each(|look| timeout.record(at + LATENESS_PROBE_INTERVAL * look, ms(1)));
         };
-        patience.record(ms(1_000), ms(600));
-        assert_eq!(patience.extension(), MAX_EXTENSION);
-        in_time(&mut patience, ms(1_000), 11);
-        assert_eq!(patience.extension(), Duration::ZERO);
-        patience.record(ms(5_000), ms(150));
-        in_time(&mut patience, ms(5_000), 100);
-        assert_eq!(patience.extension(), ms(1_000), "there were two, and the lesser one is to be expected again");
-        in_time(&mut patience, ms(15_000), 320);
-        assert_eq!(patience.extension(), Duration::ZERO);
+        timeout.record(ms(1_000), ms(600));
+        assert_eq!(timeout.extension(), MAX_EXTENSION);
+        in_time(&mut timeout, ms(1_000), 11);
+        assert_eq!(timeout.extension(), Duration::ZERO);
+        timeout.record(ms(5_000), ms(150));
+        in_time(&mut timeout, ms(5_000), 100);
+        assert_eq!(timeout.extension(), ms(1_000), "there were two, and the lesser one is to be expected again");
+        in_time(&mut timeout, ms(15_000), 320);
+        assert_eq!(timeout.extension(), Duration::ZERO);
     }
 }

@@ -64,23 +64,23 @@ pub fn log(data: &[u8]) {
             read(&[&format::header(SEQUENCE), rest].concat());
         }
         3 => {
-            if let Some((prefix, head)) = rest.split_first_chunk::<{ file::PREFIX }>()
+            if let Some((prefix, head)) = rest.split_first_chunk::<{ file::PREFIX_BYTES }>()
                 && let Ok((len, crc)) = file::read_prefix(prefix)
             {
-                assert!(len <= file::MAX_HEAD);
+                assert!(len <= file::MAX_HEAD_BYTES);
                 let _ = file::read_head(head, crc);
             }
             // The same with a matching checksum.
             if let Ok(meta) = file::read_head(rest, crc32fast::hash(rest)) {
                 let again = file::encode(&meta);
-                let head = &again[file::PREFIX..];
+                let head = &again[file::PREFIX_BYTES..];
                 assert_eq!(file::read_head(head, crc32fast::hash(head)), Ok(meta));
             }
         }
         kind => {
-            let given = records(rest);
+            let input = records(rest);
             let mut segment = format::header(SEQUENCE).to_vec();
-            for (i, (kind, payload)) in given.iter().enumerate() {
+            for (i, (kind, payload)) in input.iter().enumerate() {
                 format::put(&mut segment, SEQUENCE, i as u32, *kind, payload);
             }
             let written = segment.len();
@@ -90,8 +90,8 @@ pub fn log(data: &[u8]) {
                 segment[at] ^= 1 << (place % 8);
             }
             let found = read(&segment);
-            let same = found.iter().zip(&given).all(|((k, p), (kind, payload))| k == kind && p == payload);
-            assert!(same && found.len() <= given.len(), "a record was read that was not written");
+            let same = found.iter().zip(&input).all(|((k, p), (kind, payload))| k == kind && p == payload);
+            assert!(same && found.len() <= input.len(), "a record was read that was not written");
         }
     }
 }

@@ -35,11 +35,11 @@ use super::types::{Peer, Types, Vote, log_id_opt, log_id_out, vote_in, vote_out}
 /// Largest Raft message, bytes: an entry with the largest transaction, with room to spare.
 pub const MAX_MESSAGE: usize = 72 << 20;
 /// Bytes of a snapshot sent in one message.
-const PIECE: usize = 256 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Minimum timeout for entries: a follower waits for its disk, which may be slow without being dead.
-const DISK: Duration = Duration::from_secs(2);
-/// Timeout for a follower to accept the next piece of a snapshot.
-const SNAPSHOT_STALL: Duration = Duration::from_secs(30);
+const MIN_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a follower to accept the next chunk of a snapshot.
+const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the channel to the server at an address.
 pub type Channels = Arc<dyn Fn(SocketAddr) -> Channel + Send + Sync>;
@@ -145,7 +145,7 @@ impl Link {
         NetworkError::from_string(format!("{} did not answer in {deadline:?}", self.peer.node)).into()
     }
 
-    async fn ask(
+    async fn request_vote(
         &self,
         rpc: VoteRequest<Types>,
         pre_vote: bool,
@@ -168,10 +168,10 @@ impl Link {
     }
 }
 
-/// Completes when a follower accepts no piece of a snapshot within `piece`, or does not confirm the installation within `install`
+/// Completes when a follower accepts no chunk of a snapshot within `chunk_timeout`, or does not confirm the installation within `install`
 /// after the last one. Installing takes as long as the follower's disk needs; a dead follower is detected by its connection.
-async fn stalled(mut progress: watch::Receiver<()>, piece: Duration, install: Duration) {
-    while let Ok(moved) = tokio::time::timeout(piece, progress.changed()).await {
+async fn stalled(mut progress: watch::Receiver<()>, chunk_timeout: Duration, install: Duration) {
+    while let Ok(moved) = tokio::time::timeout(chunk_timeout, progress.changed()).await {
         if moved.is_err() {
             return tokio::time::sleep(install).await;
         }
@@ -187,7 +187,8 @@ impl RaftNetworkV2<Types> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
-        let deadline = if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl().max(DISK) };
+        let deadline =
+            if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl().max(MIN_APPEND_TIMEOUT) };
         let request = append_out(&rpc, self.target, (self.network.clock)());
         append_in(&self.call(deadline, client.append(request)).await?)
     }
@@ -204,7 +205,9 @@ impl RaftNetworkV2<Types> for Link {
         if !self.streams || input.size_hint().1 == Some(1) {
             return stream_append_sequential(self, input, option);
         }
-        Box::pin(async move { Ok(self.stream(input, option.hard_ttl().max(DISK)).await? as BoxStream<'s, _>) })
+        Box::pin(
+            async move { Ok(self.stream(input, option.hard_ttl().max(MIN_APPEND_TIMEOUT)).await? as BoxStream<'s, _>) },
+        )
     }
 
     async fn vote(
@@ -212,7 +215,7 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(rpc, false, option.hard_ttl()).await
+        self.request_vote(rpc, false, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -220,7 +223,7 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(rpc, true, option.hard_ttl()).await
+        self.request_vote(rpc, true, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -233,20 +236,20 @@ impl RaftNetworkV2<Types> for Link {
         use wire::snapshot_piece::Piece;
         let mut head = file::head(&snapshot.meta, Some(&vote), snapshot.snapshot.size);
         head.to = self.target;
-        // At most two pieces are read ahead.
-        let (pieces, stream) = mpsc::channel::<wire::SnapshotPiece>(2);
+        // At most two chunks are read ahead.
+        let (chunks, stream) = mpsc::channel::<wire::SnapshotPiece>(2);
         let (moved, progress) = watch::channel(());
         let file = snapshot.snapshot;
         let reading = async move {
             let mut input = Outgoing::begin(file).await?;
             let mut next = Some(Piece::Head(head));
-            while let Some(piece) = next.take() {
-                if pieces.send(wire::SnapshotPiece { piece: Some(piece) }).await.is_err() {
+            while let Some(chunk) = next.take() {
+                if chunks.send(wire::SnapshotPiece { chunk: Some(chunk) }).await.is_err() {
                     break;
                 }
                 let _ = moved.send(());
                 let bytes;
-                (input, bytes) = input.piece(PIECE).await?;
+                (input, bytes) = input.read_chunk(SNAPSHOT_CHUNK_BYTES).await?;
                 next = (!bytes.is_empty()).then_some(Piece::Data(bytes));
             }
             Ok::<_, std::io::Error>(())
@@ -258,7 +261,7 @@ impl RaftNetworkV2<Types> for Link {
         let (reply, ()) = tokio::select! {
             done = futures::future::try_join(sending, reading) => done?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            () = stalled(progress, SNAPSHOT_STALL, option.hard_ttl()) => {
+            () = stalled(progress, SNAPSHOT_CHUNK_TIMEOUT, option.hard_ttl()) => {
                 return Err(NetworkError::from_string(format!("{} stopped taking the snapshot", self.peer.node)).into());
             }
         };

@@ -30,7 +30,7 @@ use tonic::Status;
 use self::files::{Files, open_files};
 pub use self::transfer::TransferError;
 use super::OpenError;
-use super::election_timeout::{ElectionTimeout, INTERVAL};
+use super::election_timeout::{ElectionTimeout, LATENESS_PROBE_INTERVAL};
 use super::log::Options;
 use super::log_time::LogTime;
 use super::machine::Machine;
@@ -46,12 +46,12 @@ use crate::feature::{self, Levels};
 use crate::store::Store;
 
 /// Heartbeat interval, milliseconds, before the multiplier.
-const HEARTBEAT: u64 = 100;
+const HEARTBEAT_INTERVAL_MS: u64 = 100;
 /// Shortest election timeout, milliseconds, before the multiplier. openraft waits for the lease (the longest election timeout)
 /// plus a random time of this range, so an election begins 600 to 800 ms after the last heartbeat.
-const ELECTION_MIN: u64 = 220;
+const MIN_ELECTION_TIMEOUT_MS: u64 = 220;
 /// Longest election timeout, milliseconds, before the multiplier; also the leader's lease.
-const ELECTION_MAX: u64 = 400;
+const MAX_ELECTION_TIMEOUT_MS: u64 = 400;
 /// Shortest silence after which a leader is no longer reported. It is longer than an election, so that a busy machine raises no alert.
 const MIN_LEADER_EXPIRY: Duration = Duration::from_secs(2);
 /// Largest `raft_multiplier`, as in Consul.
@@ -129,33 +129,37 @@ pub type LeadershipWatch = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 type ProofWaiter = oneshot::Sender<Result<(), NotLeading>>;
 
 /// Reads that may wait for a proof of leadership.
-const ASKERS: usize = 65_536;
+const MAX_PROOF_WAITERS: usize = 65_536;
 /// Upper bound on the latency of a leader's fastest message. Followers date all others relative to it, as if it had taken no time.
-const SHORTEST_DELAY: Duration = Duration::from_millis(10);
+const MAX_BASE_LATENCY: Duration = Duration::from_millis(10);
 /// Timeout for confirming leadership with a quorum.
-const ROUND: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Confirms leadership with a quorum for all waiting reads (ReadIndex, Raft dissertation section 6.4). Reads that arrive during a
 /// round share the next one: it begins after they arrived, so it proves to each of them that the store has every write
 /// acknowledged before. A thousand readers cost as much as one.
-async fn confirm_leadership(raft: Raft<Types, Machine>, mut asked: mpsc::Receiver<ProofWaiter>) {
-    let mut askers = Vec::new();
+async fn confirm_leadership(raft: Raft<Types, Machine>, mut proof_requests: mpsc::Receiver<ProofWaiter>) {
+    let mut proof_waiters = Vec::new();
     let mut rounds = ReadIndexBatch::default();
-    while asked.recv_many(&mut askers, ASKERS).await > 0 {
-        if let Some(until) = rounds.gather(askers.len()) {
+    while proof_requests.recv_many(&mut proof_waiters, MAX_PROOF_WAITERS).await > 0 {
+        if let Some(until) = rounds.gather(proof_waiters.len()) {
             let all = async {
-                while rounds.gather(askers.len()).is_some() && asked.recv_many(&mut askers, ASKERS).await > 0 {}
+                while rounds.gather(proof_waiters.len()).is_some()
+                    && proof_requests.recv_many(&mut proof_waiters, MAX_PROOF_WAITERS).await > 0
+                {}
             };
             let _ = tokio::time::timeout_at(until.into(), all).await;
         }
         let began = tokio::time::Instant::now();
-        let round =
-            tokio::time::timeout(ROUND, raft.ensure_linearizable(LinearizerOption::from(ReadPolicy::ReadIndex)));
+        let round = tokio::time::timeout(
+            READ_INDEX_TIMEOUT,
+            raft.ensure_linearizable(LinearizerOption::from(ReadPolicy::ReadIndex)),
+        );
         let proof = if matches!(round.await, Ok(Ok(_))) { Ok(()) } else { Err(NotLeading) };
-        rounds.ended(began.into_std(), askers.len(), asked.len());
-        for asker in askers.drain(..) {
+        rounds.ended(began.into_std(), proof_waiters.len(), proof_requests.len());
+        for waiter in proof_waiters.drain(..) {
             // Fails if the reader gave up.
-            let _ = asker.send(proof);
+            let _ = waiter.send(proof);
         }
     }
 }
@@ -179,7 +183,7 @@ pub struct Consensus {
     contact: Arc<LeaderContact>,
     lease: Duration,
     /// Reads that wait for a proof of leadership; see [`confirm_leadership`].
-    askers: mpsc::Sender<ProofWaiter>,
+    proof_waiters: mpsc::Sender<ProofWaiter>,
     _rounds: AbortOnDropHandle<()>,
     snapshots: PathBuf,
     quiet: watch::Sender<bool>,
@@ -284,8 +288,9 @@ impl Consensus {
             .await
             .map_err(|e| OpenError::Raft { dir: settings.dir.clone(), reason: e.to_string() })?;
         let _ = own.set(raft.metrics());
-        let (askers, asked) = mpsc::channel(ASKERS);
-        let rounds = AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(raft.clone(), asked)));
+        let (proof_waiters, proof_requests) = mpsc::channel(MAX_PROOF_WAITERS);
+        let rounds =
+            AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(raft.clone(), proof_requests)));
         // A server that promised a leader its vote for the length of a lease forgets that when it restarts. So a server with a
         // history neither votes nor stands for election until every promise it can have made has expired: its candidacy is a
         // vote, too. An only voter has promised nothing.
@@ -306,7 +311,7 @@ impl Consensus {
             applied,
             contact,
             lease,
-            askers,
+            proof_waiters,
             _rounds: rounds,
             snapshots: settings.dir.join("snapshots"),
             quiet,
@@ -334,9 +339,9 @@ impl Consensus {
                 led = Some(self.started.elapsed());
             }
             let slept = self.started.elapsed();
-            AsyncRuntimeOf::<Types>::sleep(INTERVAL).await;
+            AsyncRuntimeOf::<Types>::sleep(LATENESS_PROBE_INTERVAL).await;
             let now = self.started.elapsed();
-            timeout.record(now, now.saturating_sub(slept + INTERVAL));
+            timeout.record(now, now.saturating_sub(slept + LATENESS_PROBE_INTERVAL));
             let silence = match self.leadership() {
                 Leadership::Here(_) => {
                     led = Some(now);
@@ -503,17 +508,17 @@ impl Consensus {
             if metrics.membership_config.get_joint_config().iter().flatten().all(|id| *id == self.id) {
                 return Duration::ZERO;
             }
-            if let Some(asked) = metrics.last_quorum_acked.as_ref() {
+            if let Some(acknowledged_at) = metrics.last_quorum_acked.as_ref() {
                 // The new leader does not wait for the lease to expire.
                 let is_transferring = self.transferring.load(Ordering::SeqCst) == metrics.current_term;
                 return if is_transferring {
-                    self.clock.since(|| asked.elapsed()).0
+                    self.clock.since(|| acknowledged_at.elapsed()).0
                 } else {
                     quorum_silence(&metrics, self.lease, &self.clock)
                 };
             }
         }
-        self.contact.staleness().saturating_add(SHORTEST_DELAY)
+        self.contact.staleness().saturating_add(MAX_BASE_LATENCY)
     }
 
     /// Whether this server was ever part of a cluster.
@@ -542,7 +547,7 @@ impl Consensus {
         }
         let (done, proven) = oneshot::channel();
         // A full queue counts as no proof: the caller retries in a moment.
-        self.askers.try_send(done).map_err(|_| NotLeading)?;
+        self.proof_waiters.try_send(done).map_err(|_| NotLeading)?;
         proven.await.unwrap_or(Err(NotLeading))
     }
 
@@ -564,8 +569,8 @@ impl Consensus {
         if voters.iter().all(|set| set.len() == 1) {
             return true;
         }
-        let Some(asked) = metrics.last_quorum_acked.as_ref() else { return false };
-        let (ago, was_suspended) = self.clock.since(|| asked.elapsed());
+        let Some(acknowledged_at) = metrics.last_quorum_acked.as_ref() else { return false };
+        let (ago, was_suspended) = self.clock.since(|| acknowledged_at.elapsed());
         // A tenth shorter than the followers' promise, for clocks that run at different speeds.
         !was_suspended && ago < self.lease.mul_f64(0.9)
     }
@@ -671,9 +676,10 @@ impl Consensus {
         let metrics = self.metrics.borrow_watched();
         let heartbeat = metrics.heartbeat.as_ref();
         let answers = |id: &u64| {
-            let asked =
-                heartbeat.and_then(|all| all.iter().find(|(of, _)| *of == id)).and_then(|(_, asked)| asked.as_ref());
-            *id != self.id && asked.is_some_and(|asked| asked.elapsed() < self.lease)
+            let acknowledged_at = heartbeat
+                .and_then(|all| all.iter().find(|(of, _)| *of == id))
+                .and_then(|(_, acknowledged_at)| acknowledged_at.as_ref());
+            *id != self.id && acknowledged_at.is_some_and(|acknowledged_at| acknowledged_at.elapsed() < self.lease)
         };
         metrics.membership_config.voter_ids().filter(answers).collect()
     }
@@ -757,9 +763,9 @@ fn config(settings: &Settings) -> Result<Config, openraft::ConfigError> {
     let stretch = u64::from(settings.multiplier.clamp(1, MAX_MULTIPLIER));
     Config {
         cluster_name: "causeway".into(),
-        heartbeat_interval: HEARTBEAT * stretch,
-        election_timeout_min: ELECTION_MIN * stretch,
-        election_timeout_max: ELECTION_MAX * stretch,
+        heartbeat_interval: HEARTBEAT_INTERVAL_MS * stretch,
+        election_timeout_min: MIN_ELECTION_TIMEOUT_MS * stretch,
+        election_timeout_max: MAX_ELECTION_TIMEOUT_MS * stretch,
         install_snapshot_timeout: 600_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_threshold.max(1)),
         max_in_snapshot_log_to_keep: settings.trailing_logs,

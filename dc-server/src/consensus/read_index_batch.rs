@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 /// Fewer reads than this never wait for more: a round costs less than their time.
-const MANY: usize = 8;
+const MIN_READS_TO_GATHER: usize = 8;
 /// Minimum interval of rounds under load, unless all expected reads have arrived. A round costs each of three servers about 0.2
 /// ms of a core; at 1 ms intervals that was a quarter of the cost of a consistent read.
-const SPACING: Duration = Duration::from_millis(2);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Lets reads gather under load so that they share a round; back-to-back rounds would each serve only a few.
 #[derive(Debug, Default)]
@@ -20,13 +20,13 @@ pub(crate) struct ReadIndexBatch {
 impl ReadIndexBatch {
     /// Until when the next round waits for more reads; `None`: it begins now.
     pub(crate) fn gather(&self, waiting: usize) -> Option<Instant> {
-        self.until.filter(|_| self.expected >= MANY && waiting < self.expected)
+        self.until.filter(|_| self.expected >= MIN_READS_TO_GATHER && waiting < self.expected)
     }
 
     /// Records the end of a round: its start, its number of reads, and how many arrived since.
-    pub(crate) fn ended(&mut self, began: Instant, askers: usize, waiting: usize) {
-        self.expected = askers + waiting;
-        self.until = Some(began + SPACING);
+    pub(crate) fn ended(&mut self, began: Instant, readers: usize, waiting: usize) {
+        self.expected = readers + waiting;
+        self.until = Some(began + MIN_ROUND_INTERVAL);
     }
 }
 
@@ -39,9 +39,9 @@ mod tests {
     fn few_never_wait() {
         let mut rounds = ReadIndexBatch::default();
         assert_eq!(rounds.gather(1), None, "the first of all");
-        for (askers, waiting) in [(1, 0), (1, 1), (MANY - 1, 0)] {
-            rounds.ended(Instant::now(), askers, waiting);
-            assert_eq!(rounds.gather(1), None, "{askers} {waiting}");
+        for (readers, waiting) in [(1, 0), (1, 1), (MIN_READS_TO_GATHER - 1, 0)] {
+            rounds.ended(Instant::now(), readers, waiting);
+            assert_eq!(rounds.gather(1), None, "{readers} {waiting}");
         }
     }
 
@@ -50,7 +50,7 @@ mod tests {
         let (mut rounds, began) = (ReadIndexBatch::default(), Instant::now());
         rounds.ended(began, 40, 24);
         for waiting in [1, 24, 63] {
-            assert_eq!(rounds.gather(waiting), Some(began + SPACING), "{waiting}");
+            assert_eq!(rounds.gather(waiting), Some(began + MIN_ROUND_INTERVAL), "{waiting}");
         }
         assert_eq!(rounds.gather(64), None);
         assert_eq!(rounds.gather(100), None);

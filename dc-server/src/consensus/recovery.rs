@@ -23,7 +23,7 @@ use super::types::{Membership, Peer};
 /// Name of the file, in Raft's directory.
 pub const FILE: &str = "peers.json";
 /// Longest file that is read, bytes.
-pub const MAX_FILE: u64 = 1 << 20;
+pub const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a server does not start with its `peers.json`. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_refused() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("", "it is not JSON"),
             ("{}", "it is not a list"),
             ("[1]", "entry 0 is 1"),
@@ -226,7 +226,7 @@ mod tests {
             (r#"["10.1.0.1:8300", "10.1.0.9:8300"]"#, "it names 10.1.0.9:8300, which is not among the servers"),
         ] {
             let reason = planned(text).unwrap_err().to_string();
-            assert!(reason.contains(wanted), "{text}: {reason}");
+            assert!(reason.contains(expected), "{text}: {reason}");
         }
         let nobody = format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": true}}]"#);
         assert_eq!(planned(&nobody), Err(Refusal::NoVoter));

@@ -36,7 +36,7 @@ struct Follower {
 }
 
 /// Messages of one stream that may wait for the disk: more than a leader has in flight.
-const MAX_WAITING: usize = 8;
+const MAX_QUEUED_APPENDS: usize = 8;
 
 impl RaftService {
     /// The service of this Raft. `snapshots`: directory in which it receives snapshots.
@@ -106,7 +106,7 @@ impl Follower {
     where
         S: Stream<Item = Result<wire::AppendRequest, Status>> + Send + Unpin + 'static,
     {
-        let (calls, taken) = mpsc::channel(MAX_WAITING);
+        let (calls, taken) = mpsc::channel(MAX_QUEUED_APPENDS);
         let (broken, error) = oneshot::channel();
         let reader = Arc::clone(&self);
         let input = futures::stream::unfold((messages, calls, broken), move |(mut messages, calls, broken)| {
@@ -160,7 +160,7 @@ impl RaftService {
             let Some(Piece::Data(bytes)) = message.piece else {
                 return Err(malformed(MessageError("a snapshot with two heads")));
             };
-            incoming = incoming.piece(bytes).await.map_err(internal)?;
+            incoming = incoming.write_chunk(bytes).await.map_err(internal)?;
         }
         let snapshot = incoming.finish().await.map_err(internal)?;
         Ok((head, meta, snapshot))

@@ -44,7 +44,7 @@ const CLIENTS: usize = 4;
 /// Number of keys that all clients write and read.
 const KEYS: u64 = 3;
 /// Deadline for the recovery after the last fault. A replaced server is removed after ten seconds.
-const BOUND: Duration = Duration::from_secs(40);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn key(n: u64) -> String {
     format!("key/{n}")
@@ -69,7 +69,7 @@ fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Opera
         cluster.suffer(faults).await;
         let healed = Instant::now();
         let mut last = None;
-        while history.violation().is_none() && healed.elapsed() < BOUND {
+        while history.violation().is_none() && healed.elapsed() < RECOVERY_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
             history.judge();
             if healed.elapsed() > Duration::from_secs(1) {
@@ -81,7 +81,7 @@ fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Opera
             }
         }
         clients.iter().for_each(tokio::task::JoinHandle::abort);
-        let late = last.map(|reason| format!("{BOUND:?} after the last fault {reason}"));
+        let late = last.map(|reason| format!("{RECOVERY_TIMEOUT:?} after the last fault {reason}"));
         let (shown, trace) = (history.shown(), history.trace());
         for i in 0..SLOTS {
             cluster.kill(i);

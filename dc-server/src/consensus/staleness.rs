@@ -3,13 +3,13 @@
 pub(super) mod tracker;
 
 /// Milliseconds for which the lowest latency of a leader's calls is remembered: clocks drift apart.
-const MEMORY: u64 = 30_000;
+const LATENCY_WINDOW_MS: u64 = 30_000;
 /// Number of a leader's first calls that only serve to measure its latency.
-const FIRST: u32 = 3;
+const CALIBRATION_CALLS: u32 = 3;
 /// Calls within this many milliseconds count as one in that measurement: calls that queued up for a paused or disconnected server
 /// arrive together, and are all late. So do calls that are dated within this time: a leader without a quorum dates all at the time
 /// when it last had one.
-const APART: u64 = 25;
+const MIN_CALL_SPACING_MS: u64 = 25;
 
 /// An AppendEntries call of the leader.
 #[derive(Debug, Clone, Copy)]
@@ -34,10 +34,10 @@ pub struct Staleness {
     /// The store has everything that was committed at this time.
     at: Option<u64>,
     leader: (u64, u64),
-    /// Number of calls from this leader, counted at most once each [`APART`], and the arrival and date of the last one counted.
+    /// Number of calls from this leader, counted at most once each [`MIN_CALL_SPACING_MS`], and the arrival and date of the last one counted.
     calls: u32,
     counted: (u64, u64),
-    /// The smallest difference of the two clocks in the calls of this period of [`MEMORY`] and the one before: that of the fastest calls.
+    /// The smallest difference of the two clocks in the calls of this period of [`LATENCY_WINDOW_MS`] and the one before: that of the fastest calls.
     fastest: [Option<i128>; 2],
     since: u64,
 }
@@ -47,6 +47,7 @@ impl Staleness {
     ///
     /// Hearing the leader proves nothing by itself. A server that was away hears it at once but may have much to fetch, and the
     /// first call after a link was repaired may have been sent before it broke.
+    // rename-later: record_call
     pub fn heard(&mut self, call: Call, applied: u64) -> Option<u64> {
         if let Some((_, then)) = self.ahead.filter(|(index, _)| *index <= applied) {
             self.at = self.at.max(Some(then));
@@ -71,13 +72,15 @@ impl Staleness {
         }
         let difference = i128::from(call.came) - i128::from(call.sent);
         // A much faster call shows that all before it were late or backdated: they measured nothing.
-        if self.calls <= FIRST && self.fastest[0].is_some_and(|fastest| fastest - difference >= i128::from(APART)) {
+        if self.calls <= CALIBRATION_CALLS
+            && self.fastest[0].is_some_and(|fastest| fastest - difference >= i128::from(MIN_CALL_SPACING_MS))
+        {
             self.calls = 0;
         }
         let apart = call.came.saturating_sub(self.counted.0).min(call.sent.saturating_sub(self.counted.1));
-        if self.calls == 0 || apart >= APART {
+        if self.calls == 0 || apart >= MIN_CALL_SPACING_MS {
             (self.calls, self.counted) = (self.calls.saturating_add(1), (call.came, call.sent));
-            if call.came.saturating_sub(self.since) >= MEMORY {
+            if call.came.saturating_sub(self.since) >= LATENCY_WINDOW_MS {
                 (self.fastest, self.since) = ([None, self.fastest[0]], call.came);
             }
         }
@@ -85,7 +88,7 @@ impl Staleness {
         self.fastest[0] = Some(own);
         let fastest = self.fastest[1].map_or(own, |before| before.min(own));
         let delay = u64::try_from(difference - fastest).unwrap_or(u64::MAX);
-        (self.calls > FIRST).then(|| call.came.saturating_sub(delay))
+        (self.calls > CALIBRATION_CALLS).then(|| call.came.saturating_sub(delay))
     }
 }
 
@@ -181,7 +184,7 @@ mod tests {
     fn a_leader_without_a_quorum_makes_nobody_fresh() {
         let (mut early, mut late) = (known(), Staleness::default());
         assert_eq!(early.heard(call(100, 1, 5), 5), Some(100));
-        let end = 10 * MEMORY;
+        let end = 10 * LATENCY_WINDOW_MS;
         for came in (1000..end).step_by(100) {
             let call = call(came, came - 99, 5);
             assert_eq!((early.heard(call, 5), late.heard(call, 5)), (Some(100), None), "{came}");

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Shorter suspensions are covered by the margin between a leader's lease and its followers' promise.
-const SHORTEST_MS: u64 = 10;
+const MIN_SUSPENSION_MS: u64 = 10;
 
 /// When the machine last resumed.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Suspension {
     /// The time after which a follower must have been asked for its response to count; 0: any time. `now_ms` and the result are
     /// of the clock that stops while the machine is suspended.
     pub(super) fn resumed(&self, total_ms: u64, now_ms: u64) -> u64 {
-        if total_ms > self.total_ms.load(Ordering::SeqCst).saturating_add(SHORTEST_MS) {
+        if total_ms > self.total_ms.load(Ordering::SeqCst).saturating_add(MIN_SUSPENSION_MS) {
             // In this order, so that a thread that sees the new total also sees the new time.
             self.resumed_ms.fetch_max(now_ms, Ordering::SeqCst);
             self.total_ms.fetch_max(total_ms, Ordering::SeqCst);
@@ -49,7 +49,7 @@ mod tests {
     fn only_what_came_after_the_last_suspension_counts() {
         let suspension = Suspension::new(5_000);
         assert_eq!(suspension.resumed(5_000, 100), 0);
-        assert_eq!(suspension.resumed(5_000 + SHORTEST_MS, 200), 0);
+        assert_eq!(suspension.resumed(5_000 + MIN_SUSPENSION_MS, 200), 0);
         assert_eq!(suspension.resumed(65_000, 300), 300);
         assert_eq!(suspension.resumed(65_000, 400), 300);
         assert_eq!(suspension.resumed(66_000, 500), 500);

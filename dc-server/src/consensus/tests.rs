@@ -25,9 +25,9 @@ fn entry(index: u64, size: usize) -> Entry {
 }
 
 async fn append(log: &mut Log, entries: impl IntoIterator<Item = Entry>) {
-    let (told, done) = <Types as TypeConfigExt>::oneshot();
+    let (sender, done) = <Types as TypeConfigExt>::oneshot();
     let entries: Vec<_> = entries.into_iter().collect();
-    log.append(entries, IOFlushed::<Types>::signal(told)).await.unwrap();
+    log.append(entries, IOFlushed::<Types>::signal(sender)).await.unwrap();
     done.await.unwrap().unwrap();
 }
 
@@ -273,7 +273,7 @@ async fn what_is_committed_last_is_kept_too() {
     append(&mut log, (0..4).map(|i| entry(i, 10))).await;
     for last in 0..4 {
         log.save_committed(Some(id(last))).await.unwrap();
-        let kept = async {
+        let persisted = async {
             loop {
                 // As found after a crash at this moment.
                 let copy = TempDir::new().unwrap();
@@ -289,6 +289,6 @@ async fn what_is_committed_last_is_kept_too() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(crate::PATIENCE, kept).await.expect("it is written in time");
+        tokio::time::timeout(crate::TEST_TIMEOUT, persisted).await.expect("it is written in time");
     }
 }

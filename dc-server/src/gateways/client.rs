@@ -38,14 +38,14 @@ impl Gateways {
     }
 
     /// Channels for a view of another datacenter: first the gateway that follows this topic for the whole datacenter.
-    pub fn channels_for_view(&self, datacenter: &str, ask: &[u8]) -> Vec<Channel> {
+    pub fn channels_for_view(&self, datacenter: &str, subscription: &[u8]) -> Vec<Channel> {
         let mut addresses: Vec<_> =
             self.members.borrow().iter().filter(|m| m.is_alive()).filter_map(|m| m.gateway_addr()).collect();
         // The gateway in this process is the only one.
         if addresses.len() < 2 && self.local.is_some() {
             return self.channels();
         }
-        rendezvous::order(datacenter, ask, &mut addresses);
+        rendezvous::order(datacenter, subscription, &mut addresses);
         addresses.into_iter().map(|a| (self.dial)(a)).chain(self.local.clone()).collect()
     }
 
@@ -91,7 +91,7 @@ impl Gateways {
                 match Reason::of(&status) {
                     Reason::Draining => {}
                     reason if may_try_another(reason, true) => {
-                        if refused.as_ref().is_none_or(|told| priority(reason) >= priority(Reason::of(told))) {
+                        if refused.as_ref().is_none_or(|earlier| priority(reason) >= priority(Reason::of(earlier))) {
                             refused = Some(status);
                         }
                     }

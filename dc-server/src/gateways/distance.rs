@@ -7,19 +7,21 @@ use causeway_proto::federation::{SiteState, SiteStatus};
 use causeway_proto::vivaldi;
 
 /// The other datacenters by distance: reachable ones first, then by round-trip time.
-pub(crate) fn by_distance(mut sites: Vec<SiteStatus>, own: &str) -> Vec<String> {
-    sites.retain(|s| !s.local && s.state() != SiteState::Left);
+pub(crate) fn by_distance(mut datacenters: Vec<SiteStatus>, own: &str) -> Vec<String> {
+    datacenters.retain(|s| !s.local && s.state() != SiteState::Left);
     // Unknown round-trip times come last.
-    sites.sort_by_key(|s| (s.state() != SiteState::Linked, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
-    sites.into_iter().filter_map(|s| Some(s.site?.datacenter)).filter(|dc| dc != own).collect()
+    datacenters.sort_by_key(|s| (s.state() != SiteState::Linked, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
+    datacenters.into_iter().filter_map(|s| Some(s.site?.datacenter)).filter(|dc| dc != own).collect()
 }
 
 /// Network coordinates of all datacenters, computed from the measured round-trip times. `own`: this datacenter, whose servers are passed in.
 pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known: &[SiteStatus]) -> Vec<Site> {
     let mut names = BTreeMap::from([(own.to_owned(), own_servers)]);
     for status in known.iter().filter(|s| s.state != i32::from(SiteState::Left)) {
-        let Some(site) = status.site.as_ref().filter(|site| site.datacenter != own && !site.left) else { continue };
-        names.insert(site.datacenter.clone(), site.servers.iter().map(|s| s.name.clone()).collect());
+        let Some(record) = status.site.as_ref().filter(|record| record.datacenter != own && !record.left) else {
+            continue;
+        };
+        names.insert(record.datacenter.clone(), record.servers.iter().map(|s| s.name.clone()).collect());
     }
     let at = |dc: &str| names.keys().position(|name| name == dc);
     let mut rtts = BTreeMap::<(usize, usize), u64>::new();
@@ -33,20 +35,20 @@ pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known:
         }
     };
     for status in known {
-        let Some(site) = &status.site else { continue };
-        note(at(own), at(&site.datacenter), status.rtt_us);
-        for (neighbour, us) in site.neighbours.iter().zip(&site.neighbour_rtt_us) {
-            note(at(&site.datacenter), at(neighbour), u64::from(*us));
+        let Some(record) = &status.site else { continue };
+        note(at(own), at(&record.datacenter), status.rtt_us);
+        for (neighbour, us) in record.neighbours.iter().zip(&record.neighbour_rtt_us) {
+            note(at(&record.datacenter), at(neighbour), u64::from(*us));
         }
     }
     let rtts: Vec<_> = rtts.into_iter().map(|((a, b), us)| (a, b, us as f64 / 1e6)).collect();
     let coords = vivaldi::embed(names.len(), &rtts);
-    let sites = names.into_iter().zip(coords).map(|((datacenter, mut servers), coord)| {
+    let datacenters = names.into_iter().zip(coords).map(|((datacenter, mut servers), coord)| {
         servers.sort();
         let server = |node| NodeCoordinate { node, segment: String::new(), coord: Some(coord.clone()) };
         Site { datacenter, servers: servers.into_iter().map(server).collect() }
     });
-    sites.collect()
+    datacenters.collect()
 }
 
 #[cfg(test)]
@@ -57,7 +59,7 @@ mod tests {
 
     #[test]
     fn linked_datacenters_come_first_by_round_trip() {
-        let site = |dc: &str, rtt_us, state: SiteState, local| SiteStatus {
+        let record = |dc: &str, rtt_us, state: SiteState, local| SiteStatus {
             site: Some(federation::GatewayRecord { datacenter: dc.into(), ..federation::GatewayRecord::default() }),
             rtt_us,
             state: state.into(),
@@ -65,27 +67,27 @@ mod tests {
             ..SiteStatus::default()
         };
         let (linked, cut) = (SiteState::Linked, SiteState::Unreachable);
-        let sites = vec![
-            site("dc1", 0, linked, true),
-            site("far", 90_000, linked, false),
-            site("cut", 10, cut, false),
-            site("new", 0, linked, false),
-            site("near", 1000, linked, false),
-            site("gone", 5, SiteState::Left, false),
+        let datacenters = vec![
+            record("dc1", 0, linked, true),
+            record("far", 90_000, linked, false),
+            record("cut", 10, cut, false),
+            record("new", 0, linked, false),
+            record("near", 1000, linked, false),
+            record("gone", 5, SiteState::Left, false),
         ];
-        let known = by_distance(sites, "dc1");
+        let known = by_distance(datacenters, "dc1");
         assert_eq!(known, ["near", "far", "new", "cut"]);
     }
 
     fn status(datacenter: &str, rtt_us: u64, neighbours: &[(&str, u32)]) -> SiteStatus {
-        let site = federation::GatewayRecord {
+        let record = federation::GatewayRecord {
             datacenter: datacenter.into(),
             servers: vec![federation::Server { name: format!("{datacenter}-s"), ..Default::default() }],
             neighbours: neighbours.iter().map(|n| n.0.to_owned()).collect(),
             neighbour_rtt_us: neighbours.iter().map(|n| n.1).collect(),
             ..federation::GatewayRecord::default()
         };
-        SiteStatus { site: Some(site), state: SiteState::Linked.into(), rtt_us, ..SiteStatus::default() }
+        SiteStatus { site: Some(record), state: SiteState::Linked.into(), rtt_us, ..SiteStatus::default() }
     }
 
     #[test]
@@ -96,10 +98,10 @@ mod tests {
             status("dc3", 70_000, &[]),
             SiteStatus { state: SiteState::Left.into(), ..status("dc4", 10_000, &[]) },
         ];
-        let sites = datacenter_coordinates("dc1", vec!["b".into(), "a".into()], &known);
-        assert_eq!(sites.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["dc1", "dc2", "dc3"]);
-        assert_eq!(sites[0].servers.iter().map(|s| s.node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
-        let coord = |n: usize| sites[n].servers[0].coord.clone().unwrap();
+        let datacenters = datacenter_coordinates("dc1", vec!["b".into(), "a".into()], &known);
+        assert_eq!(datacenters.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["dc1", "dc2", "dc3"]);
+        assert_eq!(datacenters[0].servers.iter().map(|s| s.node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+        let coord = |n: usize| datacenters[n].servers[0].coord.clone().unwrap();
         for (a, b, rtt) in [(0, 1, 0.080), (0, 2, 0.070), (1, 2, 0.020)] {
             let found = vivaldi::distance(&coord(a), &coord(b)).unwrap();
             assert!((found - rtt).abs() < rtt * 0.1, "{a} {b}: {found} instead of {rtt}");

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 /// Sorts the gateways for a view, best first. All servers of a datacenter choose the same one, and the loss of a gateway moves
-/// only its own views. `ask`: the encoded subscription.
-pub(crate) fn order(datacenter: &str, ask: &[u8], gateways: &mut [SocketAddr]) {
-    let topic = hash(hash(SEED, datacenter.as_bytes()), ask);
+/// only its own views. `subscription`: the encoded subscription.
+pub(crate) fn order(datacenter: &str, subscription: &[u8], gateways: &mut [SocketAddr]) {
+    let topic = hash(hash(SEED, datacenter.as_bytes()), subscription);
     gateways.sort_by_cached_key(|gateway| {
         let score = mix(topic ^ mix(hash(SEED, gateway.to_string().as_bytes())));
         (std::cmp::Reverse(score), *gateway)
@@ -38,17 +38,17 @@ mod tests {
     fn all_servers_choose_alike_and_a_loss_moves_only_its_own() {
         let (mut load, mut moved) = ([0_usize; 3], 0);
         for topic in 0..3000 {
-            let ask = format!("svc-{topic}");
+            let subscription = format!("svc-{topic}");
             let mut all = gateways(3);
-            order("dc2", ask.as_bytes(), &mut all);
+            order("dc2", subscription.as_bytes(), &mut all);
             let mut other = gateways(3);
             other.reverse();
-            order("dc2", ask.as_bytes(), &mut other);
+            order("dc2", subscription.as_bytes(), &mut other);
             assert_eq!(all, other);
             let best = all[0];
             load[gateways(3).iter().position(|g| *g == best).unwrap()] += 1;
             let mut left: Vec<_> = gateways(3).into_iter().filter(|g| *g != gateways(3)[2]).collect();
-            order("dc2", ask.as_bytes(), &mut left);
+            order("dc2", subscription.as_bytes(), &mut left);
             moved += usize::from(best != gateways(3)[2] && left[0] != best);
         }
         assert!(load.iter().all(|n| (800..1200).contains(n)), "{load:?}");

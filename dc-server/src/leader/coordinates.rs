@@ -10,11 +10,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Coordinates in one command (Consul's `CoordinateUpdateBatchSize`).
-const BATCH: usize = 128;
+const MAX_BATCH_COORDINATES: usize = 128;
 /// Commands in one round (Consul's `CoordinateUpdateMaxBatches`). Updates beyond that are dropped, and sent again by the agents.
-const BATCHES: usize = 5;
+const MAX_BATCHES: usize = 5;
 /// Upper bound on the coordinates that wait for a round.
-const MAX_WAITING: usize = 16_384;
+const MAX_PENDING_COORDINATES: usize = 16_384;
 
 /// Latest coordinate of each node and segment since the last round.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl PendingCoordinates {
         let (Some(coord), key) = (coord, (node, segment)) else { return };
         let mut pending = self.lock();
         let waiting = &mut pending.waiting;
-        if waiting.len() < MAX_WAITING || waiting.contains_key(&key) {
+        if waiting.len() < MAX_PENDING_COORDINATES || waiting.contains_key(&key) {
             waiting.insert(key, coord);
             self.arrived.notify_one();
         }
@@ -63,17 +63,17 @@ impl PendingCoordinates {
             let mut pending = self.lock();
             (std::mem::take(&mut pending.waiting), std::mem::take(&mut pending.next))
         };
-        let dropped = waiting.len().saturating_sub(BATCH * BATCHES);
+        let dropped = waiting.len().saturating_sub(MAX_BATCH_COORDINATES * MAX_BATCHES);
         let first = waiting.split_off(&next);
         let mut all = first.into_iter().chain(waiting);
         let mut updates = all
             .by_ref()
             .map(|((node, segment), coord)| NodeCoordinate { node, segment, coord: Some(coord) })
-            .take(BATCH * BATCHES)
+            .take(MAX_BATCH_COORDINATES * MAX_BATCHES)
             .peekable();
         let mut batches = Vec::new();
         while updates.peek().is_some() {
-            batches.push(Batch { updates: updates.by_ref().take(BATCH).collect() });
+            batches.push(Batch { updates: updates.by_ref().take(MAX_BATCH_COORDINATES).collect() });
         }
         if let Some((next, _)) = all.next() {
             self.lock().next = next;
@@ -100,7 +100,7 @@ mod tests {
         for _ in 0..2 {
             (0..1000).for_each(|n| pending.note(update(&format!("n{n:03}"), 1.0)));
             let (batches, dropped) = pending.take();
-            assert_eq!(dropped, 1000 - BATCH * BATCHES);
+            assert_eq!(dropped, 1000 - MAX_BATCH_COORDINATES * MAX_BATCHES);
             written.extend(batches.into_iter().flat_map(|batch| batch.updates).map(|update| update.node));
         }
         assert_eq!(written.len(), 1000);
@@ -118,11 +118,14 @@ mod tests {
         let (batches, dropped) = pending.take();
         assert_eq!(batches.iter().map(|b| b.updates.len()).collect::<Vec<_>>(), [128, 128, 44]);
         assert_eq!((&batches[0].updates[0], dropped), (&update("n000", 2.0), 0));
-        for n in 0..MAX_WAITING + 10 {
+        for n in 0..MAX_PENDING_COORDINATES + 10 {
             pending.note(update(&n.to_string(), 1.0));
         }
         let (batches, dropped) = pending.take();
-        assert_eq!((batches.len(), dropped), (BATCHES, MAX_WAITING - BATCH * BATCHES));
+        assert_eq!(
+            (batches.len(), dropped),
+            (MAX_BATCHES, MAX_PENDING_COORDINATES - MAX_BATCH_COORDINATES * MAX_BATCHES)
+        );
         pending.note(update("a", 1.0));
         pending.clear();
         assert_eq!(pending.take().0.len(), 0);

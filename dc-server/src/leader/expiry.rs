@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use crate::store::Event;
 
 /// A session expires after this many times its TTL without a renewal, as in Consul.
-const GRACE: u32 = 2;
+const TTL_MULTIPLIER: u32 = 2;
 /// Interval at which the end of an expired session is proposed again.
-const RETRY: Duration = Duration::from_secs(1);
+const DESTROY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Expired lock delays are removed when the table has grown by this many.
-const SWEEP: usize = 1024;
+const SWEEP_THRESHOLD: usize = 1024;
 
 /// Timer of a session with a TTL.
 #[derive(Debug, Clone, Copy)]
@@ -70,7 +70,7 @@ impl Expiry {
         match event {
             Event::LockDelay { key, delay_ms } => {
                 self.delays.insert(key, now + Duration::from_millis(delay_ms));
-                if self.delays.len() > self.sweep_at + SWEEP {
+                if self.delays.len() > self.sweep_at + SWEEP_THRESHOLD {
                     self.delays.retain(|_, until| *until > now);
                     self.sweep_at = self.delays.len();
                 }
@@ -88,7 +88,7 @@ impl Expiry {
     fn created(&mut self, now: Instant, id: String, ttl_ms: u64) {
         if ttl_ms > 0 {
             let ttl = Duration::from_millis(ttl_ms);
-            self.set(id, Timer { ttl, at: now + ttl * GRACE, ending: false });
+            self.set(id, Timer { ttl, at: now + ttl * TTL_MULTIPLIER, ending: false });
         }
     }
 
@@ -106,20 +106,20 @@ impl Expiry {
             None => Renewal::Untimed,
             Some(Timer { ending: true, .. }) => Renewal::Ending,
             Some(timer) => {
-                self.set(id.to_owned(), Timer { at: now + timer.ttl * GRACE, ..timer });
+                self.set(id.to_owned(), Timer { at: now + timer.ttl * TTL_MULTIPLIER, ..timer });
                 Renewal::Lives
             }
         }
     }
 
-    /// Expired sessions to destroy, at most `limit`; they can no longer be renewed. Each is returned again after [`RETRY`],
+    /// Expired sessions to destroy, at most `limit`; they can no longer be renewed. Each is returned again after [`DESTROY_RETRY_INTERVAL`],
     /// unless its end is committed meanwhile.
     pub fn due(&mut self, now: Instant, limit: usize) -> Vec<String> {
         let due: Vec<_> =
             self.queue.iter().take_while(|(at, _)| *at <= now).take(limit).map(|(_, id)| id.clone()).collect();
         for id in &due {
             let ttl = self.sessions.get(id).map_or(Duration::ZERO, |timer| timer.ttl);
-            self.set(id.clone(), Timer { ttl, at: now + RETRY, ending: true });
+            self.set(id.clone(), Timer { ttl, at: now + DESTROY_RETRY_INTERVAL, ending: true });
         }
         due
     }
@@ -217,9 +217,9 @@ mod tests {
         );
         expiry.follow();
         assert!(expiry.is_delayed(t0, "k"));
-        for i in 0..5 * SWEEP {
+        for i in 0..5 * SWEEP_THRESHOLD {
             expiry.note(t0 + 20 * S + S * i as u32, Event::LockDelay { key: i.to_string(), delay_ms: 1 });
         }
-        assert!(expiry.delays.len() <= 2 * SWEEP + 1);
+        assert!(expiry.delays.len() <= 2 * SWEEP_THRESHOLD + 1);
     }
 }

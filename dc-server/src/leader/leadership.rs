@@ -41,17 +41,17 @@ use crate::replicate::keys::Replicator;
 use crate::store::{Event, State, Store};
 
 /// Interval of complete comparisons, in case an event was missed.
-const FULL_PASS: Duration = Duration::from_secs(60);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay in which changes of members are gathered.
-const GATHER: Duration = Duration::from_millis(50);
+const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Writes in flight at a time.
-const WRITES: usize = 64;
+const MAX_CONCURRENT_WRITES: usize = 64;
 /// Timeout for the leader's own writes, including the time in which they are refused for lack of a lease. The next pass retries them.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long tombstones are kept, so that watchers of a prefix see the deletion (Consul's `TombstoneTTL`).
 const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
 /// Resolution of that time (Consul's `TombstoneTTLGranularity`).
-const TOMBSTONE_STEP: Duration = Duration::from_secs(30);
+const TOMBSTONE_GRANULARITY: Duration = Duration::from_secs(30);
 
 /// Timers of sessions and lock delays, shared with the state machine and the services.
 #[derive(Debug, Default)]
@@ -201,14 +201,14 @@ impl Leader {
                 }
             }
             let _ = timeout(Duration::from_secs(1), members.changed()).await;
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(COALESCE_DELAY).await;
         }
     }
 
     /// Asks the other servers whether they belong to a cluster. A server whose Raft ID differs from the one in gossip has lost
     /// its data and was restarted; its answer does not count until gossip has the new ID.
     async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
-        let asked =
+        let probes =
             servers.iter().filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive).map(|s| async {
                 let channel = self.consensus.network().channel_at(s.peer.address.parse().ok()?);
                 let mut client = StatusClient::new(channel);
@@ -225,7 +225,7 @@ impl Leader {
                 };
                 known.then_some((s.id, probe))
             });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+        futures::future::join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Performs the duties whenever this server leads.
@@ -264,7 +264,7 @@ impl Leader {
     async fn lead(&self) {
         // Decide nothing from a store that lacks the previous leader's last writes.
         while self.consensus.make_current(true).await.is_err() {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(COALESCE_DELAY).await;
         }
         {
             // Sessions created meanwhile send their event after they are in the store, so each gets its timer either here or there.
@@ -281,7 +281,7 @@ impl Leader {
             d.configs.during(self.keep_configs()),
         );
         let health = self.pilot.watch(|| self.autopilot());
-        let kept = futures::future::join4(
+        let duties = futures::future::join4(
             self.keep_autopilot(),
             self.keep_authority(),
             d.coordinates.during(self.write_coordinates()),
@@ -292,7 +292,7 @@ impl Leader {
             own,
             d.keys.during(self.replicator.run(&d.keys, |command| self.write(command))),
             queries,
-            kept,
+            duties,
             health,
         );
         Box::pin(all).await;
@@ -307,17 +307,17 @@ impl Leader {
     }
 
     /// Proposes a command, and retries while Raft refuses it for lack of a lease: a leader that was briefly unreachable still
-    /// leads, so no other server writes this. `false`: no lease or no response within [`PATIENCE`].
+    /// leads, so no other server writes this. `false`: no lease or no response within [`WRITE_TIMEOUT`].
     async fn propose_until_leased(&self, command: &Command) -> bool {
-        let held = async {
+        let retried = async {
             loop {
                 match self.consensus.propose(command).await {
-                    Err(status) if Reason::of(&status) == Reason::NoLeader => tokio::time::sleep(GATHER).await,
+                    Err(status) if Reason::of(&status) == Reason::NoLeader => tokio::time::sleep(COALESCE_DELAY).await,
                     outcome => break outcome,
                 }
             }
         };
-        let (error, taken) = match timeout(PATIENCE, held).await {
+        let (error, taken) = match timeout(WRITE_TIMEOUT, retried).await {
             Ok(Ok(outcome)) if outcome.error.is_empty() => return true,
             Ok(Ok(outcome)) => (outcome.error, true),
             Ok(Err(status)) => (status.message().to_owned(), true),
@@ -331,14 +331,14 @@ impl Leader {
     async fn follow_members(&self) {
         let mut members = self.members.clone();
         let mut passes = 0_u32;
-        let mut full = tokio::time::interval(FULL_PASS);
+        let mut full = tokio::time::interval(RECONCILE_INTERVAL);
         let mut before: Members = Members::default();
         loop {
             tokio::select! {
                 _ = full.tick() => passes = passes.saturating_add(1),
                 changed = members.changed() => if changed.is_err() { return },
             }
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(COALESCE_DELAY).await;
             let list = members.borrow_and_update().clone();
             let state = self.store.state();
             let own = &self.own.node;
@@ -370,12 +370,15 @@ impl Leader {
                 }
                 all
             });
-            let all = writes.buffer_unordered(WRITES).fold(true, |all, taken| async move { all && taken }).await;
+            let all = writes
+                .buffer_unordered(MAX_CONCURRENT_WRITES)
+                .fold(true, |all, taken| async move { all && taken })
+                .await;
             if all {
                 before = list;
                 self.duties.members.ran(Instant::now());
             } else {
-                // Retry at once: [`PATIENCE`] has already passed.
+                // Retry at once: [`WRITE_TIMEOUT`] has already passed.
                 members.mark_changed();
                 self.duties.members.failed(Instant::now(), "the catalog did not take all writes in time");
             }
@@ -386,11 +389,11 @@ impl Leader {
     async fn follow_servers(&self) {
         let mut members = self.members.clone();
         let mut tracker = Tracker::default();
-        let mut kept_out = BTreeSet::new();
+        let mut reported_outdated = BTreeSet::new();
         loop {
             let level = self.consensus.feature_level();
             for server in self.servers().into_iter().filter(|server| server.feature_level < level) {
-                if kept_out.insert(server.id) {
+                if reported_outdated.insert(server.id) {
                     tracing::error!(
                         server = server.peer.node,
                         knows = server.feature_level,
@@ -407,7 +410,7 @@ impl Leader {
                 &self.rules(),
             ) {
                 tracing::info!(?change, "changing the Raft configuration");
-                let changed = timeout(PATIENCE, peers::membership::change(&self.consensus, change)).await;
+                let changed = timeout(WRITE_TIMEOUT, peers::membership::change(&self.consensus, change)).await;
                 match changed.unwrap_or(Err(MembershipError::NoQuorum)) {
                     Ok(()) => self.duties.servers.ran(Instant::now()),
                     Err(error) => {
@@ -419,7 +422,7 @@ impl Leader {
                 }
             }
             let _ = timeout(Duration::from_secs(1), members.changed()).await;
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(COALESCE_DELAY).await;
         }
     }
 
@@ -448,7 +451,7 @@ impl Leader {
                 let request = SetAutopilotRequest { config: Some(self.autopilot.clone()), cas_index: Some(0) };
                 self.propose(Command { call: None, command: Some(command::Command::Autopilot(request)) }).await;
             }
-            tokio::time::sleep(FULL_PASS).await;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
     }
 
@@ -466,7 +469,7 @@ impl Leader {
                 Ok(None) => {}
                 Err(error) => tracing::error!(%error, "cannot use the CA for agent certificates"),
             }
-            tokio::time::sleep(FULL_PASS).await;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
     }
 
@@ -495,15 +498,15 @@ impl Leader {
     async fn expire(&self) {
         loop {
             let next = self.timers.lock().next_wakeup();
-            let pause = next.map_or(Duration::from_secs(60), |at| at.saturating_duration_since(Instant::now()));
-            let _ = timeout(pause, self.timers.changed.notified()).await;
+            let delay = next.map_or(Duration::from_secs(60), |at| at.saturating_duration_since(Instant::now()));
+            let _ = timeout(delay, self.timers.changed.notified()).await;
             let (due, timed) = {
                 let mut timers = self.timers.lock();
-                (timers.due(Instant::now(), WRITES), timers.timed())
+                (timers.due(Instant::now(), MAX_CONCURRENT_WRITES), timers.timed())
             };
             self.duties.sessions.queued(timed as u64);
             futures::stream::iter(due)
-                .for_each_concurrent(WRITES, |id| {
+                .for_each_concurrent(MAX_CONCURRENT_WRITES, |id| {
                     tracing::info!(session = id, "session expired");
                     self.propose(Command {
                         call: None,
@@ -552,7 +555,7 @@ impl Leader {
     /// Removes tombstones that are older than [`TOMBSTONE_TTL`].
     async fn reap(&self) {
         let mut marks: VecDeque<(Instant, u64)> = VecDeque::new();
-        let mut step = tokio::time::interval(TOMBSTONE_STEP);
+        let mut step = tokio::time::interval(TOMBSTONE_GRANULARITY);
         loop {
             step.tick().await;
             let (now, index) = (Instant::now(), self.store.state().index());

@@ -16,7 +16,7 @@ pub const DEAD_AFTER: Duration = Duration::from_secs(200);
 /// How long it stays if it was replaced, that is if fewer than half of the other voters failed. Consul's autopilot uses this interval.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(10);
 /// How long a joint configuration is left to whoever began the change.
-const JOINT_FOR: Duration = Duration::from_secs(1);
+const JOINT_CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Rules from the configuration, and from the servers' health.
 #[derive(Debug, Clone, Default)]
@@ -154,7 +154,7 @@ impl Tracker {
             self.gone.entry(*id).or_insert(now);
         }
         self.joint = now_is.is_joint.then(|| self.joint.unwrap_or(now));
-        if self.joint.is_some_and(|since| now.saturating_duration_since(since) >= JOINT_FOR) {
+        if self.joint.is_some_and(|since| now.saturating_duration_since(since) >= JOINT_CONFIGURATION_TIMEOUT) {
             return Some(Change::Finish);
         }
         let moved = servers

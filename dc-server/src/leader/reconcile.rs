@@ -131,10 +131,10 @@ fn server(member: &Member) -> Option<Service> {
     })
 }
 
-fn same_server(known: Option<&Service>, wanted: Option<&Service>) -> bool {
-    match (known, wanted) {
+fn same_server(known: Option<&Service>, desired: Option<&Service>) -> bool {
+    match (known, desired) {
         (_, None) => true,
-        (Some(known), Some(wanted)) => known.port == wanted.port && known.meta == wanted.meta,
+        (Some(known), Some(desired)) => known.port == desired.port && known.meta == desired.meta,
         (None, Some(_)) => false,
     }
 }

@@ -41,8 +41,8 @@ pub(crate) fn local_entries<'a>(ours: &'a [Arc<Entry>], theirs: &[Entry]) -> (Ve
 }
 
 /// Commands for entries of the configuration files that do not exist yet. They never replace a later write.
-pub(crate) fn missing(ours: &[Arc<Entry>], wanted: &[Entry]) -> Vec<Command> {
-    let new = wanted.iter().filter(|entry| !ours.iter().any(|our| same_name(our, entry)));
+pub(crate) fn missing(ours: &[Arc<Entry>], desired: &[Entry]) -> Vec<Command> {
+    let new = desired.iter().filter(|entry| !ours.iter().any(|our| same_name(our, entry)));
     new.map(|entry| {
         let request = ApplyRequest { verb: Verb::Cas.into(), entry: Some(entry.clone()), ..ApplyRequest::default() };
         Command { call: None, command: Some(command::Command::Config(request)) }
@@ -136,8 +136,8 @@ mod tests {
     #[test]
     fn files_only_add() {
         let ours = [Arc::new(entry("web", &["dc3"], false))];
-        let wanted = [entry("WEB", &["dc2"], false), entry("db", &[], true)];
-        let commands = missing(&ours, &wanted);
+        let desired = [entry("WEB", &["dc2"], false), entry("db", &[], true)];
+        let commands = missing(&ours, &desired);
         assert_eq!(commands.len(), 1);
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn changes(primary: &str, ours: &[Arc<PreparedQuery>], theirs: &[Prep
     let theirs = theirs.iter().filter(|their| !is_copy(their) && !their.id.is_empty());
     let free =
         theirs.filter(|their| !ids.contains(their.id.as_str()) && name(their).is_none_or(|n| !names.contains(&n)));
-    let wanted: Vec<PreparedQuery> = free
+    let desired: Vec<PreparedQuery> = free
         .map(|their| PreparedQuery {
             origin: primary.to_owned(),
             session: String::new(),
@@ -80,9 +80,9 @@ pub(crate) fn changes(primary: &str, ours: &[Arc<PreparedQuery>], theirs: &[Prep
     };
     let copies = || ours.iter().filter(|query| is_copy(query));
     // A copy that changes its name is deleted first, since two copies may swap their names.
-    let stays = |our: &PreparedQuery| wanted.iter().any(|want| want.id == our.id && name(want) == name(our));
+    let stays = |our: &PreparedQuery| desired.iter().any(|want| want.id == our.id && name(want) == name(our));
     let gone = copies().filter(|our| !stays(our)).map(|our| command(Verb::Delete, PreparedQuery::clone(our)));
-    let new = wanted.iter().filter(|want| !copies().any(|our| same(our, want)));
+    let new = desired.iter().filter(|want| !copies().any(|our| same(our, want)));
     gone.chain(new.map(|want| command(Verb::Create, want.clone()))).collect()
 }
 

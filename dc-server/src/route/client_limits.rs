@@ -16,9 +16,9 @@ use super::decide::Caller;
 /// Divisor: one address or datacenter gets this part of all call slots of a class.
 const SENDER_SHARE: usize = 4;
 /// Request bytes in flight for one address: 64 values of the largest size.
-const REQUESTS: usize = 32 << 20;
+const MAX_SENDER_REQUEST_BYTES: usize = 32 << 20;
 /// Request bytes in flight for all addresses together.
-const ALL_REQUESTS: usize = 512 << 20;
+const MAX_TOTAL_REQUEST_BYTES: usize = 512 << 20;
 /// Usage for each address and datacenter.
 #[derive(Debug)]
 pub(super) struct ClientLimits {
@@ -35,7 +35,7 @@ impl Default for ClientLimits {
         Self {
             calls: Arc::default(),
             foreign_calls: Arc::default(),
-            requests: RequestBytes::new(REQUESTS, ALL_REQUESTS),
+            requests: RequestBytes::new(MAX_SENDER_REQUEST_BYTES, MAX_TOTAL_REQUEST_BYTES),
             foreign: RequestBytes::default(),
             answers: ResponseBudget::default(),
             foreign_answers: ResponseBudget::default(),
@@ -93,19 +93,19 @@ fn overloaded(what: &str) -> Status {
 }
 
 impl ClientLimits {
-    /// Takes a call slot. `most`: slots for all senders in this class.
-    pub(super) fn enter(&self, from: &Sender, class: CallClass, most: usize) -> Result<CallSlot, Status> {
-        let (what, part) = ("too many calls in flight on this server", (most / SENDER_SHARE).max(1));
+    /// Takes a call slot. `max_calls`: slots for all senders in this class.
+    pub(super) fn enter(&self, from: &Sender, class: CallClass, max_calls: usize) -> Result<CallSlot, Status> {
+        let (what, part) = ("too many calls in flight on this server", (max_calls / SENDER_SHARE).max(1));
         match from {
             Sender::Own => Ok(CallSlot::Own),
             Sender::Address(from, _) => {
-                let held = self.calls.take((*from, class), 1, part, usize::MAX);
-                held.map(|_held| CallSlot::Address { _held }).ok_or_else(|| overloaded(what))
+                let reservation = self.calls.take((*from, class), 1, part, usize::MAX);
+                reservation.map(|_held| CallSlot::Address { _held }).ok_or_else(|| overloaded(what))
             }
             Sender::Datacenter(from, _) => {
-                let held = self.foreign_calls.take((from.clone(), class), 1, part, usize::MAX);
+                let reservation = self.foreign_calls.take((from.clone(), class), 1, part, usize::MAX);
                 let limit = if class.long { "waits" } else { "calls" };
-                held.map(|_held| CallSlot::Datacenter { _held }).ok_or_else(|| refused(from, limit))
+                reservation.map(|_held| CallSlot::Datacenter { _held }).ok_or_else(|| refused(from, limit))
             }
         }
     }
@@ -115,8 +115,8 @@ impl ClientLimits {
         let what = "too many request bytes in flight on this server";
         let fits = match from {
             Sender::Own => true,
-            Sender::Address(from, held) => self.requests.grow(from, size, held),
-            Sender::Datacenter(from, held) => self.foreign.grow(from, size, held),
+            Sender::Address(from, reservation) => self.requests.grow(from, size, reservation),
+            Sender::Datacenter(from, reservation) => self.foreign.grow(from, size, reservation),
         };
         match from {
             _ if fits => Ok(()),
@@ -152,23 +152,26 @@ mod tests {
         let of = |from| Sender::Address(from, None);
         let datacenter = |name: &str| Sender::Datacenter(name.to_owned(), None);
         for (one, other) in [(of(a), of(b)), (datacenter("dc3"), datacenter("dc2"))] {
-            let held: Vec<_> = (0..2).map(|_| limits.enter(&one, class, 8).unwrap()).collect();
+            let reservation: Vec<_> = (0..2).map(|_| limits.enter(&one, class, 8).unwrap()).collect();
             assert_eq!(limits.enter(&one, class, 8).map_err(|s| Reason::of(&s)).err(), Some(Reason::Overloaded));
             assert!(limits.enter(&one, CallClass { long: true, ..class }, 8).is_ok());
             assert!(limits.enter(&other, class, 8).is_ok() && limits.enter(&Sender::Own, class, 1).is_ok());
-            drop(held);
+            drop(reservation);
             assert!(limits.enter(&one, class, 8).is_ok());
         }
 
         let (mut one, mut two) = (of(a), of(a));
-        for size in [REQUESTS / 4, REQUESTS / 2, REQUESTS / 2] {
+        for size in [MAX_SENDER_REQUEST_BYTES / 4, MAX_SENDER_REQUEST_BYTES / 2, MAX_SENDER_REQUEST_BYTES / 2] {
             limits.grow(&mut one, size).unwrap();
         }
-        assert!(limits.grow(&mut two, REQUESTS / 2 + 1).is_err() && limits.grow(&mut two, REQUESTS / 2).is_ok());
-        assert!(limits.grow(&mut one, REQUESTS / 2 + 1).is_err());
-        assert!(limits.grow(&mut of(b), REQUESTS).is_ok());
+        assert!(
+            limits.grow(&mut two, MAX_SENDER_REQUEST_BYTES / 2 + 1).is_err()
+                && limits.grow(&mut two, MAX_SENDER_REQUEST_BYTES / 2).is_ok()
+        );
+        assert!(limits.grow(&mut one, MAX_SENDER_REQUEST_BYTES / 2 + 1).is_err());
+        assert!(limits.grow(&mut of(b), MAX_SENDER_REQUEST_BYTES).is_ok());
         drop(two);
-        assert!(limits.grow(&mut one, REQUESTS).is_ok());
+        assert!(limits.grow(&mut one, MAX_SENDER_REQUEST_BYTES).is_ok());
     }
 
     #[test]

@@ -204,7 +204,7 @@ mod tests {
     const HERE: ServerState<'static> =
         ServerState { datacenter: "dc1", leadership: Leadership::Here(3), draining: false, tls: true };
 
-    fn ask(path: &str, meta: &Meta, caller: Caller, here: &ServerState<'_>) -> Route {
+    fn route_of(path: &str, meta: &Meta, caller: Caller, here: &ServerState<'_>) -> Route {
         decide(find(path).unwrap(), meta, caller, here)
     }
 
@@ -238,9 +238,9 @@ mod tests {
         ];
         for (path, consistency, leading, following, leaderless) in table {
             let meta = with(consistency);
-            assert_eq!(ask(path, &meta, Caller::Other, &HERE), leading, "{path} {consistency:?}");
-            assert_eq!(ask(path, &meta, Caller::Other, &there), following, "{path} {consistency:?}");
-            assert_eq!(ask(path, &meta, Caller::Other, &nobody), leaderless, "{path} {consistency:?}");
+            assert_eq!(route_of(path, &meta, Caller::Other, &HERE), leading, "{path} {consistency:?}");
+            assert_eq!(route_of(path, &meta, Caller::Other, &there), following, "{path} {consistency:?}");
+            assert_eq!(route_of(path, &meta, Caller::Other, &nobody), leaderless, "{path} {consistency:?}");
         }
         for (path, consistency) in [
             (GET, Consistency::Stale),
@@ -249,7 +249,11 @@ mod tests {
             (LEADER, Consistency::Default),
         ] {
             for here in [HERE, there, nobody] {
-                assert_eq!(ask(path, &with(consistency), Caller::Other, &here), Route::Here(Proof::None), "{path}");
+                assert_eq!(
+                    route_of(path, &with(consistency), Caller::Other, &here),
+                    Route::Here(Proof::None),
+                    "{path}"
+                );
             }
         }
     }
@@ -270,11 +274,11 @@ mod tests {
     fn other_datacenters() {
         let away = Meta { datacenter: Some("dc2".into()), ..Meta::default() };
         let own = Meta { datacenter: Some("dc1".into()), ..Meta::default() };
-        assert_eq!(ask(GET, &away, Caller::Other, &HERE), Route::Away("dc2".into()));
-        assert_eq!(ask(GET, &own, Caller::Other, &HERE), Route::Here(Proof::Lease));
-        assert!(matches!(ask(GET, &away, Caller::Gateway, &HERE), Route::Refuse(Reason::NoPath, _)));
-        assert_eq!(ask(GET, &own, Caller::Gateway, &HERE), Route::Here(Proof::Lease));
-        assert!(matches!(ask("/causeway.status.v1.Status/Stats", &away, Caller::Other, &HERE), Route::Refuse(..)));
+        assert_eq!(route_of(GET, &away, Caller::Other, &HERE), Route::Away("dc2".into()));
+        assert_eq!(route_of(GET, &own, Caller::Other, &HERE), Route::Here(Proof::Lease));
+        assert!(matches!(route_of(GET, &away, Caller::Gateway, &HERE), Route::Refuse(Reason::NoPath, _)));
+        assert_eq!(route_of(GET, &own, Caller::Gateway, &HERE), Route::Here(Proof::Lease));
+        assert!(matches!(route_of("/causeway.status.v1.Status/Stats", &away, Caller::Other, &HERE), Route::Refuse(..)));
         for row in TABLE {
             let route = decide(row, &away, Caller::Other, &HERE);
             assert_eq!(matches!(route, Route::Away(_)), row.crosses, "{}", row.path);
@@ -284,13 +288,16 @@ mod tests {
     #[test]
     fn the_directory_is_a_gateways() {
         let meta = Meta::default();
-        assert_eq!(ask(SITES, &meta, Caller::Other, &HERE), Route::Gateway);
-        assert!(matches!(ask(SITES, &meta, Caller::Gateway, &HERE), Route::Refuse(..)), "or it would go in circles");
+        assert_eq!(route_of(SITES, &meta, Caller::Other, &HERE), Route::Gateway);
+        assert!(
+            matches!(route_of(SITES, &meta, Caller::Gateway, &HERE), Route::Refuse(..)),
+            "or it would go in circles"
+        );
         let theirs = Meta { datacenter: Some("dc1".into()), from: Some("dc2".into()), ..Meta::default() };
-        assert_eq!(ask(SITES, &theirs, Caller::Gateway, &HERE), Route::Gateway, "another datacenter asks");
+        assert_eq!(route_of(SITES, &theirs, Caller::Gateway, &HERE), Route::Gateway, "another datacenter asks");
         // Only some gateways have the key, and another one may have taken the call.
         for caller in [Caller::Other, Caller::Gateway] {
-            assert_eq!(ask(RENEW, &meta, caller, &HERE), Route::Gateway);
+            assert_eq!(route_of(RENEW, &meta, caller, &HERE), Route::Gateway);
         }
     }
 
@@ -298,20 +305,20 @@ mod tests {
     fn raft_is_for_servers() {
         let meta = Meta::default();
         for caller in [Caller::Gateway, Caller::Other] {
-            assert!(matches!(ask(APPEND, &meta, caller, &HERE), Route::Refuse(Reason::Denied, _)), "{caller:?}");
+            assert!(matches!(route_of(APPEND, &meta, caller, &HERE), Route::Refuse(Reason::Denied, _)), "{caller:?}");
         }
         let clear = ServerState { tls: false, ..HERE };
         let draining = ServerState { draining: true, ..HERE };
-        assert_eq!(ask(APPEND, &meta, Caller::Server, &HERE), Route::Here(Proof::None));
-        assert_eq!(ask(APPEND, &meta, Caller::Other, &clear), Route::Here(Proof::None));
-        assert_eq!(ask(APPEND, &meta, Caller::Server, &draining), Route::Here(Proof::None));
-        assert!(matches!(ask(GET, &meta, Caller::Server, &draining), Route::Refuse(Reason::Draining, _)));
+        assert_eq!(route_of(APPEND, &meta, Caller::Server, &HERE), Route::Here(Proof::None));
+        assert_eq!(route_of(APPEND, &meta, Caller::Other, &clear), Route::Here(Proof::None));
+        assert_eq!(route_of(APPEND, &meta, Caller::Server, &draining), Route::Here(Proof::None));
+        assert!(matches!(route_of(GET, &meta, Caller::Server, &draining), Route::Refuse(Reason::Draining, _)));
     }
 
     #[test]
     fn circles_end() {
         let meta = Meta { hops: MAX_HOPS + 1, ..Meta::default() };
-        assert!(matches!(ask(GET, &meta, Caller::Other, &HERE), Route::Refuse(..)));
+        assert!(matches!(route_of(GET, &meta, Caller::Other, &HERE), Route::Refuse(..)));
     }
 
     #[test]

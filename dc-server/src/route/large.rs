@@ -17,17 +17,17 @@ use crate::access::frame::message;
 use crate::store::State;
 
 /// A response with more rows than this is large.
-const ROWS: usize = 256;
+const LARGE_RESPONSE_ROWS: usize = 256;
 
 /// Whether the list of a service's instances is large.
 pub(crate) fn has_many_instances(state: &State, service: &str) -> bool {
-    state.service(service).is_some_and(|row| row.instances().len() > ROWS)
+    state.service(service).is_some_and(|row| row.instances().len() > LARGE_RESPONSE_ROWS)
 }
 
 /// Whether the response to this call may be large. `request`: its body, one message with its gRPC prefix.
 pub(super) fn is_large(method: &Method, request: &Bytes, state: &State) -> bool {
     let service = |name: &str| has_many_instances(state, name);
-    let keys = |prefix: &str| state.kv_with_prefix(prefix).nth(ROWS).is_some();
+    let keys = |prefix: &str| state.kv_with_prefix(prefix).nth(LARGE_RESPONSE_ROWS).is_some();
     // The handler refuses malformed requests.
     match method.path {
         "/causeway.acl.v1.Acl/List"
@@ -43,16 +43,16 @@ pub(super) fn is_large(method: &Method, request: &Bytes, state: &State) -> bool 
         | "/causeway.session.v1.Sessions/List"
         | "/causeway.txn.v1.Txn/Read" => true,
         "/causeway.catalog.v1.Catalog/ServiceNodes" => {
-            message::<ServiceNodesRequest>(request).is_ok_and(|asked| service(&asked.service))
+            message::<ServiceNodesRequest>(request).is_ok_and(|decoded| service(&decoded.service))
         }
         "/causeway.health.v1.Health/ServiceChecks" => {
-            message::<ServiceChecksRequest>(request).is_ok_and(|asked| service(&asked.service))
+            message::<ServiceChecksRequest>(request).is_ok_and(|decoded| service(&decoded.service))
         }
         "/causeway.health.v1.Health/ServiceHealth" => {
-            message::<ServiceHealthRequest>(request).is_ok_and(|asked| service(&asked.service))
+            message::<ServiceHealthRequest>(request).is_ok_and(|decoded| service(&decoded.service))
         }
-        "/causeway.kv.v1.Kv/Keys" => message::<kv::KeysRequest>(request).is_ok_and(|asked| keys(&asked.prefix)),
-        "/causeway.kv.v1.Kv/List" => message::<kv::ListRequest>(request).is_ok_and(|asked| keys(&asked.prefix)),
+        "/causeway.kv.v1.Kv/Keys" => message::<kv::KeysRequest>(request).is_ok_and(|decoded| keys(&decoded.prefix)),
+        "/causeway.kv.v1.Kv/List" => message::<kv::ListRequest>(request).is_ok_and(|decoded| keys(&decoded.prefix)),
         _ => false,
     }
 }
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn the_size_of_a_service_decides_whether_its_read_is_large() {
         let store = Store::new();
-        for n in 1..=ROWS as u64 + 1 {
+        for n in 1..=LARGE_RESPONSE_ROWS as u64 + 1 {
             let node = Some(Node { name: format!("n{n}"), address: "10.0.0.1".into(), ..Node::default() });
             let service = |name: &str| Some(Service { name: name.into(), ..Service::default() });
             let name = if n == 1 { "few" } else { "many" };
@@ -97,12 +97,12 @@ mod tests {
             store.apply(n, &Command { call: None, command: Some(command::Command::Register(request)) });
         }
         let state = store.state();
-        let asks = |service: &str| {
+        let request_for = |service: &str| {
             let request = body(&ServiceHealthRequest { service: service.into(), ..ServiceHealthRequest::default() });
             is_large(find("/causeway.health.v1.Health/ServiceHealth").unwrap(), &request, &state)
         };
-        // "few" and "many" have at most `ROWS` instances so far.
-        assert!(!asks("few") && !asks("many") && !asks("none"));
+        // "few" and "many" have at most `LARGE_RESPONSE_ROWS` instances so far.
+        assert!(!request_for("few") && !request_for("many") && !request_for("none"));
         let node = Some(Node { name: "last".into(), address: "10.0.0.1".into(), ..Node::default() });
         let service = Some(Service { name: "Many".into(), ..Service::default() });
         let request = RegisterRequest { node, service, ..RegisterRequest::default() };

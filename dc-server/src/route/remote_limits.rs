@@ -59,22 +59,22 @@ mod tests {
     #[test]
     fn a_full_room_leaves_the_others_alone() {
         let limits = RemoteLimits::new(2, 1);
-        let held: Vec<_> = (0..2).map(|_| limits.enter("dc2", false).unwrap()).collect();
+        let slots: Vec<_> = (0..2).map(|_| limits.enter("dc2", false).unwrap()).collect();
         assert!(limits.enter("dc2", false).is_none());
         assert!(limits.enter("dc2", true).is_some() && limits.enter("dc3", false).is_some());
-        drop(held);
+        drop(slots);
         assert!(limits.enter("dc2", false).is_some());
     }
 
     #[test]
     fn names_nobody_uses_are_forgotten() {
         let limits = RemoteLimits::new(1, 1);
-        let held = limits.enter("dc2", false).unwrap();
+        let slots = limits.enter("dc2", false).unwrap();
         for i in 0..10 * MAX_DATACENTERS {
             drop(limits.enter(&format!("x{i}"), false).unwrap());
             assert!(limits.slots.lock().len() <= MAX_DATACENTERS);
         }
         assert!(limits.enter("dc2", false).is_none());
-        drop(held);
+        drop(slots);
     }
 }

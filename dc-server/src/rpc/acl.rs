@@ -80,8 +80,8 @@ impl<L: Log> Service<L> {
     async fn add_secret(&self, meta: &Meta, item: &mut Item) {
         let Some(Of::Token(token)) = &mut item.item else { return };
         let (Some(acls), "") = (&self.acls, token.secret_id.as_str()) else { return };
-        let asks = matches!(Credential::of(meta), Credential::Secret(_));
-        let secret = if asks { acls.secret_of(meta, &token.accessor_id).await } else { None };
+        let needs_primary = matches!(Credential::of(meta), Credential::Secret(_));
+        let secret = if needs_primary { acls.secret_of(meta, &token.accessor_id).await } else { None };
         token.secret_id = secret.unwrap_or_else(|| HIDDEN.to_owned());
     }
 
@@ -92,40 +92,41 @@ impl<L: Log> Service<L> {
         meta: &Meta,
         request: &Request<ResolveRequest>,
     ) -> Result<ResolveReply, Status> {
-        let who = match request.get_ref().derived.as_slice() {
+        let identity = match request.get_ref().derived.as_slice() {
             [] => acls.resolve(Credential::of(meta)).await?,
             derived => {
-                let asker = request.extensions().get::<Neighbour>().ok_or_else(not_found)?;
+                let remote_caller = request.extensions().get::<Neighbour>().ok_or_else(not_found)?;
                 let derived = DerivedToken::from_bytes(derived).ok_or_else(not_found)?;
-                acls.derived_for(&asker.datacenter, &derived).ok_or_else(not_found)?
+                acls.derived_for(&remote_caller.datacenter, &derived).ok_or_else(not_found)?
             }
         };
-        if who.local && meta.from.is_some() {
+        if identity.local && meta.from.is_some() {
             return Err(not_found());
         }
 
-        let expires_in_ms = if who.expires_ms == 0 { 0 } else { who.expires_ms.saturating_sub(now_ms()).max(1) };
+        let expires_in_ms =
+            if identity.expires_ms == 0 { 0 } else { identity.expires_ms.saturating_sub(now_ms()).max(1) };
         let default_allow = acls.settings().default == DefaultPolicy::Allow;
-        if let Some(told) = &who.told {
-            return Ok(ResolveReply { expires_in_ms, default_allow, enabled: true, ..ResolveReply::clone(told) });
+        if let Some(reply) = &identity.primary_reply {
+            return Ok(ResolveReply { expires_in_ms, default_allow, enabled: true, ..ResolveReply::clone(reply) });
         }
 
         let state = self.store.state();
-        let token = state.acl_token(&who.accessor);
-        let held = token.map(|token| holdings(&state, token)).unwrap_or_default();
+        let token = state.acl_token(&identity.accessor);
+        let grants = token.map(|token| holdings(&state, token)).unwrap_or_default();
         let modify_index = token.map_or(0, |token| {
             let roles = token.roles.iter().filter_map(|link| state.acl_role(&link.id));
             roles.map(|role| role.modify_index).fold(token.modify_index, u64::max)
         });
         Ok(ResolveReply {
-            accessor_id: who.accessor.clone(),
-            local: who.local,
-            service_identities: held.services,
-            node_identities: held.nodes,
+            accessor_id: identity.accessor.clone(),
+            local: identity.local,
+            service_identities: grants.services,
+            node_identities: grants.nodes,
             expires_in_ms,
             default_allow,
             enabled: true,
-            policies: held.policies.iter().map(|it| causeway_proto::acl::Policy::clone(it)).collect(),
+            policies: grants.policies.iter().map(|it| causeway_proto::acl::Policy::clone(it)).collect(),
             modify_index,
         })
     }
@@ -143,9 +144,9 @@ impl<L: Log> Service<L> {
 
 /// A token as returned to its holder, with the secret that was presented. A datacenter that presented a derived key does not
 /// learn the secret.
-fn for_holder(mut item: Item, shown: Credential<'_>) -> Item {
+fn for_holder(mut item: Item, credential: Credential<'_>) -> Item {
     if let Some(Of::Token(token)) = &mut item.item {
-        token.secret_id = match shown {
+        token.secret_id = match credential {
             Credential::Secret(secret) => secret.to_owned(),
             Credential::Anonymous => ANONYMOUS_SECRET.to_owned(),
             Credential::Derived(_) => String::new(),
@@ -155,9 +156,9 @@ fn for_holder(mut item: Item, shown: Credential<'_>) -> Item {
 }
 
 /// Refuses copies with secrets to a datacenter that may not have them, and if some tokens have none here: it would take those for deleted.
-fn may_have_secrets(asker: &Neighbour, state: &State, own: &str) -> Result<(), Status> {
-    let to = &asker.datacenter;
-    if !asker.secrets {
+fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Result<(), Status> {
+    let to = &remote_caller.datacenter;
+    if !remote_caller.secrets {
         return Err(Reason::Denied.status(format!(
             "{own} sends {to} no secrets of tokens, and a server of {to} knows no other copies: upgrade all servers of {to}, or name it in \
              gateway.send_tokens_to at the gateways of {own}"
@@ -213,13 +214,13 @@ impl<L: Log> Acl for Service<L> {
         }
         let reset_file = acls.settings().reset_file.as_deref();
         let reset_index = read_reset_index(reset_file).await;
-        let accessor = uuid_v4(call.map_or_else(|| (self.chance)(), |call| bootstrap_accessor(call.id)));
+        let accessor = uuid_v4(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
         let secret = match std::mem::take(&mut request.get_mut().secret) {
-            none if none.is_empty() => uuid_v4((self.chance)()),
-            given => {
+            none if none.is_empty() => uuid_v4((self.random)()),
+            provided => {
                 // The store checks whether it is in use: so an installer that runs again learns first that the bootstrap was done.
-                write::may_be_secret(&self.store.state(), &given, true).map_err(|e| refused(&e))?;
-                given
+                write::may_be_secret(&self.store.state(), &provided, true).map_err(|e| refused(&e))?;
+                provided
             }
         };
         let token = write::management(accessor, secret, "Bootstrap Token (Global Management)", now_ns());
@@ -257,8 +258,8 @@ impl<L: Log> Acl for Service<L> {
             return acls.forward_set(&meta, SetRequest { handed_on: true, ..request }).await.map(Response::new);
         }
         let state = self.store.state();
-        let id = uuid_v4(call.map_or_else(|| (self.chance)(), |call| call.id));
-        let drawn = ItemSeed { id, secret: uuid_v4((self.chance)()), now_ns: now_ns() };
+        let id = uuid_v4(call.map_or_else(|| (self.random)(), |call| call.id));
+        let drawn = ItemSeed { id, secret: uuid_v4((self.random)()), now_ns: now_ns() };
         let again = self.is_retry(call);
         let item = write::prepare(&state, item, request.create, drawn, again).map_err(|e| refused(&e))?;
         drop(state);
@@ -315,24 +316,24 @@ impl<L: Log> Acl for Service<L> {
     async fn own(&self, request: Request<OwnRequest>) -> Result<Response<ItemReply>, Status> {
         let acls = self.acls()?;
         let meta = Meta::read(request.metadata().as_ref());
-        let shown = Credential::of(&meta);
+        let credential = Credential::of(&meta);
         if meta.token.is_none() {
             return Err(not_found());
         }
         let state = self.store.state();
         let from_elsewhere = meta.from.is_some();
-        if let Some(token) = crate::access::acl::find(&state, shown, now_ms()) {
+        if let Some(token) = crate::access::acl::find(&state, credential, now_ms()) {
             if token.local && from_elsewhere {
                 return Err(not_found());
             }
             let (item, index) = state.acl(Kind::Token, &token.accessor_id, "");
-            return Ok(self.answer(index).response(ItemReply { item: item.map(|item| for_holder(item, shown)) }));
+            return Ok(self.answer(index).response(ItemReply { item: item.map(|item| for_holder(item, credential)) }));
         }
         match acls.primary().filter(|_| !from_elsewhere) {
-            Some(primary) if shown.find(&state).is_none() => {
-                let asked = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
-                let reply = acls.forward_own(&asked).await.map_err(|_| not_found())?;
-                let item = reply.item.map(|item| for_holder(item, shown));
+            Some(primary) if credential.find(&state).is_none() => {
+                let forwarded = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
+                let reply = acls.forward_own(&forwarded).await.map_err(|_| not_found())?;
+                let item = reply.item.map(|item| for_holder(item, credential));
                 Ok(self.answer(1).response(ItemReply { item }))
             }
             None if !from_elsewhere => Err(acls.unknown_token()),
@@ -345,34 +346,35 @@ impl<L: Log> Acl for Service<L> {
         let ListRequest { policy, role, copies, auth_method, derived, unless_same, .. } = request.get_ref();
         let known = Meta::read(request.metadata().as_ref()).min_index;
         let kind = request.get_ref().kind();
-        let asker = request.extensions().get::<Neighbour>();
-        if let (true, false, Some(asker)) = (*copies, *derived, asker) {
-            may_have_secrets(asker, &self.store.state(), &self.datacenter)?;
+        let remote_caller = request.extensions().get::<Neighbour>();
+        if let (true, false, Some(remote_caller)) = (*copies, *derived, remote_caller) {
+            may_have_secrets(remote_caller, &self.store.state(), &self.datacenter)?;
         }
         self.read(&request, &[Topic::Acls], |state| {
             if *copies {
                 let index = state.acl_index(Kind::Unspecified);
                 if *unless_same && index == known {
-                    let seat = state.acl_primary().map(|seat| PrimaryRecord::clone(seat));
-                    return (ItemsReply { seat, same: true, ..ItemsReply::default() }, index);
+                    let primary_record = state.acl_primary().map(|primary_record| PrimaryRecord::clone(primary_record));
+                    return (ItemsReply { seat: primary_record, same: true, ..ItemsReply::default() }, index);
                 }
                 let mut items = [Kind::Policy, Kind::Role, Kind::Token].map(|kind| state.acls(kind).0).concat();
                 items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
-                let seat = state.acl_primary().map(|seat| PrimaryRecord::clone(seat));
-                if let Some(asker) = asker.filter(|_| *derived) {
+                let primary_record = state.acl_primary().map(|primary_record| PrimaryRecord::clone(primary_record));
+                if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
                     // An operator chose this datacenter as the next primary, which needs the secrets.
-                    let next =
-                        seat.as_ref().is_some_and(|seat| seat.datacenter.eq_ignore_ascii_case(&asker.datacenter));
+                    let next = primary_record.as_ref().is_some_and(|primary_record| {
+                        primary_record.datacenter.eq_ignore_ascii_case(&remote_caller.datacenter)
+                    });
                     for item in &mut items {
                         if let Some(Of::Token(token)) = &mut item.item {
-                            *token = given(std::mem::take(token), &asker.datacenter, next);
+                            *token = given(std::mem::take(token), &remote_caller.datacenter, next);
                         }
                     }
                 }
-                return (ItemsReply { items, seat, ..ItemsReply::default() }, index);
+                return (ItemsReply { items, seat: primary_record, ..ItemsReply::default() }, index);
             }
             let (mut items, index) = state.acls(kind);
-            if asker.is_some() {
+            if remote_caller.is_some() {
                 // Lists for other datacenters never contain secrets.
                 for item in &mut items {
                     if let Some(Of::Token(token)) = &mut item.item {
@@ -441,8 +443,8 @@ impl<L: Log> Acl for Service<L> {
         let token =
             login::token(&state, &method, &config, &claims, &meta, &self.datacenter).map_err(|e| no_login(&e))?;
         let accessor = call.map(|call| login_accessor(call.id, &method.name, &bearer_token));
-        let id = uuid_v4(accessor.unwrap_or_else(|| (self.chance)()));
-        let drawn = ItemSeed { id, secret: uuid_v4((self.chance)()), now_ns: now };
+        let id = uuid_v4(accessor.unwrap_or_else(|| (self.random)()));
+        let drawn = ItemSeed { id, secret: uuid_v4((self.random)()), now_ns: now };
         let token = write::prepare_login(&state, token, drawn).map_err(|e| refused(&e))?;
         drop(state);
         let item = Item { item: Some(Of::Token(token)) };
@@ -455,15 +457,16 @@ impl<L: Log> Acl for Service<L> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
         let request = request.into_inner();
-        let shown = Credential::of(&meta);
+        let credential = Credential::of(&meta);
         if meta.token.is_none() {
             return Err(not_found());
         }
         let from_elsewhere = meta.from.is_some();
         let state = self.store.state();
-        let Some(token) = crate::access::acl::find(&state, shown, now_ms()).filter(|it| !(it.local && from_elsewhere))
+        let Some(token) =
+            crate::access::acl::find(&state, credential, now_ms()).filter(|it| !(it.local && from_elsewhere))
         else {
-            return match acls.primary().filter(|_| !from_elsewhere && shown.find(&state).is_none()) {
+            return match acls.primary().filter(|_| !from_elsewhere && credential.find(&state).is_none()) {
                 Some(primary) => {
                     let meta = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
                     acls.forward_logout(&meta, request).await.map(Response::new)
@@ -495,7 +498,7 @@ impl<L: Log> Acl for Service<L> {
         }
         let own = &self.datacenter;
         let state = self.store.state();
-        let term = state.acl_primary().map_or(0, |seat| seat.term);
+        let term = state.acl_primary().map_or(0, |primary_record| primary_record.term);
         let primary = acls.primary_of(&state);
         let next = PrimaryRecord { term: term + 1, datacenter: to.clone() };
         drop(state);
@@ -508,10 +511,10 @@ impl<L: Log> Acl for Service<L> {
             return Ok(Response::new(MoveReply { seat: Some(next), done: true }));
         }
         let now = primary.clone().unwrap_or_else(|| own.clone());
-        let seat = PrimaryRecord { term, datacenter: now.clone() };
+        let primary_record = PrimaryRecord { term, datacenter: now.clone() };
         if now.eq_ignore_ascii_case(&to) {
-            let done = primary.is_none() || acls.wait_for_takeover(&seat, &meta).await;
-            return Ok(Response::new(MoveReply { seat: Some(seat), done }));
+            let done = primary.is_none() || acls.wait_for_takeover(&primary_record, &meta).await;
+            return Ok(Response::new(MoveReply { seat: Some(primary_record), done }));
         }
         if let Some(meta) = self.meta_for_primary(false, request.get_ref().handed_on, &meta)? {
             let request = MoveRequest { handed_on: true, to, force };

@@ -11,35 +11,35 @@ use crate::store::{State, Store, Topic, Watch};
 
 /// Upper bound on the blocking queries a second that a change to a neighbouring key wakes. Otherwise ten thousand queries for
 /// missing keys would all respond to one write at once.
-const WOKEN_A_SECOND: f64 = 2000.0;
+const WAKEUPS_PER_SECOND: f64 = 2000.0;
 
 /// Returns an additional topic that wakes a query in the given state; for queries of data that does not exist yet.
 pub type WakeTopic<'a> = &'a (dyn Fn(&State) -> Option<Topic> + Send + Sync);
 
-async fn changed_beside(neighbour: Option<&mut Watch>, chance: f64) {
+async fn changed_beside(neighbour: Option<&mut Watch>, jitter: f64) {
     let Some(neighbour) = neighbour else { return std::future::pending().await };
     neighbour.changed().await;
     let waiting = u32::try_from(neighbour.waiting()).unwrap_or(u32::MAX);
-    tokio::time::sleep(Duration::from_secs_f64(chance * f64::from(waiting) / WOKEN_A_SECOND)).await;
+    tokio::time::sleep(Duration::from_secs_f64(jitter * f64::from(waiting) / WAKEUPS_PER_SECOND)).await;
 }
 
 /// Time for which a server must stay behind a client's index before that index counts as one of another history.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The index with which a blocking query responds now; `None`: it waits. `index`: of the current result. `first`: of the result when the
 /// query arrived. `restored`: the index at which a snapshot was last restored, or 0.
 fn due(meta: &Meta, index: u64, first: Sighting, restored: u64) -> Option<u64> {
-    let asked = meta.min_index;
+    let min_index = meta.min_index;
     if !meta.await_higher {
-        return (index != asked).then_some(index);
+        return (index != min_index).then_some(index);
     }
     // A restore lowers the indexes of results. Its own index is above all earlier ones, so a client that keeps its highest index is woken
     // once by it, and then waits again.
-    let missed_restore = restored != first.restored || index < asked;
-    if missed_restore && asked < restored {
+    let missed_restore = restored != first.restored || index < min_index;
+    if missed_restore && min_index < restored {
         return Some(index.max(restored));
     }
-    (index > asked || index < first.index || restored != first.restored).then_some(index)
+    (index > min_index || index < first.index || restored != first.restored).then_some(index)
 }
 
 /// The indexes that a blocking query found when it arrived.
@@ -53,7 +53,7 @@ struct Sighting {
 
 /// Reads, and for a blocking query (`meta.min_index` above 0) waits until the result is [`due`] or the wait time ends.
 ///
-/// `chance` (0 to 1): jitter of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the wait, from the call's deadline. `stop`:
+/// `jitter` (0 to 1): jitter of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the wait, from the call's deadline. `stop`:
 /// ends the wait with the current data when the server shuts down. Dropping the future ends the registration.
 #[allow(clippy::too_many_arguments, reason = "each is of another origin")]
 pub async fn block<T>(
@@ -63,13 +63,13 @@ pub async fn block<T>(
     beside: WakeTopic<'_>,
     read: impl Fn(&State) -> (T, u64),
     limit: Option<Duration>,
-    chance: f64,
+    jitter: f64,
     stop: &CancellationToken,
 ) -> (T, u64) {
     if meta.min_index == 0 {
         return read(&store.state());
     }
-    let wait = meta.wait_time(chance);
+    let wait = meta.wait_time(jitter);
     let wait = limit.map_or(wait, |limit| wait.min(limit));
     // Registered before the state is read, so that no later change is missed.
     let mut watch = store.watch(topics);
@@ -94,7 +94,7 @@ pub async fn block<T>(
         let may_be_rebuilt = restored > 0 && index != first.index && is_behind();
         tokio::select! {
             () = watch.changed() => {}
-            () = changed_beside(neighbour.as_mut(), chance) => {}
+            () = changed_beside(neighbour.as_mut(), jitter) => {}
             () = caught_up(&mut catch_up, may_be_rebuilt) => if is_behind() {
                 return read(&store.state());
             },
@@ -104,12 +104,12 @@ pub async fn block<T>(
     }
 }
 
-/// Completes [`CATCH_UP`] after the first call with `running`; never without it. The timer is boxed, since few queries need one.
+/// Completes [`CATCH_UP_TIMEOUT`] after the first call with `running`; never without it. The timer is boxed, since few queries need one.
 async fn caught_up(timer: &mut Option<Pin<Box<Sleep>>>, running: bool) {
     if !running {
         return std::future::pending().await;
     }
-    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CATCH_UP))).await;
+    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CATCH_UP_TIMEOUT))).await;
 }
 
 #[cfg(test)]
@@ -138,12 +138,12 @@ mod tests {
         let (source, mut bytes) = (Store::new(), Vec::new());
         set(&source, 3, "k");
         Store::write_snapshot(&source.state(), &mut bytes).unwrap();
-        let piece = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
-        store.apply(index, &Command { call: None, command: Some(command::Command::Restore(piece)) });
+        let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
+        store.apply(index, &Command { call: None, command: Some(command::Command::Restore(chunk)) });
     }
 
     /// The index that a blocking query of the key `k` responds with.
-    async fn ask(store: &Store, meta: Meta) -> u64 {
+    async fn query_index(store: &Store, meta: Meta) -> u64 {
         let read = |state: &State| ((), state.kv_get("k").1);
         block(store, &meta, &[Topic::Key("k".into())], &|_| None, read, None, 0.0, &CancellationToken::new()).await.1
     }
@@ -152,7 +152,7 @@ mod tests {
     async fn a_higher_index_waits_until_it_is_exceeded() {
         let store = Store::new();
         set(&store, 5, "k");
-        let mut blocked = Box::pin(ask(&store, meta(7)));
+        let mut blocked = Box::pin(query_index(&store, meta(7)));
         for index in 6..=8 {
             assert!(futures::poll!(&mut blocked).is_pending(), "before {index}");
             set(&store, index, "k");
@@ -160,21 +160,21 @@ mod tests {
         assert_eq!(futures::poll!(&mut blocked), Poll::Ready(8));
 
         let of_replication = Meta { min_index: 99, ..Meta::default() };
-        assert_eq!(ask(&store, of_replication).now_or_never(), Some(8));
+        assert_eq!(query_index(&store, of_replication).now_or_never(), Some(8));
     }
 
     #[tokio::test]
     async fn a_restore_wakes_each_client_once() {
         let store = Store::new();
         set(&store, 5, "k");
-        let mut waiting = Box::pin(ask(&store, meta(5)));
+        let mut waiting = Box::pin(query_index(&store, meta(5)));
         assert!(futures::poll!(&mut waiting).is_pending());
         restore(&store, 9);
         assert_eq!(futures::poll!(&mut waiting), Poll::Ready(9));
-        assert_eq!(ask(&store, meta(5)).now_or_never(), Some(9), "a client that was between two queries");
+        assert_eq!(query_index(&store, meta(5)).now_or_never(), Some(9), "a client that was between two queries");
 
         // One client keeps its highest index, and one has read the key again.
-        let mut both = [9, 3].map(|index| Box::pin(ask(&store, meta(index))));
+        let mut both = [9, 3].map(|index| Box::pin(query_index(&store, meta(index))));
         for blocked in &mut both {
             assert!(futures::poll!(blocked).is_pending());
         }
@@ -188,12 +188,13 @@ mod tests {
     async fn clients_that_are_ahead_of_rebuilt_servers_get_later_changes() {
         let store = Store::new();
         restore(&store, 9);
-        let (mut ahead, mut lagging) = (Box::pin(ask(&store, meta(500))), Box::pin(ask(&store, meta(11))));
+        let (mut ahead, mut lagging) =
+            (Box::pin(query_index(&store, meta(500))), Box::pin(query_index(&store, meta(11))));
         assert!(futures::poll!(&mut ahead).is_pending() && futures::poll!(&mut lagging).is_pending());
         set(&store, 10, "k");
         assert!(futures::poll!(&mut lagging).is_pending(), "it has newer data than this");
         set(&store, 11, "k");
-        assert_eq!(tokio::time::timeout(crate::PATIENCE, ahead).await, Ok(11));
+        assert_eq!(tokio::time::timeout(crate::TEST_TIMEOUT, ahead).await, Ok(11));
         assert!(futures::poll!(&mut lagging).is_pending());
     }
 
@@ -215,7 +216,7 @@ mod tests {
         let stop = CancellationToken::new();
         let meta = meta(5);
         let blocked = block(&store, &meta, &topics, &|_| None, read, None, 0.0, &stop);
-        let ((), index) = tokio::time::timeout(crate::PATIENCE, blocked).await.expect("not lost");
+        let ((), index) = tokio::time::timeout(crate::TEST_TIMEOUT, blocked).await.expect("not lost");
         assert_eq!((index, reads.get()), (6, 2));
         assert_eq!(store.watched(), 0);
     }
@@ -229,7 +230,7 @@ mod tests {
         let topics = [Topic::Key("k".into())];
         let meta = meta(5);
         let blocked = block(&store, &meta, &topics, &|_| None, read, Some(Duration::from_millis(10)), 1.0, &stop);
-        assert_eq!(tokio::time::timeout(crate::PATIENCE, blocked).await, Ok(((), 5)));
+        assert_eq!(tokio::time::timeout(crate::TEST_TIMEOUT, blocked).await, Ok(((), 5)));
     }
 
     /// A client that follows several prefixes, most without keys, learns of a change from whichever query it waits on.
@@ -262,7 +263,7 @@ mod tests {
                 assert!(futures::poll!(&mut blocked).is_pending(), "{awaited}");
                 set(&store, 9, written);
                 if *answers {
-                    let woken = tokio::time::timeout(crate::PATIENCE, &mut blocked).await;
+                    let woken = tokio::time::timeout(crate::TEST_TIMEOUT, &mut blocked).await;
                     assert_eq!(woken, Ok(((), 9)), "{awaited} after {written}, list: {list}");
                 } else {
                     assert!(futures::poll!(&mut blocked).is_pending(), "{awaited} after {written}, list: {list}");

@@ -16,13 +16,13 @@ use super::{Handlers, Log, Service, call_id};
 use crate::store::{KeyedWrite, Topic};
 
 /// Longest name or ID of a node, service or check, bytes.
-const MAX_NAME: usize = 512;
+const MAX_NAME_BYTES: usize = 512;
 
 fn check_length(what: &str, name: &str) -> Result<(), Status> {
-    if name.len() <= MAX_NAME {
+    if name.len() <= MAX_NAME_BYTES {
         return Ok(());
     }
-    Err(Reason::Refused.status(format!("{what} is {} bytes long; {MAX_NAME} are allowed", name.len())))
+    Err(Reason::Refused.status(format!("{what} is {} bytes long; {MAX_NAME_BYTES} are allowed", name.len())))
 }
 
 pub(super) fn check_node_id(id: &str) -> Result<(), Status> {

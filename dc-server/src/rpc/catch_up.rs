@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::store::{Store, Topic};
 
 /// Upper bound on that wait.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits until this server has applied the write with this index, which changed the topic; at most [`CATCH_UP`].
+/// Waits until this server has applied the write with this index, which changed the topic; at most [`CATCH_UP_TIMEOUT`].
 pub(super) async fn wait_for_index(store: &Store, topic: Topic, index: u64) {
     if store.state().index() >= index {
         return;
@@ -18,7 +18,7 @@ pub(super) async fn wait_for_index(store: &Store, topic: Topic, index: u64) {
             watch.changed().await;
         }
     };
-    let _ = tokio::time::timeout(CATCH_UP, applied).await;
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, applied).await;
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use super::{Log, Service, call_id, time_left};
 use crate::store::Topic;
 
 /// Timeout for a write that is forwarded to the primary datacenter.
-const FORWARDED: Duration = Duration::from_secs(9);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(9);
 
 fn refused(error: &ConfigError) -> Status {
     Reason::Refused.status(error.to_string())
@@ -29,7 +29,7 @@ impl<L: Log> Config for Service<L> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
         let call = call_id(&request);
-        let left = time_left(headers).map_or(FORWARDED, |left| left.min(FORWARDED));
+        let left = time_left(headers).map_or(FORWARD_TIMEOUT, |left| left.min(FORWARD_TIMEOUT));
         let mut request = request.into_inner();
         let Some(entry) = &mut request.entry else { return Err(Reason::Invalid.status("a config entry is missing")) };
         let verb = request.verb.try_into().unwrap_or(Verb::Unspecified);

@@ -13,7 +13,7 @@ use super::{Log, Service};
 use crate::store::Topic;
 
 /// Longest name of a node or segment, bytes.
-const MAX_NAME: usize = 512;
+const MAX_NAME_BYTES: usize = 512;
 
 fn reply((nodes, index): (Vec<std::sync::Arc<NodeCoordinate>>, u64)) -> (NodesReply, u64) {
     (NodesReply { nodes: nodes.iter().map(|node| NodeCoordinate::clone(node)).collect() }, index)
@@ -24,8 +24,8 @@ impl<L: Log> Coordinates for Service<L> {
     /// Queues an update; the leader writes updates in batches.
     async fn update(&self, request: Request<UpdateRequest>) -> Result<Response<UpdateReply>, Status> {
         let update = request.into_inner().update.unwrap_or_default();
-        if update.node.len() > MAX_NAME || update.segment.len() > MAX_NAME {
-            return Err(Reason::Refused.status(format!("node and segment may have {MAX_NAME} bytes")));
+        if update.node.len() > MAX_NAME_BYTES || update.segment.len() > MAX_NAME_BYTES {
+            return Err(Reason::Refused.status(format!("node and segment may have {MAX_NAME_BYTES} bytes")));
         }
         let checked = match &update.coord {
             Some(coord) => vivaldi::check(coord),

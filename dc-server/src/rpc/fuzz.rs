@@ -76,8 +76,8 @@ async fn calls(mut data: &[u8]) {
     let (store, stop) = (Arc::new(Store::new()), CancellationToken::new());
     let log = Arc::new(AtOnce { store: Arc::clone(&store), index: AtomicU64::new(0) });
     let mut handlers = Handlers::new(Arc::clone(&store), log, "dc1".to_owned(), stop.clone());
-    let chance = AtomicU64::new(1);
-    handlers.chance = Arc::new(move || u128::from(chance.fetch_add(1, Ordering::SeqCst)) << 64);
+    let random = AtomicU64::new(1);
+    handlers.random = Arc::new(move || u128::from(random.fetch_add(1, Ordering::SeqCst)) << 64);
     let channel = Channel::new(services(Arc::new(handlers)));
     let mut left = 16;
     while let Some(([method, a, b], rest)) = data.split_first_chunk::<3>()
@@ -103,7 +103,7 @@ async fn one(channel: &Channel, path: &str, message: &[u8]) {
     let mut request = http::Request::post(path).body(tonic::body::Body::new(http_body_util::Full::from(body))).unwrap();
     request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/grpc"));
     let answer = async {
-        let response = channel.call(request).await.expect("a door within the process answers");
+        let response = channel.call(request).await.expect("a channel within the process answers");
         let status = Status::from_header_map(response.headers());
         // Streams are endless; read only one frame.
         let frame = response.into_body().frame().await;

@@ -38,11 +38,11 @@ impl<L: Log> Health for Service<L> {
         &self,
         request: Request<ServiceHealthRequest>,
     ) -> Result<Response<ServiceHealthReply>, Status> {
-        let asked = request.get_ref();
-        if asked.service.is_empty() {
+        let query = request.get_ref();
+        if query.service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        self.read(&request, &[Topic::service(&asked.service)], |state| instances(state, asked)).await
+        self.read(&request, &[Topic::service(&query.service)], |state| instances(state, query)).await
     }
 
     async fn node_checks(&self, request: Request<NodeChecksRequest>) -> Result<Response<ChecksReply>, Status> {

@@ -15,12 +15,12 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::{Handlers, Limits, Log, Service, call_id, reserved};
-use crate::store::{KeyedWrite, MAX_KEY, Topic};
+use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
 
 /// Checks the size of a key and its value.
 pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Status> {
-    if key.len() > MAX_KEY {
-        let text = format!("Key is too large ({} > {MAX_KEY} bytes); shorten it", key.len());
+    if key.len() > MAX_KEY_BYTES {
+        let text = format!("Key is too large ({} > {MAX_KEY_BYTES} bytes); shorten it", key.len());
         return Err(Reason::TooLarge.status(text));
     }
     if value.len() > limits.max_value {

@@ -1,4 +1,4 @@
-#![allow(clippy::disallowed_methods, reason = "the one file of rpc that draws chance and owns tasks")]
+#![allow(clippy::disallowed_methods, reason = "this file draws random numbers and owns tasks")]
 //! Random numbers, and the tasks behind views: subscribers of a subject share one publisher.
 
 use std::collections::BTreeMap;
@@ -18,59 +18,59 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::Chance;
+use super::Random;
 use super::view::{Snapshot, Subject, SubjectState, heartbeat};
 use crate::store::{State, Store, Watch};
 
 /// Deltas by which a subscriber may lag; beyond that it gets a new snapshot.
-const BACKLOG: usize = 64;
+const MAX_BACKLOG_DELTAS: usize = 64;
 /// Interval of heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Heartbeats fall on multiples of this time, so that those of many views share their wake-ups and packets.
 const HEARTBEAT_GRID: Duration = Duration::from_millis(50);
 /// Timeout for the tasks to end when stopped.
-const STOP_WITHIN: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The system's random number generator.
-pub fn chance() -> Chance {
+pub fn random() -> Random {
     Arc::new(rand::random::<u128>)
 }
 
-/// A state's snapshot as a stream of pieces up to `size` bytes, created on a separate thread as fast as they are consumed.
-pub(super) fn pieces(state: Arc<State>, size: usize) -> impl Stream<Item = Piece> + Send {
-    let (pieces, taken) = mpsc::channel(4);
+/// A state's snapshot as a stream of chunks up to `size` bytes, created on a separate thread as fast as they are consumed.
+pub(super) fn chunks(state: Arc<State>, size: usize) -> impl Stream<Item = Piece> + Send {
+    let (chunks, taken) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
-        let mut out = PieceWriter { pieces, piece: Vec::with_capacity(size), size };
+        let mut out = ChunkWriter { chunks, chunk: Vec::with_capacity(size), size };
         let written = Store::write_snapshot(&state, &mut out).and_then(|size| out.send().map(|()| size));
         // Fails if the stream was dropped.
         if let Ok(size) = written {
-            let _ = out.pieces.blocking_send(Piece { size, ..Piece::default() });
+            let _ = out.chunks.blocking_send(Piece { size, ..Piece::default() });
         }
     });
     futures::stream::unfold(taken, |mut taken| async move { Some((taken.recv().await?, taken)) })
 }
 
-struct PieceWriter {
-    pieces: mpsc::Sender<Piece>,
-    piece: Vec<u8>,
+struct ChunkWriter {
+    chunks: mpsc::Sender<Piece>,
+    chunk: Vec<u8>,
     size: usize,
 }
 
-impl PieceWriter {
+impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(self.size));
-        if piece.is_empty() {
+        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(self.size));
+        if chunk.is_empty() {
             return Ok(());
         }
-        self.pieces.blocking_send(Piece { bytes: piece, ..Piece::default() }).map_err(io::Error::other)
+        self.chunks.blocking_send(Piece { bytes: chunk, ..Piece::default() }).map_err(io::Error::other)
     }
 }
 
-impl io::Write for PieceWriter {
+impl io::Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(self.size - self.piece.len());
-        self.piece.extend_from_slice(bytes.get(..taken).unwrap_or_default());
-        if self.piece.len() >= self.size {
+        let taken = bytes.len().min(self.size - self.chunk.len());
+        self.chunk.extend_from_slice(bytes.get(..taken).unwrap_or_default());
+        if self.chunk.len() >= self.size {
             self.send()?;
         }
         Ok(taken)
@@ -120,12 +120,12 @@ impl ViewPublishers {
         Self { store, channels: Mutex::default(), began: Instant::now(), tasks: TaskTracker::new(), stop }
     }
 
-    /// Ends every view and waits for the tasks, at most [`STOP_WITHIN`].
+    /// Ends every view and waits for the tasks, at most [`STOP_TIMEOUT`].
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
         // Tasks that do not end in time are dropped with the runtime.
-        let _ = tokio::time::timeout(STOP_WITHIN, self.tasks.wait()).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait()).await;
     }
 
     /// Number of subjects with subscribers, for statistics.
@@ -133,7 +133,7 @@ impl ViewPublishers {
         self.channels.lock().len()
     }
 
-    pub(super) fn follow(self: &Arc<Self>, subject: Subject, most: usize) -> Result<Subscriber, Status> {
+    pub(super) fn follow(self: &Arc<Self>, subject: Subject, max: usize) -> Result<Subscriber, Status> {
         if self.stop.is_cancelled() {
             return Err(draining());
         }
@@ -144,16 +144,16 @@ impl ViewPublishers {
                 *followers += 1;
                 Arc::clone(channel)
             }
-            None if followed >= most => {
+            None if followed >= max => {
                 let text =
-                    format!("this server has reached its limit of {most} views; use another server, or retry later");
+                    format!("this server has reached its limit of {max} views; use another server, or retry later");
                 return Err(Reason::Overloaded.status(text));
             }
             None => {
                 // Registered before the state is read, so that no change is missed.
                 let watch = self.store.watch(&[subject.topic()]);
                 let state = Mutex::new(SubjectState::at(&self.store.state(), &subject));
-                let deltas = broadcast::Sender::new(BACKLOG);
+                let deltas = broadcast::Sender::new(MAX_BACKLOG_DELTAS);
                 let stop = self.stop.child_token();
                 let channel = Arc::new(Channel { subject: subject.clone(), state, deltas, stop });
                 self.tasks.spawn(publish(Arc::clone(&self.store), Arc::clone(&channel), watch));
@@ -165,7 +165,8 @@ impl ViewPublishers {
         let (state, deltas) = channel.join();
         let now = Instant::now();
         let beyond = u64::try_from((now - self.began).as_nanos() % HEARTBEAT_GRID.as_nanos()).unwrap_or_default();
-        let mut beat = tokio::time::interval_at(now + HEARTBEAT - Duration::from_nanos(beyond), HEARTBEAT);
+        let mut beat =
+            tokio::time::interval_at(now + HEARTBEAT_INTERVAL - Duration::from_nanos(beyond), HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Subscriber {
             publishers: Arc::clone(self),
@@ -242,7 +243,7 @@ impl Subscriber {
                 return Some(Ok(event));
             }
             // A server without contact to its leader reports that at once; until then the subscriber takes the snapshot for current.
-            if std::mem::take(&mut self.begins) && last_contact() > HEARTBEAT {
+            if std::mem::take(&mut self.begins) && last_contact() > HEARTBEAT_INTERVAL {
                 return Some(Ok(heartbeat(self.index, last_contact())));
             }
             tokio::select! {
@@ -320,7 +321,7 @@ mod tests {
         let mut moments = BTreeSet::new();
         for (opened, view) in &mut views {
             let beat = view.beat.tick().await;
-            assert!(beat <= *opened + HEARTBEAT);
+            assert!(beat <= *opened + HEARTBEAT_INTERVAL);
             moments.insert(beat);
         }
         assert_eq!(moments.len(), 4, "one for every 50 ms");

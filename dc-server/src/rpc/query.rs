@@ -33,7 +33,7 @@ use crate::store::Topic;
 use crate::store::query::is_template;
 
 /// Timeout for an execution, including failover.
-const WHOLE: Duration = Duration::from_secs(9);
+const EXECUTION_TIMEOUT: Duration = Duration::from_secs(9);
 /// Consul's text for an invalid ID.
 const BAD_ID: &str = "failed prepared query lookup: index error: UUID must be 36 characters";
 const NOT_FOUND: &str = "Query not found";
@@ -68,7 +68,7 @@ impl<L: Log> Service<L> {
         // Tags are compared below, since a query may exclude some.
         let state = self.store.state();
         let (instances, _) = state.service_health(&service.service, &[], &Default::default());
-        let seed = (self.chance)() as u64;
+        let seed = (self.random)() as u64;
         let mut instances = select::select(&service, instances, &mut SmallRng::seed_from_u64(seed));
         state.sort_by_distance(near, &mut instances, |i| &i.node.name);
         select::prefer_local_instance(&mut instances, near);
@@ -97,15 +97,15 @@ impl<L: Log> Service<L> {
         }
         let clock = publishers::deadline(left);
         // Unresponsive gateways must not use up the datacenters' time.
-        let asked = tokio::time::timeout(time_for(left, false), self.log.others());
-        let known = asked.await.ok().flatten();
+        let response = tokio::time::timeout(time_for(left, false), self.log.others());
+        let known = response.await.ok().flatten();
         let mut order = candidates(&failover, known.as_deref(), &self.datacenter);
         let service = query.service.as_ref().map_or("", |of| of.service.as_str());
         let imports = self.exports.imports().borrow().clone();
         order.retain(|dc| takes(imports.as_ref(), dc, service));
         // Without the gateways' list the nearest datacenters are unknown.
         let mut failed = known.is_none();
-        let mut asked = 0;
+        let mut failovers = 0;
         // The token is only sent with the call. That of a copied query was derived for this datacenter and is invalid elsewhere:
         // the others get the secrets that the original's datacenter derived for them.
         let own = Some(&query.token).filter(|token| !token.is_empty() && DerivedToken::parse(token).is_none());
@@ -120,8 +120,8 @@ impl<L: Log> Service<L> {
                 failed = true;
                 break;
             }
-            asked += 1;
-            let ask = |token: Option<String>, time: Duration| {
+            failovers += 1;
+            let execute_remotely = |token: Option<String>, time: Duration| {
                 let meta = Meta {
                     datacenter: Some(dc.clone()),
                     token,
@@ -136,13 +136,13 @@ impl<L: Log> Service<L> {
                 async move { self.log.execute_remote(&meta, request, time).await }
             };
             let lent = lent(dc);
-            let mut reply = ask(lent.clone().or_else(|| own.or(meta.token.as_ref()).cloned()), time).await;
+            let mut reply = execute_remotely(lent.clone().or_else(|| own.or(meta.token.as_ref()).cloned()), time).await;
             if lent.is_some() && reply.as_ref().is_err_and(|status| Reason::of(status) == Reason::Denied) {
                 // It has no copies of tokens, or runs an older release. Try the caller's own token.
-                reply = ask(meta.token.clone(), time_for(clock.left(), at + 1 == order.len())).await;
+                reply = execute_remotely(meta.token.clone(), time_for(clock.left(), at + 1 == order.len())).await;
             }
             match reply {
-                Ok(reply) if !reply.instances.is_empty() => return ExecuteReply { failovers: asked, ..reply },
+                Ok(reply) if !reply.instances.is_empty() => return ExecuteReply { failovers, ..reply },
                 Ok(_) => {}
                 Err(status) => {
                     failed = true;
@@ -150,7 +150,7 @@ impl<L: Log> Service<L> {
                 }
             }
         }
-        ExecuteReply { failovers: asked, unreachable: failed, ..empty }
+        ExecuteReply { failovers, unreachable: failed, ..empty }
     }
 }
 
@@ -186,7 +186,7 @@ impl<L: Log> Queries for Service<L> {
                     Some(named) => {
                         Some(uuid_v4(named.id)).filter(|id| state.query(id).0.is_none() || self.is_retry(call))
                     }
-                    None => (0..4).map(|_| uuid_v4((self.chance)())).find(|id| state.query(id).0.is_none()),
+                    None => (0..4).map(|_| uuid_v4((self.random)())).find(|id| state.query(id).0.is_none()),
                 };
                 query.id = id.ok_or_else(|| Reason::Internal.status("no free query ID found; try again"))?;
             }
@@ -225,15 +225,15 @@ impl<L: Log> Queries for Service<L> {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<QueriesReply>, Status> {
-        let asker = request.extensions().get::<Neighbour>().filter(|_| request.get_ref().copies);
-        let known = if asker.is_some() { self.log.others().await.unwrap_or_default() } else { Vec::new() };
+        let remote_caller = request.extensions().get::<Neighbour>().filter(|_| request.get_ref().copies);
+        let known = if remote_caller.is_some() { self.log.others().await.unwrap_or_default() } else { Vec::new() };
         self.read(&request, &[Topic::Queries], |state| {
             let (queries, index) = state.queries();
             let mut queries: Vec<_> = queries.iter().map(|query| for_clients(query)).collect();
-            if let Some(asker) = asker {
+            if let Some(remote_caller) = remote_caller {
                 for query in &mut queries {
-                    lend(query, &asker.datacenter, &known);
-                    derive(query, &asker.datacenter);
+                    lend(query, &remote_caller.datacenter, &known);
+                    derive(query, &remote_caller.datacenter);
                 }
             }
             (QueriesReply { queries }, index)
@@ -244,12 +244,12 @@ impl<L: Log> Queries for Service<L> {
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteReply>, Status> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
-        let left = time_left(headers).map_or(WHOLE, |left| left.min(WHOLE));
+        let left = time_left(headers).map_or(EXECUTION_TIMEOUT, |left| left.min(EXECUTION_TIMEOUT));
         let ExecuteRequest { id_or_name, limit, near, agent, ip } = request.get_ref();
         let query = self.resolved(id_or_name)?;
         let near = match (near.as_str(), query.service.as_ref().map_or("", |service| &service.near)) {
             ("", own) => own,
-            (asked, _) => asked,
+            (requested, _) => requested,
         };
         let near = match near {
             "_agent" => agent.clone(),

@@ -40,8 +40,8 @@ impl<L: Log> Service<L> {
         let least = self.limits.session_ttl_min_ms;
         if session.ttl_ms != 0 && !(least..=MAX_TTL_MS).contains(&session.ttl_ms) {
             let shown = |ms| duration::format(Duration::from_millis(ms));
-            let (ns, least, most) = (u128::from(session.ttl_ms) * 1_000_000, shown(least), shown(MAX_TTL_MS));
-            return Err(Reason::Refused.status(format!("Invalid Session TTL '{ns}', must be between [{least}={most}]")));
+            let (ns, least, max) = (u128::from(session.ttl_ms) * 1_000_000, shown(least), shown(MAX_TTL_MS));
+            return Err(Reason::Refused.status(format!("Invalid Session TTL '{ns}', must be between [{least}={max}]")));
         }
         let checks = session.node_checks.len() + session.service_checks.len();
         if checks > MAX_CHECKS {
@@ -62,7 +62,7 @@ impl<L: Log> Sessions for Service<L> {
         let id = match call {
             // A retry gets the same ID, and so the same response.
             Some(call) => Some(uuid_v4(call.id)),
-            None => (0..4).map(|_| uuid_v4((self.chance)())).find(|id| state.session(id).0.is_none()),
+            None => (0..4).map(|_| uuid_v4((self.random)())).find(|id| state.session(id).0.is_none()),
         };
         let id = id.ok_or_else(|| Reason::Internal.status("no free session ID found; try again"))?;
         id.clone_into(&mut session.id);

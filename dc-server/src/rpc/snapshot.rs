@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, publishers};
-use crate::store::MAX_PIECE;
+use crate::store::MAX_CHUNK_BYTES;
 
 #[tonic::async_trait]
 impl<L: Log> Snapshots for Service<L> {
@@ -20,8 +20,8 @@ impl<L: Log> Snapshots for Service<L> {
         let state = self.store.state();
         let index = state.index();
         let first = Piece { at: Some(SavedAt { index, term: self.log.term() }), ..Piece::default() };
-        let pieces = futures::stream::iter([first]).chain(publishers::pieces(state, MAX_PIECE));
-        let stream: Self::SaveStream = Box::pin(pieces.map(Ok));
+        let chunks = futures::stream::iter([first]).chain(publishers::chunks(state, MAX_CHUNK_BYTES));
+        let stream: Self::SaveStream = Box::pin(chunks.map(Ok));
         Ok(self.answer(index).response(stream))
     }
 
@@ -31,8 +31,8 @@ impl<L: Log> Snapshots for Service<L> {
         if request.id.is_empty() {
             return Err(Reason::Invalid.status("a restore needs an id"));
         }
-        if request.bytes.len() > MAX_PIECE {
-            return Err(Reason::TooLarge.status(format!("a piece of a snapshot has {MAX_PIECE} bytes at most")));
+        if request.bytes.len() > MAX_CHUNK_BYTES {
+            return Err(Reason::TooLarge.status(format!("a piece of a snapshot has {MAX_CHUNK_BYTES} bytes at most")));
         }
         let outcome = self.write(call, Command::Restore(request)).await?;
         Ok(Response::new(RestoreReply { index: outcome.index }))

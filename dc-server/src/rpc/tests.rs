@@ -158,7 +158,7 @@ impl Bench {
 }
 
 async fn next(stream: &mut Streaming<ViewEvent>) -> Result<ViewEvent, Status> {
-    tokio::time::timeout(crate::PATIENCE, stream.next()).await.expect("an event").expect("no end")
+    tokio::time::timeout(crate::TEST_TIMEOUT, stream.next()).await.expect("an event").expect("no end")
 }
 
 /// Follows a view as an agent does, until it is complete: collects the keys of instances, and returns whether it was reset, and its index.
@@ -306,7 +306,7 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
         async move { AnswerMeta::of(&kv.get(request).await.unwrap()).index }
     };
     async fn within<T>(future: impl Future<Output = T>) -> Result<T, tokio::time::error::Elapsed> {
-        tokio::time::timeout(crate::PATIENCE, future).await
+        tokio::time::timeout(crate::TEST_TIMEOUT, future).await
     }
     assert_eq!(within(get(0, 600_000)).await.unwrap(), 1, "not blocking");
     assert_eq!(within(get(9, 600_000)).await.unwrap(), 1, "an index of another history");
@@ -462,7 +462,7 @@ async fn followers_of_a_topic_share_its_publisher_which_ends_with_the_last() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(crate::PATIENCE, deadline).await.expect("the publisher ends");
+    tokio::time::timeout(crate::TEST_TIMEOUT, deadline).await.expect("the publisher ends");
 }
 
 #[tokio::test]
@@ -480,12 +480,12 @@ async fn a_large_snapshot_comes_in_pieces() {
         .collect();
     bench.log.store.apply_batch(&commands);
     let mut stream = bench.view(TopicKind::ServiceHealth, "web").await;
-    let (mut pieces, mut instances) = (0, 0);
+    let (mut chunks, mut instances) = (0, 0);
     loop {
         let event = next(&mut stream).await.unwrap();
-        assert_eq!(event.reset, pieces == 0);
+        assert_eq!(event.reset, chunks == 0);
         assert!(prost::Message::encoded_len(&event) < 520 << 10);
-        pieces += 1;
+        chunks += 1;
         let Some(Change::ServiceHealth(change)) = event.change else { panic!("{event:?}") };
         instances += change.upsert.len();
         if event.complete {
@@ -493,7 +493,7 @@ async fn a_large_snapshot_comes_in_pieces() {
         }
     }
     assert_eq!(instances, 2000);
-    assert!(pieces >= 3, "{pieces}");
+    assert!(chunks >= 3, "{chunks}");
     // One of two thousand instances changes: the delta contains only that one.
     bench.log.index.store(2000, Ordering::SeqCst);
     bench.register("n0007", "", &[("n", "critical")]).await;
@@ -615,18 +615,18 @@ async fn many_names_come_in_pieces() {
         .collect();
     bench.log.store.apply_batch(&commands);
     let mut stream = bench.view(TopicKind::ServiceNames, "").await;
-    let (mut names, mut pieces) = (BTreeSet::new(), 0);
+    let (mut names, mut chunks) = (BTreeSet::new(), 0);
     loop {
         let event = next(&mut stream).await.unwrap();
         assert!(prost::Message::encoded_len(&event) < 520 << 10);
-        pieces += 1;
+        chunks += 1;
         let Some(Change::Names(change)) = event.change else { panic!("{event:?}") };
         names.extend(change.upsert);
         if event.complete {
             break;
         }
     }
-    assert_eq!((names.len(), pieces), (3000, 3));
+    assert_eq!((names.len(), chunks), (3000, 3));
 }
 
 #[tokio::test]
@@ -690,7 +690,7 @@ async fn a_config_entry_is_deleted_by_its_index_alone() {
 #[tokio::test]
 async fn a_summary_changes_with_what_it_counts() {
     let bench = bench();
-    let ask = |index| {
+    let query_at = |index| {
         let mut client = CatalogClient::new(bench.channel.clone());
         let meta = Meta { min_index: index, wait: Some(Duration::from_secs(5)), ..Meta::default() };
         async move {
@@ -699,17 +699,17 @@ async fn a_summary_changes_with_what_it_counts() {
             reply.into_inner()
         }
     };
-    let empty = ask(0).await;
+    let empty = query_at(0).await;
     bench.register("a", "web", &[("c", "passing")]).await;
     bench.register("b", "web", &[("c", "critical")]).await;
-    let two = ask(0).await;
+    let two = query_at(0).await;
     assert_eq!((two.services, two.instances, two.passing, two.warning, two.critical), (1, 2, 1, 0, 1));
     assert!(two.digest != empty.digest && two.index > empty.index);
-    let (waited, ()) = tokio::join!(ask(two.index), bench.register("b", "web", &[("c", "warning")]));
+    let (waited, ()) = tokio::join!(query_at(two.index), bench.register("b", "web", &[("c", "warning")]));
     assert_eq!((waited.passing, waited.warning, waited.critical), (1, 1, 0));
     assert_ne!(waited.digest, two.digest);
     bench.set("k", "v").await;
-    assert_eq!(ask(0).await, waited, "a key is not of the catalogue");
+    assert_eq!(query_at(0).await, waited, "a key is not of the catalogue");
     bench.register("b", "web", &[("c", "critical")]).await;
-    assert_eq!(ask(0).await.digest, two.digest);
+    assert_eq!(query_at(0).await.digest, two.digest);
 }

@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status};
 use super::{Log, Service, catch_up};
 use crate::store::{Instance, State, Topic, fold};
 
-/// Upper bound on the pieces of snapshots and large deltas, bytes, unless a single instance is larger.
-const PIECE: usize = 512 << 10;
+/// Upper bound on the chunks of snapshots and large deltas, bytes, unless a single instance is larger.
+const MAX_CHUNK_BYTES: usize = 512 << 10;
 
 /// The subject of a view.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,7 +116,7 @@ impl SubjectState {
                         }
                     }
                 }
-                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { health_pieces(upsert, remove) }
+                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { health_chunks(upsert, remove) }
             }
             (Content::Names(old), Content::Names(new)) => {
                 let (mut upsert, mut remove) = (Vec::new(), Vec::new());
@@ -131,7 +131,7 @@ impl SubjectState {
                         }
                     }
                 }
-                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { name_pieces(upsert, remove) }
+                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { name_chunks(upsert, remove) }
             }
             (Content::Node(old), Content::Node(new)) if old == new => Vec::new(),
             (_, Content::Node(new)) => vec![Change::Node(NodeChange { node: new.as_deref().cloned() })],
@@ -179,7 +179,7 @@ impl Iterator for Snapshot {
                 for (key, instance) in instances.range::<_, (Arc<str>, Arc<str>)>((from, Bound::Unbounded)) {
                     let instance = instance.to_message();
                     bytes += instance.encoded_len() + 8;
-                    if let Some(last) = last.take_if(|_| bytes > PIECE) {
+                    if let Some(last) = last.take_if(|_| bytes > MAX_CHUNK_BYTES) {
                         place = Cursor::Instance(last);
                         break;
                     }
@@ -197,7 +197,7 @@ impl Iterator for Snapshot {
                 let mut last = None;
                 for (key, name) in names.range::<_, Arc<str>>((from, Bound::Unbounded)) {
                     bytes += name.len() + 8;
-                    if let Some(last) = last.take_if(|_| bytes > PIECE) {
+                    if let Some(last) = last.take_if(|_| bytes > MAX_CHUNK_BYTES) {
                         place = Cursor::Name(last);
                         break;
                     }
@@ -215,38 +215,38 @@ impl Iterator for Snapshot {
 }
 
 /// Removals come first: an instance whose node's name is spelled differently now is removed, then added.
-fn health_pieces(upsert: impl IntoIterator<Item = ServiceHealth>, remove: Vec<InstanceKey>) -> Vec<Change> {
-    let mut pieces = Vec::new();
-    let mut piece = ServiceHealthChange { upsert: Vec::new(), remove };
-    let mut bytes = piece.encoded_len();
+fn health_chunks(upsert: impl IntoIterator<Item = ServiceHealth>, remove: Vec<InstanceKey>) -> Vec<Change> {
+    let mut chunks = Vec::new();
+    let mut chunk = ServiceHealthChange { upsert: Vec::new(), remove };
+    let mut bytes = chunk.encoded_len();
     for instance in upsert {
         let more = instance.encoded_len() + 8;
-        if bytes + more > PIECE && bytes > 0 {
-            pieces.push(Change::ServiceHealth(std::mem::take(&mut piece)));
+        if bytes + more > MAX_CHUNK_BYTES && bytes > 0 {
+            chunks.push(Change::ServiceHealth(std::mem::take(&mut chunk)));
             bytes = 0;
         }
         bytes += more;
-        piece.upsert.push(instance);
+        chunk.upsert.push(instance);
     }
-    pieces.push(Change::ServiceHealth(piece));
-    pieces
+    chunks.push(Change::ServiceHealth(chunk));
+    chunks
 }
 
-fn name_pieces(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) -> Vec<Change> {
-    let mut pieces = Vec::new();
-    let mut piece = NamesChange { upsert: Vec::new(), remove };
-    let mut bytes = piece.encoded_len();
+fn name_chunks(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) -> Vec<Change> {
+    let mut chunks = Vec::new();
+    let mut chunk = NamesChange { upsert: Vec::new(), remove };
+    let mut bytes = chunk.encoded_len();
     for name in upsert {
         let more = name.len() + 8;
-        if bytes + more > PIECE && bytes > 0 {
-            pieces.push(Change::Names(std::mem::take(&mut piece)));
+        if bytes + more > MAX_CHUNK_BYTES && bytes > 0 {
+            chunks.push(Change::Names(std::mem::take(&mut chunk)));
             bytes = 0;
         }
         bytes += more;
-        piece.upsert.push(name);
+        chunk.upsert.push(name);
     }
-    pieces.push(Change::Names(piece));
-    pieces
+    chunks.push(Change::Names(chunk));
+    chunks
 }
 
 pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {

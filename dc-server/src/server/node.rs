@@ -46,11 +46,11 @@ pub(super) struct Node {
 
 impl Node {
     /// The datacenters known to a gateway; `None`: there are gateways, but none responds.
-    async fn sites(&self) -> Option<Vec<SiteStatus>> {
+    async fn directory(&self) -> Option<Vec<SiteStatus>> {
         for channel in self.gateways.channels() {
             let mut client = DirectoryClient::new(channel);
-            let asked = tokio::time::timeout(Duration::from_secs(2), client.sites(SitesRequest::default())).await;
-            let Ok(Ok(reply)) = asked else { continue };
+            let response = tokio::time::timeout(Duration::from_secs(2), client.sites(SitesRequest::default())).await;
+            let Ok(Ok(reply)) = response else { continue };
             return Some(reply.into_inner().sites);
         }
         // Without gateways there are no other datacenters.
@@ -110,11 +110,11 @@ impl rpc::Log for Node {
     }
 
     async fn others(&self) -> Option<Vec<String>> {
-        Some(by_distance(self.sites().await?, &self.datacenter))
+        Some(by_distance(self.directory().await?, &self.datacenter))
     }
 
     async fn places(&self) -> Vec<Site> {
-        let known = self.sites().await.unwrap_or_default();
+        let known = self.directory().await.unwrap_or_default();
         let members = self.gateways.members.borrow().clone();
         let own = members.iter().filter(|m| m.is_server() && m.is_alive()).map(|m| m.name.clone()).collect();
         datacenter_coordinates(&self.datacenter, own, &known)

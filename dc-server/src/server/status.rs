@@ -22,7 +22,7 @@ use crate::replicate::keys::ReplicatedPrefixes;
 use crate::store::Store;
 
 /// Timeout for another server's list of readers, which is omitted then.
-const ASK: Duration = Duration::from_secs(2);
+const READERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The `Status` service.
 pub struct StatusService {
@@ -49,14 +49,16 @@ impl StatusService {
     async fn readers(&self, service: &str, by: &Meta) -> Vec<Reader> {
         let membership = self.consensus.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.consensus.id());
-        let asked = others.filter_map(|(id, peer)| self.consensus.network().channel(*id, Some(peer))).map(
+        let requests = others.filter_map(|(id, peer)| self.consensus.network().channel(*id, Some(peer))).map(
             |channel| async move {
                 let request = ExportsRequest { readers_of: service.to_owned(), alone: true };
-                let reply = tokio::time::timeout(ASK, StatusClient::new(channel).exports(by.request(request))).await;
+                let reply =
+                    tokio::time::timeout(READERS_TIMEOUT, StatusClient::new(channel).exports(by.request(request)))
+                        .await;
                 reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().readers).unwrap_or_default()
             },
         );
-        let theirs = futures::future::join_all(asked).await;
+        let theirs = futures::future::join_all(requests).await;
         merged(self.exports.readers(service).into_iter().chain(theirs.into_iter().flatten()))
     }
 }
@@ -147,8 +149,9 @@ impl Service for StatusService {
                 if alone { self.exports.readers(&readers_of) } else { self.readers(&readers_of, &by).await };
             // With configured exports, another datacenter only learns about itself.
             if let Some(from) = from.filter(|_| !reply.open) {
-                let asks = |datacenter: &str| from.split(',').any(|site| site.trim().eq_ignore_ascii_case(datacenter));
-                reply.readers.retain(|reader| asks(&reader.datacenter));
+                let is_listed =
+                    |datacenter: &str| from.split(',').any(|listed| listed.trim().eq_ignore_ascii_case(datacenter));
+                reply.readers.retain(|reader| is_listed(&reader.datacenter));
             }
         }
         Ok(Response::new(reply))

@@ -1,21 +1,21 @@
 //! Tests servers in one process, connected by real sockets.
 #![allow(clippy::disallowed_methods, reason = "tests start tasks and read clocks")]
 
+mod acl;
+mod limits;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use causeway_proto::access::{DefaultPolicy, Secret, Tokens};
-use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{ListNodesRequest, Locality, Node, RegisterRequest, Service, ServicePort};
 use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
-use causeway_proto::kv::{ApplyRequest, GetRequest, ListRequest, Verb};
+use causeway_proto::kv::{ApplyRequest, GetRequest, Verb};
 use causeway_proto::member::{Member, MemberStatus, Members, tag};
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
 use causeway_proto::operator::operator_client::OperatorClient;
@@ -27,19 +27,15 @@ use causeway_proto::session::{CreateRequest, RenewRequest, Session};
 use causeway_rpc::dial::{CONNECT_TIMEOUT, Dialer, Timeouts};
 use causeway_rpc::serve;
 use causeway_rpc::serve::serve;
-use http_body::Frame;
-use http_body_util::{Full, StreamBody};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
-use tonic::body::Body;
 
-use crate::access::acl;
-use crate::{Dependencies, PATIENCE, Server, ServerConfig, feature};
+use crate::{Dependencies, Server, ServerConfig, TEST_TIMEOUT, feature};
 
 /// After this time a leader without a quorum has no lease.
-const LEASE_IS_OVER: Duration = Duration::from_secs(2);
+const LEASE_EXPIRY: Duration = Duration::from_secs(2);
 
 struct Running {
     server: Server,
@@ -49,7 +45,7 @@ struct Running {
 }
 
 /// A datacenter whose servers can be killed and restarted.
-struct Site {
+struct Datacenter {
     dirs: Vec<Arc<TempDir>>,
     running: BTreeMap<usize, Running>,
     members: watch::Sender<Members>,
@@ -57,16 +53,16 @@ struct Site {
     tune: fn(&mut ServerConfig),
 }
 
-/// For clients of a server, with the patience that a busy machine needs.
+/// For clients of a server, with the timeouts that a busy machine needs.
 fn client() -> Dialer {
-    Dialer::with_timeouts(None, "dc1", "consul", Timeouts { connect: PATIENCE, ping: PATIENCE })
+    Dialer::with_timeouts(None, "dc1", "consul", Timeouts { connect: TEST_TIMEOUT, ping: TEST_TIMEOUT })
 }
 
 fn uuid(i: usize) -> String {
     format!("0000000{i}-0000-0000-0000-000000000000")
 }
 
-impl Site {
+impl Datacenter {
     fn new(count: usize, tune: fn(&mut ServerConfig)) -> Self {
         Self {
             dirs: (0..count).map(|_| Arc::new(TempDir::new().unwrap())).collect(),
@@ -91,7 +87,7 @@ impl Site {
         config.bootstrap_expect = expect;
         config.log.segment_bytes = 256 << 10;
         // Elections on a busy machine take long: wait as long as a call may take.
-        config.limits.hold = PATIENCE;
+        config.limits.hold = TEST_TIMEOUT;
         (self.tune)(&mut config);
         let world = Dependencies {
             members: self.members.subscribe(),
@@ -182,7 +178,7 @@ impl Site {
 }
 
 async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(found) = probe() {
             return found;
@@ -194,63 +190,63 @@ async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_servers_survive_the_leader_and_a_restart_of_all() {
-    let mut site = Site::new(3, |_| {});
+    let mut datacenter = Datacenter::new(3, |_| {});
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
-    let follower = site.follower();
-    site.put(follower, "a", "1").await.unwrap();
+    let leader = datacenter.wait_leader().await;
+    let follower = datacenter.follower();
+    datacenter.put(follower, "a", "1").await.unwrap();
     for i in 0..3 {
         for consistency in [Consistency::Default, Consistency::Consistent] {
-            assert_eq!(site.get(i, "a", consistency).await.unwrap().as_deref(), Some("1"), "{i} {consistency:?}");
+            assert_eq!(datacenter.get(i, "a", consistency).await.unwrap().as_deref(), Some("1"), "{i} {consistency:?}");
         }
     }
     // The servers are registered in the catalog.
     until("serfHealth of all", || {
-        let state = site.running[&leader].server.store().state();
+        let state = datacenter.running[&leader].server.store().state();
         (0..3)
             .all(|i| state.node(&format!("s{i}")).is_some_and(|n| n.checks().any(|c| c.status == "passing")))
             .then_some(())
     })
     .await;
 
-    site.kill(leader).await;
+    datacenter.kill(leader).await;
     let died = Instant::now();
-    let follower = *site.running.keys().next().unwrap();
+    let follower = *datacenter.running.keys().next().unwrap();
     loop {
-        match site.put(follower, "b", "2").await {
+        match datacenter.put(follower, "b", "2").await {
             Ok(()) => break,
-            Err(status) => assert!(died.elapsed() < PATIENCE, "{status:?}"),
+            Err(status) => assert!(died.elapsed() < TEST_TIMEOUT, "{status:?}"),
         }
     }
     println!("first acknowledged write {:?} after the leader died", died.elapsed());
-    assert_eq!(site.get(follower, "a", Consistency::Default).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(datacenter.get(follower, "a", Consistency::Default).await.unwrap().as_deref(), Some("1"));
 
     // The dead server returns with another address; then all stop and restart.
-    site.start(leader, 3).await;
+    datacenter.start(leader, 3).await;
     until("the restarted server to catch up", || {
-        site.running[&leader].server.store().state().kv_get("b").0.map(|_| ())
+        datacenter.running[&leader].server.store().state().kv_get("b").0.map(|_| ())
     })
     .await;
     for i in 0..3 {
-        site.kill(i).await;
+        datacenter.kill(i).await;
     }
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
     for i in 0..3 {
-        assert_eq!(site.get(i, "b", Consistency::Default).await.unwrap().as_deref(), Some("2"), "{i}");
+        assert_eq!(datacenter.get(i, "b", Consistency::Default).await.unwrap().as_deref(), Some("2"), "{i}");
     }
 
     // An operator removes two servers at once, though Raft makes one change at a time.
-    let leader = site.wait_leader().await;
+    let leader = datacenter.wait_leader().await;
     let remove = |i: &usize| {
-        let mut operator = OperatorClient::new(client().channel(site.running[&leader].addr, Role::Server));
+        let mut operator = OperatorClient::new(client().channel(datacenter.running[&leader].addr, Role::Server));
         let request = RemovePeerRequest { id: uuid(*i), ..RemovePeerRequest::default() };
         async move { operator.remove_peer(request).await }
     };
-    let followers = site.running.keys().filter(|i| **i != leader);
+    let followers = datacenter.running.keys().filter(|i| **i != leader);
     for removed in futures::future::join_all(followers.map(remove)).await {
         removed.unwrap();
     }
@@ -260,116 +256,118 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
 /// not only with the next full pass.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
-    let mut site = Site::new(2, |c| c.limits.hold = Duration::from_millis(300));
+    let mut datacenter = Datacenter::new(2, |c| c.limits.hold = Duration::from_millis(300));
     for i in 0..2 {
-        site.start(i, 2).await;
+        datacenter.start(i, 2).await;
     }
-    let leader = site.wait_leader().await;
-    let in_catalog = |site: &Site, name: &str| {
-        let state = site.running[&leader].server.store().state();
+    let leader = datacenter.wait_leader().await;
+    let in_catalog = |datacenter: &Datacenter, name: &str| {
+        let state = datacenter.running[&leader].server.store().state();
         state.node(name).is_some_and(|n| n.checks().any(|c| c.status == "passing")).then_some(())
     };
-    until("both in the catalog", || in_catalog(&site, "s0").and(in_catalog(&site, "s1"))).await;
+    until("both in the catalog", || in_catalog(&datacenter, "s0").and(in_catalog(&datacenter, "s1"))).await;
     let other = 1 - leader;
-    let addr = site.running[&other].addr;
-    site.kill(other).await;
+    let addr = datacenter.running[&other].addr;
+    datacenter.kill(other).await;
     until("the lease to lapse", || {
-        let consensus = site.running[&leader].server.consensus();
+        let consensus = datacenter.running[&leader].server.consensus();
         (consensus.age(consensus.leadership()) >= consensus.lease()).then_some(())
     })
     .await;
     let (addr_of_newcomer, status) = ("127.0.0.1:1".parse().unwrap(), MemberStatus::Alive);
     let newcomer = Member { name: "newcomer".to_owned(), addr: addr_of_newcomer, tags: BTreeMap::default(), status };
-    site.list.lock().insert(2, newcomer);
-    site.publish();
+    datacenter.list.lock().insert(2, newcomer);
+    datacenter.publish();
     // This comes after the leader's own write, and is refused like that.
-    let refused = site.put(leader, "alone", "1").await.unwrap_err();
+    let refused = datacenter.put(leader, "alone", "1").await.unwrap_err();
     assert_eq!(Reason::of(&refused), Reason::NoLeader, "{refused:?}");
     // With its old address: gossip has no change that would trigger the leader.
-    site.start_at(addr, other, 2).await;
-    until("the newcomer in the catalog", || in_catalog(&site, "newcomer")).await;
+    datacenter.start_at(addr, other, 2).await;
+    until("the newcomer in the catalog", || in_catalog(&datacenter, "newcomer")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
-    let mut site = Site::new(2, |c| {
+    let mut datacenter = Datacenter::new(2, |c| {
         c.bootstrap = c.bootstrap_expect == 1;
         c.snapshot_threshold = 50;
         c.snapshot_interval = Duration::ZERO;
         c.trailing_logs = 5;
     });
-    site.start(0, 1).await;
-    site.wait_leader().await;
+    datacenter.start(0, 1).await;
+    datacenter.wait_leader().await;
     for i in 0..300 {
-        site.put(0, &format!("k{i}"), "v").await.unwrap();
+        datacenter.put(0, &format!("k{i}"), "v").await.unwrap();
     }
-    site.start(1, 0).await;
-    until("the newcomer to have everything", || site.running[&1].server.store().state().kv_get("k299").0.map(|_| ()))
-        .await;
-    until("the newcomer to vote", || {
-        (site.running[&0].server.consensus().membership().voter_ids().count() == 2).then_some(())
+    datacenter.start(1, 0).await;
+    until("the newcomer to have everything", || {
+        datacenter.running[&1].server.store().state().kv_get("k299").0.map(|_| ())
     })
     .await;
-    let snapshots = std::fs::read_dir(site.dirs[1].path().join("raft/snapshots")).unwrap().count();
+    until("the newcomer to vote", || {
+        (datacenter.running[&0].server.consensus().membership().voter_ids().count() == 2).then_some(())
+    })
+    .await;
+    let snapshots = std::fs::read_dir(datacenter.dirs[1].path().join("raft/snapshots")).unwrap().count();
     assert!(snapshots >= 1, "it came by the log alone");
-    assert_eq!(site.get(1, "k7", Consistency::Consistent).await.unwrap().as_deref(), Some("v"));
-    site.put(1, "after", "x").await.unwrap();
+    assert_eq!(datacenter.get(1, "k7", Consistency::Consistent).await.unwrap().as_deref(), Some("v"));
+    datacenter.put(1, "after", "x").await.unwrap();
     // It leaves, and the other server continues alone.
-    site.mark(1, MemberStatus::Left);
-    site.running[&1].server.leave().await;
-    site.stop(1).await;
-    site.put(0, "alone", "y").await.unwrap();
+    datacenter.mark(1, MemberStatus::Left);
+    datacenter.running[&1].server.leave().await;
+    datacenter.stop(1).await;
+    datacenter.put(0, "alone", "y").await.unwrap();
     until("the leaver to be out", || {
-        (site.running[&0].server.consensus().membership().nodes().count() == 1).then_some(())
+        (datacenter.running[&0].server.consensus().membership().nodes().count() == 1).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
-    let mut site = Site::new(4, |c| {
+    let mut datacenter = Datacenter::new(4, |c| {
         c.bootstrap = c.bootstrap_expect == 1;
         c.snapshot_threshold = 20;
         c.snapshot_interval = Duration::ZERO;
         c.trailing_logs = 5;
     });
     // A server of release 0.1.0 as gossip describes it.
-    let of_first_release = |site: &Site, i: usize| {
-        site.list.lock().get_mut(&i).unwrap().tags.remove(tag::FEATURE_LEVEL);
-        site.publish();
+    let of_first_release = |datacenter: &Datacenter, i: usize| {
+        datacenter.list.lock().get_mut(&i).unwrap().tags.remove(tag::FEATURE_LEVEL);
+        datacenter.publish();
     };
-    let upgraded = |site: &Site, i: usize| {
+    let upgraded = |datacenter: &Datacenter, i: usize| {
         let level = feature::KNOWN.to_string();
-        site.list.lock().get_mut(&i).unwrap().tags.insert(tag::FEATURE_LEVEL.to_owned(), level);
-        site.publish();
+        datacenter.list.lock().get_mut(&i).unwrap().tags.insert(tag::FEATURE_LEVEL.to_owned(), level);
+        datacenter.publish();
     };
-    let is_in = |site: &Site, i: usize| {
-        let membership = site.running[&0].server.consensus().membership();
+    let is_in = |datacenter: &Datacenter, i: usize| {
+        let membership = datacenter.running[&0].server.consensus().membership();
         membership.nodes().any(|(_, peer)| peer.node == format!("s{i}"))
     };
-    let level = |site: &Site, i: usize| site.running[&i].server.store().state().feature_level();
-    site.start(0, 1).await;
-    site.wait_leader().await;
-    site.start(1, 0).await;
-    until("the second server", || is_in(&site, 1).then_some(())).await;
+    let level = |datacenter: &Datacenter, i: usize| datacenter.running[&i].server.store().state().feature_level();
+    datacenter.start(0, 1).await;
+    datacenter.wait_leader().await;
+    datacenter.start(1, 0).await;
+    until("the second server", || is_in(&datacenter, 1).then_some(())).await;
 
-    of_first_release(&site, 1);
+    of_first_release(&datacenter, 1);
     until("the news to be heard", || {
-        let known = site.running[&0].server.consensus().levels().load_full();
+        let known = datacenter.running[&0].server.consensus().levels().load_full();
         known.values().any(|level| *level == feature::FIRST).then_some(())
     })
     .await;
-    let channel = |site: &Site| client().channel(site.running[&0].addr, Role::Server);
-    let raise = |site: &Site| {
-        let mut client = OperatorClient::new(channel(site));
+    let channel = |datacenter: &Datacenter| client().channel(datacenter.running[&0].addr, Role::Server);
+    let raise = |datacenter: &Datacenter| {
+        let mut client = OperatorClient::new(channel(datacenter));
         async move { client.raise_feature_level(RaiseFeatureLevelRequest::default()).await }
     };
-    let refused = raise(&site).await.unwrap_err();
-    let wanted = format!("this needs feature level {} of all servers, and s1 knows 1: upgrade it", feature::KNOWN);
-    assert_eq!(refused.message(), wanted);
-    assert_eq!(level(&site, 0), feature::FIRST);
+    let refused = raise(&datacenter).await.unwrap_err();
+    let expected = format!("this needs feature level {} of all servers, and s1 knows 1: upgrade it", feature::KNOWN);
+    assert_eq!(refused.message(), expected);
+    assert_eq!(level(&datacenter, 0), feature::FIRST);
     // No part of a registration is dropped: it waits for the upgrade.
-    let register = |site: &Site| {
+    let register = |datacenter: &Datacenter| {
         let here = Locality { region: "eu".into(), zone: "eu-1".into() };
         let port = ServicePort { name: "http".into(), port: 80, default: true };
         let node = Node { name: "ext".into(), address: "192.0.2.1".into(), ..Node::default() };
@@ -380,67 +378,72 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
             service: Some(service),
             ..RegisterRequest::default()
         };
-        let (mut client, store) = (CatalogClient::new(channel(site)), Arc::clone(site.running[&0].server.store()));
+        let (mut client, store) =
+            (CatalogClient::new(channel(datacenter)), Arc::clone(datacenter.running[&0].server.store()));
         async move {
             client.register(request).await?;
-            let kept = store.state().node("ext").cloned().unwrap();
-            let service = kept.services().next().unwrap();
-            Ok::<_, tonic::Status>((service.ports.len(), service.locality.is_some(), kept.node().locality.is_some()))
+            let retained = store.state().node("ext").cloned().unwrap();
+            let service = retained.services().next().unwrap();
+            Ok::<_, tonic::Status>((
+                service.ports.len(),
+                service.locality.is_some(),
+                retained.node().locality.is_some(),
+            ))
         }
     };
-    let refused = register(&site).await.unwrap_err();
+    let refused = register(&datacenter).await.unwrap_err();
     assert_eq!(
         (Reason::of(&refused), refused.message()),
         (Reason::Refused, "this needs feature level 3 of all servers, and s1 knows 1: upgrade it")
     );
-    assert!(site.running[&0].server.store().state().node("ext").is_none());
-    assert_eq!(level(&site, 0), feature::FIRST);
+    assert!(datacenter.running[&0].server.store().state().node("ext").is_none());
+    assert_eq!(level(&datacenter, 0), feature::FIRST);
 
-    upgraded(&site, 1);
+    upgraded(&datacenter, 1);
     until("all to know the level", || {
-        let known = site.running[&0].server.consensus().levels().load_full();
+        let known = datacenter.running[&0].server.consensus().levels().load_full();
         known.values().all(|level| *level == feature::KNOWN).then_some(())
     })
     .await;
-    assert_eq!(register(&site).await.unwrap(), (1, true, true));
-    assert_eq!(raise(&site).await.unwrap().into_inner().level, feature::KNOWN);
+    assert_eq!(register(&datacenter).await.unwrap(), (1, true, true));
+    assert_eq!(raise(&datacenter).await.unwrap().into_inner().level, feature::KNOWN);
     for i in 0..50 {
-        site.put(0, &format!("k{i}"), "v").await.unwrap();
+        datacenter.put(0, &format!("k{i}"), "v").await.unwrap();
     }
 
     // Both join at once, the earlier release first in the list; the other gets a snapshot with this level.
     let (outdated, newcomer) = {
         let any = "127.0.0.1:0".parse().unwrap();
-        (site.start_at(any, 2, 0).await, site.start_at(any, 3, 0).await)
+        (datacenter.start_at(any, 2, 0).await, datacenter.start_at(any, 3, 0).await)
     };
-    site.list.lock().extend([(2, outdated), (3, newcomer)]);
-    of_first_release(&site, 2);
-    until("the newcomer to have everything", || (level(&site, 3) == feature::KNOWN).then_some(())).await;
-    assert!(is_in(&site, 3) && !is_in(&site, 2));
-    upgraded(&site, 2);
-    until("the upgraded server", || (level(&site, 2) == feature::KNOWN).then_some(())).await;
+    datacenter.list.lock().extend([(2, outdated), (3, newcomer)]);
+    of_first_release(&datacenter, 2);
+    until("the newcomer to have everything", || (level(&datacenter, 3) == feature::KNOWN).then_some(())).await;
+    assert!(is_in(&datacenter, 3) && !is_in(&datacenter, 2));
+    upgraded(&datacenter, 2);
+    until("the upgraded server", || (level(&datacenter, 2) == feature::KNOWN).then_some(())).await;
 
-    site.kill(1).await;
-    site.start(1, 0).await;
-    until("the level after a restart", || (level(&site, 1) == feature::KNOWN).then_some(())).await;
+    datacenter.kill(1).await;
+    datacenter.start(1, 0).await;
+    until("the level after a restart", || (level(&datacenter, 1) == feature::KNOWN).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
-    let mut site = Site::new(3, |_| {});
+    let mut datacenter = Datacenter::new(3, |_| {});
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
+    let leader = datacenter.wait_leader().await;
     until("all to be voters", || {
-        let voters = site.running[&leader].server.consensus().membership().voter_ids().count();
+        let voters = datacenter.running[&leader].server.consensus().membership().voter_ids().count();
         (voters == 3).then_some(())
     })
     .await;
     let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let writers: Vec<_> = (0..16)
         .map(|w| {
-            let (mut client, stop, written) = (site.client(site.follower()), stop.clone(), written.clone());
+            let (mut client, stop, written) = (datacenter.client(datacenter.follower()), stop.clone(), written.clone());
             tokio::spawn(async move {
                 for n in 0.. {
                     if stop.load(Ordering::SeqCst) {
@@ -457,68 +460,69 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
         })
         .collect();
     until("writes", || (written.load(Ordering::SeqCst) > 200).then_some(())).await;
-    site.kill(leader).await;
-    let new = site.wait_leader().await;
+    datacenter.kill(leader).await;
+    let new = datacenter.wait_leader().await;
     let before = written.load(Ordering::SeqCst);
     until("writes by the new leader", || (written.load(Ordering::SeqCst) > before + 200).then_some(())).await;
     stop.store(true, Ordering::SeqCst);
     for writer in writers {
         writer.await.unwrap();
     }
-    let keys = site.running[&new].server.store().state().kv_list("").0.len();
+    let keys = datacenter.running[&new].server.store().state().kv_list("").0.len();
     assert_eq!(keys, written.load(Ordering::SeqCst));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_stops_hands_over() {
-    let mut site = Site::new(3, |_| {});
+    let mut datacenter = Datacenter::new(3, |_| {});
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
-    site.put(leader, "a", "1").await.unwrap();
+    let leader = datacenter.wait_leader().await;
+    datacenter.put(leader, "a", "1").await.unwrap();
     let before = Instant::now();
-    site.stop(leader).await;
-    let follower = site.follower();
-    site.put(follower, "b", "2").await.unwrap();
+    datacenter.stop(leader).await;
+    let follower = datacenter.follower();
+    datacenter.put(follower, "b", "2").await.unwrap();
     println!("write {:?} after the leader was told to stop", before.elapsed());
-    assert_eq!(site.get(follower, "a", Consistency::Consistent).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(datacenter.get(follower, "a", Consistency::Consistent).await.unwrap().as_deref(), Some("1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_only_stale_reads_are_answered() {
-    let mut site = Site::new(3, |c| c.limits.hold = Duration::from_secs(4));
+    let mut datacenter = Datacenter::new(3, |c| c.limits.hold = Duration::from_secs(4));
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
-    site.put(leader, "a", "1").await.unwrap();
+    let leader = datacenter.wait_leader().await;
+    datacenter.put(leader, "a", "1").await.unwrap();
     let node = format!("s{leader}");
-    until("the leader in the catalog", || site.running[&leader].server.store().state().node(&node).map(|_| ())).await;
-    let channel = client().channel(site.running[&leader].addr, Role::Server);
+    until("the leader in the catalog", || datacenter.running[&leader].server.store().state().node(&node).map(|_| ()))
+        .await;
+    let channel = client().channel(datacenter.running[&leader].addr, Role::Server);
     let mut sessions = SessionsClient::new(channel);
     let session = Session { node, ttl_ms: 600_000, behavior: "release".into(), ..Session::default() };
     let id = sessions.create(CreateRequest { session: Some(session) }).await.unwrap().into_inner().id;
     sessions.renew(RenewRequest { id: id.clone() }).await.unwrap();
     for i in 0..3 {
         if i != leader {
-            site.kill(i).await;
+            datacenter.kill(i).await;
         }
     }
-    assert_eq!(site.get(leader, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(datacenter.get(leader, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
     let killed = Instant::now();
     loop {
         // The lease may last a moment longer. The time of the request counts, not that of the response.
-        let asked = killed.elapsed();
-        match site.get(leader, "a", Consistency::Default).await {
-            Ok(_) => assert!(asked < LEASE_IS_OVER, "asked {asked:?} after its quorum was gone, a leader answers"),
+        let delay = killed.elapsed();
+        match datacenter.get(leader, "a", Consistency::Default).await {
+            Ok(_) => assert!(delay < LEASE_EXPIRY, "asked {delay:?} after its quorum was gone, a leader answers"),
             Err(status) => {
                 assert_eq!(Reason::of(&status), Reason::NoLeader, "{status:?}");
                 break;
             }
         }
     }
-    let refused = site.get(leader, "a", Consistency::Consistent).await.unwrap_err();
+    let refused = datacenter.get(leader, "a", Consistency::Consistent).await.unwrap_err();
     assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoLeader, "No cluster leader"));
     // Another server may lead by now, and end the session.
     let refused = sessions.renew(RenewRequest { id }).await.unwrap_err();
@@ -528,27 +532,27 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
 /// The other servers may have elected another leader, and continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
-    let mut site = Site::new(4, |_| {});
+    let mut datacenter = Datacenter::new(4, |_| {});
     for i in 0..4 {
-        site.start(i, 4).await;
+        datacenter.start(i, 4).await;
     }
-    let leader = site.wait_leader().await;
-    site.put(leader, "a", "1").await.unwrap();
-    let follower = site.follower();
-    let memory = site.running[&follower].server.in_process();
+    let leader = datacenter.wait_leader().await;
+    datacenter.put(leader, "a", "1").await.unwrap();
+    let follower = datacenter.follower();
+    let memory = datacenter.running[&follower].server.in_process();
     let stale = Meta { consistency: Consistency::Stale, ..Meta::default() };
     let age = async || memory.kv_get(&stale, "a").await.expect("a stale read").1.last_contact;
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TEST_TIMEOUT;
     while age().await > Duration::from_millis(300) {
         assert!(Instant::now() < end, "a follower of a leader with a quorum stays old");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for i in (0..4).filter(|i| ![leader, follower].contains(i)) {
-        site.kill(i).await;
+        datacenter.kill(i).await;
     }
     let killed = Instant::now();
     // By then the lease has expired several times over.
-    while killed.elapsed() < LEASE_IS_OVER {
+    while killed.elapsed() < LEASE_EXPIRY {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let age = age().await;
@@ -558,20 +562,20 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
 /// In-process calls respond like the channel, or not at all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_vouches_only_for_what_is_proven() {
-    let mut site = Site::new(3, |_| {});
+    let mut datacenter = Datacenter::new(3, |_| {});
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
-    let follower = site.follower();
+    let leader = datacenter.wait_leader().await;
+    let follower = datacenter.follower();
     let meta = |consistency| Meta { consistency, ..Meta::default() };
     for round in 0..5 {
         let value = round.to_string();
-        site.put(follower, "a", &value).await.unwrap();
+        datacenter.put(follower, "a", &value).await.unwrap();
         // Many consistent reads share ReadIndex rounds, and each sees every write acknowledged before it.
-        let memory = site.running[&leader].server.in_process();
-        let asked = meta(Consistency::Consistent);
-        let reads = (0..64).map(|_| memory.kv_get(&asked, "a"));
+        let memory = datacenter.running[&leader].server.in_process();
+        let consistent = meta(Consistency::Consistent);
+        let reads = (0..64).map(|_| memory.kv_get(&consistent, "a"));
         for read in futures::future::join_all(reads).await {
             let (entry, answer) = read.expect("it leads, and can prove it");
             assert_eq!(entry.unwrap().value, value.as_bytes());
@@ -580,7 +584,7 @@ async fn memory_vouches_only_for_what_is_proven() {
         let (entry, answer) = memory.kv_get(&meta(Consistency::Default), "a").await.unwrap();
         assert_eq!((entry.unwrap().value.as_slice(), answer.index > 1), (value.as_bytes(), true));
     }
-    let memory = site.running[&leader].server.in_process();
+    let memory = datacenter.running[&leader].server.in_process();
     assert!(memory.kv_get(&meta(Consistency::Default), "none").await.unwrap().0.is_none());
     for not_here in [
         Meta { min_index: 7, ..Meta::default() },
@@ -589,14 +593,15 @@ async fn memory_vouches_only_for_what_is_proven() {
     ] {
         assert!(memory.kv_get(&not_here, "a").await.is_none(), "{not_here:?}");
     }
-    let asked = |service: &str| ServiceHealthRequest { service: service.to_owned(), ..ServiceHealthRequest::default() };
-    let (web, none) = (asked("web"), asked(""));
+    let request_for =
+        |service: &str| ServiceHealthRequest { service: service.to_owned(), ..ServiceHealthRequest::default() };
+    let (web, none) = (request_for("web"), request_for(""));
     let (found, answer) = memory.service_health(&meta(Consistency::Default), &web).await.expect("it leads");
     assert!(found.instances.is_empty() && answer.known_leader && answer.index > 0);
-    assert!(memory.service_health(&meta(Consistency::Default), &none).await.is_none(), "refusals are the door's");
+    assert!(memory.service_health(&meta(Consistency::Default), &none).await.is_none(), "refusals are the channel's");
     assert!(memory.service_health(&Meta { min_index: 7, ..Meta::default() }, &web).await.is_none());
 
-    let other = site.running[&follower].server.in_process();
+    let other = datacenter.running[&follower].server.in_process();
     assert!(other.service_health(&meta(Consistency::Default), &web).await.is_none());
     assert!(other.service_health(&meta(Consistency::Stale), &web).await.is_some());
     assert!(other.kv_get(&meta(Consistency::Default), "a").await.is_none());
@@ -605,28 +610,28 @@ async fn memory_vouches_only_for_what_is_proven() {
 
     // Without a quorum the leader answers no in-process reads once its lease has expired.
     for i in (0..3).filter(|i| *i != leader) {
-        site.kill(i).await;
+        datacenter.kill(i).await;
     }
     assert!(memory.kv_get(&meta(Consistency::Consistent), "a").await.is_none());
     let killed = Instant::now();
     loop {
-        let asked = killed.elapsed();
+        let delay = killed.elapsed();
         if memory.kv_get(&meta(Consistency::Default), "a").await.is_none() {
             break;
         }
-        assert!(asked < LEASE_IS_OVER, "asked {asked:?} after its quorum was gone, a leader's memory answers");
+        assert!(delay < LEASE_EXPIRY, "asked {delay:?} after its quorum was gone, a leader's memory answers");
     }
     assert!(memory.kv_get(&meta(Consistency::Stale), "a").await.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_directory_serves_one_process() {
-    let mut site = Site::new(1, |c| c.bootstrap = true);
-    site.start(0, 0).await;
+    let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
+    datacenter.start(0, 0).await;
     let config =
-        ServerConfig::new("s0", &uuid(0), "dc1", site.dirs[0].path().to_owned(), "127.0.0.1:1".parse().unwrap());
+        ServerConfig::new("s0", &uuid(0), "dc1", datacenter.dirs[0].path().to_owned(), "127.0.0.1:1".parse().unwrap());
     let world = || Dependencies {
-        members: site.members.subscribe(),
+        members: datacenter.members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
         local_gateway: None,
         events: None,
@@ -636,8 +641,8 @@ async fn one_directory_serves_one_process() {
     let error = Server::start(config.clone(), world()).await.err().unwrap();
     assert!(error.to_string().contains("another process uses this data directory"), "{error}");
     let world2 = world();
-    site.kill(0).await;
-    site.wait_unlocked(0).await;
+    datacenter.kill(0).await;
+    datacenter.wait_unlocked(0).await;
     let other = ServerConfig { node_uuid: uuid(5), ..config };
     let error = Server::start(other, world2).await.err().unwrap();
     assert!(error.to_string().contains("node-id"), "{error}");
@@ -645,11 +650,11 @@ async fn one_directory_serves_one_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_datacenter_without_a_gateway_is_no_path() {
-    let mut site = Site::new(1, |c| c.bootstrap = true);
-    site.start(0, 0).await;
-    site.wait_leader().await;
+    let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
+    datacenter.start(0, 0).await;
+    datacenter.wait_leader().await;
     let meta = Meta { datacenter: Some("dc9".into()), ..Meta::default() };
-    let refused = site.client(0).get(meta.request(GetRequest { key: "a".into() })).await.unwrap_err();
+    let refused = datacenter.client(0).get(meta.request(GetRequest { key: "a".into() })).await.unwrap_err();
     assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoPath, "No path to datacenter"));
 }
 
@@ -658,8 +663,8 @@ async fn another_datacenter_without_a_gateway_is_no_path() {
 async fn the_only_gateway_may_be_silent_for_a_while() {
     let dir = TempDir::new().unwrap();
     let config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = asked.clone();
+    let received = Arc::new(AtomicUsize::new(0));
+    let count = received.clone();
     let gateway = Channel::from_fn(move |_| {
         let turn = count.fetch_add(1, Ordering::SeqCst);
         async move {
@@ -688,7 +693,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     for (reason, calls) in [(Reason::NotFound, 2), (Reason::Unreachable, 3)] {
         let request = meta.request(ApplyRequest { verb: Verb::Set.into(), key: "a".into(), ..ApplyRequest::default() });
         let refused = KvClient::new(server.channel()).apply(request).await.unwrap_err();
-        assert_eq!((Reason::of(&refused), asked.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
+        assert_eq!((Reason::of(&refused), received.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
     }
     server.kill().await;
 }
@@ -696,38 +701,38 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
 /// At a lost server's address there may be a new one, which must neither vote nor acknowledge for the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_lost_its_log_has_another_name() {
-    let mut site = Site::new(3, |c| c.autopilot.server_stabilization_time_ns = 1_000_000);
+    let mut datacenter = Datacenter::new(3, |c| c.autopilot.server_stabilization_time_ns = 1_000_000);
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
+    let leader = datacenter.wait_leader().await;
     until("all to be voters", || {
-        (site.running[&leader].server.consensus().membership().voter_ids().count() == 3).then_some(())
+        (datacenter.running[&leader].server.consensus().membership().voter_ids().count() == 3).then_some(())
     })
     .await;
-    site.put(leader, "a", "1").await.unwrap();
-    let lost = site.follower();
-    let before = site.running[&lost].server.raft_id();
-    site.kill(lost).await;
-    site.start(lost, 3).await;
-    assert_eq!(site.running[&lost].server.raft_id(), before, "the name stays with the directory");
+    datacenter.put(leader, "a", "1").await.unwrap();
+    let lost = datacenter.follower();
+    let before = datacenter.running[&lost].server.raft_id();
+    datacenter.kill(lost).await;
+    datacenter.start(lost, 3).await;
+    assert_eq!(datacenter.running[&lost].server.raft_id(), before, "the name stays with the directory");
 
     // A part of the log is not enough, and is left unchanged.
-    let dir = site.dirs[lost].path().join("raft");
+    let dir = datacenter.dirs[lost].path().join("raft");
     for part in ["wal", "owner"] {
-        site.kill(lost).await;
-        site.wait_unlocked(lost).await;
+        datacenter.kill(lost).await;
+        datacenter.wait_unlocked(lost).await;
         let aside = dir.with_extension("aside");
         std::fs::rename(dir.join(part), &aside).unwrap();
         let config = ServerConfig::new(
             "s",
             &uuid(lost),
             "dc1",
-            site.dirs[lost].path().to_owned(),
+            datacenter.dirs[lost].path().to_owned(),
             "127.0.0.1:1".parse().unwrap(),
         );
         let world = Dependencies {
-            members: site.members.subscribe(),
+            members: datacenter.members.subscribe(),
             dialer: Dialer::new(None, "dc1", "consul"),
             local_gateway: None,
             events: None,
@@ -738,16 +743,16 @@ async fn a_server_that_lost_its_log_has_another_name() {
         assert!(error.contains(&format!("({part}) is missing")) && error.contains("must not vote"), "{error}");
         let _ = std::fs::remove_dir_all(dir.join(part));
         std::fs::rename(&aside, dir.join(part)).unwrap();
-        site.start(lost, 3).await;
+        datacenter.start(lost, 3).await;
     }
 
-    site.kill(lost).await;
-    site.wait_unlocked(lost).await;
+    datacenter.kill(lost).await;
+    datacenter.wait_unlocked(lost).await;
     std::fs::remove_dir_all(&dir).unwrap();
-    site.start(lost, 3).await;
-    let after = site.running[&lost].server.raft_id();
+    datacenter.start(lost, 3).await;
+    let after = datacenter.running[&lost].server.raft_id();
     assert_ne!(after, before);
-    let channel = client().channel(site.running[&lost].addr, Role::Server);
+    let channel = client().channel(datacenter.running[&lost].addr, Role::Server);
     let mut raft = causeway_proto::raft::raft_client::RaftClient::new(channel);
     let leader_id = Some(causeway_proto::raft::LeaderId { term: 1000, node: 1 });
     let vote = Some(causeway_proto::raft::Vote { leader: leader_id, committed: false });
@@ -755,27 +760,27 @@ async fn a_server_that_lost_its_log_has_another_name() {
     let refused = raft.vote(request).await.unwrap_err();
     assert!(Reason::of(&refused) == Reason::Denied && refused.message().contains("was meant"), "{refused:?}");
     until("it to vote under its new name", || {
-        let leader = &site.running[&site.leader()?];
+        let leader = &datacenter.running[&datacenter.leader()?];
         leader.server.consensus().membership().voter_ids().any(|id| id == after).then_some(())
     })
     .await;
-    assert_eq!(site.get(lost, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(datacenter.get(lost, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
 }
 
 /// The successor is elected at once, so the old leader's lease is void, even if the transfer fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_offered_its_place_has_no_lease() {
-    let mut site = Site::new(3, |_| {});
+    let mut datacenter = Datacenter::new(3, |_| {});
     for i in 0..3 {
-        site.start(i, 3).await;
+        datacenter.start(i, 3).await;
     }
-    let leader = site.wait_leader().await;
-    let consensus = site.running[&leader].server.consensus().clone();
-    let heir = site.follower();
-    let heir_id = site.running[&heir].server.raft_id();
+    let leader = datacenter.wait_leader().await;
+    let consensus = datacenter.running[&leader].server.consensus().clone();
+    let heir = datacenter.follower();
+    let heir_id = datacenter.running[&heir].server.raft_id();
     until("all to be voters", || (consensus.membership().voter_ids().count() == 3).then_some(())).await;
     until("a lease", || consensus.is_current().then_some(())).await;
-    site.kill(heir).await;
+    datacenter.kill(heir).await;
     let term = consensus.term();
     let handed = consensus.transfer_leadership(Some(heir_id), Duration::from_millis(20)).await;
     // Once the leader knows that it does not respond, no transfer is attempted.
@@ -787,13 +792,13 @@ async fn a_leader_that_offered_its_place_has_no_lease() {
 /// Each blocking query at a leader watches for the end of its leadership. Unrelated writes must not wake it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_waits_does_not_wake_for_what_others_write() {
-    let mut site = Site::new(1, |_| {});
-    site.start(0, 1).await;
-    site.wait_leader().await;
-    site.put(0, "mine", "1").await.unwrap();
-    let index = site.running[&0].server.store().state().kv_get("mine").1;
+    let mut datacenter = Datacenter::new(1, |_| {});
+    datacenter.start(0, 1).await;
+    datacenter.wait_leader().await;
+    datacenter.put(0, "mine", "1").await.unwrap();
+    let index = datacenter.running[&0].server.store().state().kv_get("mine").1;
     let meta = Meta { min_index: index, wait: Some(Duration::from_secs(60)), ..Meta::default() };
-    let mut client = KvClient::new(site.running[&0].server.channel());
+    let mut client = KvClient::new(datacenter.running[&0].server.channel());
     let woken = Arc::new(AtomicUsize::new(0));
     let count = woken.clone();
     // A separate task, which nothing else wakes.
@@ -807,220 +812,10 @@ async fn whoever_waits_does_not_wake_for_what_others_write() {
     });
     until("the read to wait", || (woken.load(Ordering::SeqCst) > 0).then_some(())).await;
     for n in 0..100 {
-        site.put(0, &format!("other-{n}"), "1").await.unwrap();
+        datacenter.put(0, &format!("other-{n}"), "1").await.unwrap();
     }
     let idle = woken.load(Ordering::SeqCst);
-    site.put(0, "mine", "2").await.unwrap();
+    datacenter.put(0, "mine", "2").await.unwrap();
     assert_eq!(waiting.await.unwrap().unwrap().into_inner().entry.unwrap().value, b"2");
     assert!(idle < 20, "it woke {idle} times in 100 writes of others");
-}
-
-/// A call that sends this many bytes, and then neither more nor an end.
-fn half(path: &str, bytes: usize) -> Request {
-    let begun = futures::stream::iter([Ok::<_, tonic::Status>(Frame::data(Bytes::from(vec![0; bytes])))]);
-    call(path, Body::new(StreamBody::new(futures::StreamExt::chain(begun, futures::stream::pending()))))
-}
-
-fn call(path: &str, body: Body) -> Request {
-    let mut request = Request::new(body);
-    *request.method_mut() = http::Method::POST;
-    *request.uri_mut() = path.parse().unwrap();
-    request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-    request
-}
-
-/// Makes these calls until `wanted` of them are refused by the limits. The others stay open, and their responses are not read.
-async fn refused(what: &str, channel: &Channel, calls: Vec<Request>, wanted: usize) -> impl Sized {
-    let (mut all, mut refused, mut kept) = (tokio::task::JoinSet::new(), 0, Vec::new());
-    for request in calls {
-        let channel = channel.clone();
-        all.spawn(async move { channel.call(request).await });
-    }
-    let end = tokio::time::Instant::now() + PATIENCE;
-    while refused < wanted {
-        let answer = tokio::time::timeout_at(end, all.join_next()).await;
-        let Ok(Some(Ok(Ok(answer)))) = answer else { panic!("{what}: {refused} were refused, {wanted} should be") };
-        match tonic::Status::from_header_map(answer.headers()) {
-            Some(status) if Reason::of(&status) == Reason::Overloaded => refused += 1,
-            _ => kept.push(answer),
-        }
-    }
-    (all, kept)
-}
-
-/// A client that makes many calls and then neither sends nor reads gets its share of a server's slots and memory, but no more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_never_end_leave_room_for_others() {
-    let mut site = Site::new(1, |config| config.limits.calls = 400);
-    site.start(0, 1).await;
-    site.wait_leader().await;
-    let greedy = client().channel(site.running[&0].addr, Role::Server);
-    // In-process calls do not count towards that address.
-    let mut other = KvClient::new(site.running[&0].server.channel());
-    let set = |key: String, bytes: usize| ApplyRequest {
-        verb: Verb::Set.into(),
-        key,
-        value: vec![b'x'; bytes],
-        ..ApplyRequest::default()
-    };
-
-    // More than the server's limit, of which one address gets a quarter.
-    let calls = (0..500).map(|_| half("/causeway.kv.v1.Kv/Get", 3)).collect();
-    let held = refused("calls that do not end", &greedy, calls, 400).await;
-    other.apply(set("a".into(), 1)).await.unwrap();
-    drop(held);
-
-    // Each has the largest value; one address may have 64 of them in flight.
-    let calls = (0..90).map(|_| half("/causeway.kv.v1.Kv/Apply", 512 << 10)).collect();
-    let held = refused("requests that do not end", &greedy, calls, 26).await;
-    other.apply(set("b".into(), 500_000)).await.unwrap();
-    drop(held);
-
-    // Unread responses of 8 MB, of which one address may have 32.
-    for n in 0..16 {
-        other.apply(set(format!("large/{n}"), 500_000)).await.unwrap();
-    }
-    let list = crate::access::frame::body(&ListRequest { prefix: "large/".into() });
-    let calls = (0..50).map(|_| call("/causeway.kv.v1.Kv/List", Body::new(Full::new(list.clone()))));
-    let held = refused("answers that are not read", &greedy, calls.collect(), 15).await;
-    assert!(other.get(GetRequest { key: "large/7".into() }).await.unwrap().into_inner().entry.is_some());
-    drop(held);
-}
-
-/// A follower forwards many clients' calls. Without certificates it is recognised by its address, and gets more than one client's share.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_a_certificate_is_no_greedy_client() {
-    let mut site = Site::new(3, |config| config.limits.calls = 400);
-    for i in 0..3 {
-        site.start(i, 3).await;
-    }
-    site.wait_leader().await;
-    site.put(0, "a", "1").await.unwrap();
-    let follower = client().channel(site.running[&0].addr, Role::Server);
-    let mut handed_on = tokio::task::JoinSet::new();
-    for _ in 0..200 {
-        let follower = follower.clone();
-        handed_on.spawn(async move { follower.call(half("/causeway.kv.v1.Kv/Get", 3)).await.map(drop) });
-    }
-    // These do not end, and yet one more call is accepted.
-    for _ in 0..20 {
-        let found = KvClient::new(follower.clone()).get(GetRequest { key: "a".into() }).await.unwrap();
-        assert!(found.into_inner().entry.is_some());
-    }
-}
-
-fn access_control(default: DefaultPolicy) -> acl::Settings {
-    acl::Settings {
-        default,
-        down: acl::DownPolicy::Deny,
-        ttl: Duration::ZERO,
-        key_list: false,
-        initial_management: Default::default(),
-        initial_tokens: Vec::new(),
-        reset_file: None,
-        tokens: Tokens::default(),
-        proxy: Default::default(),
-    }
-}
-
-/// Filtered in process, so that the channel need not compute the response again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_answers_tokens_that_see_some_nodes() {
-    const READER: &str = "9f2b7c1e-0000-4000-8000-000000000002";
-    const ROOT: &str = "9f2b7c1e-0000-4000-8000-000000000001";
-    let dir = TempDir::new().unwrap();
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
-    config.bootstrap = true;
-    let access = access_control(DefaultPolicy::Deny);
-    access.initial_management.set(Some(ROOT.to_owned()));
-    let reader = acl::InitialToken {
-        name: "reader".into(),
-        secret: Secret(READER.into()),
-        rules: r#"service "web" { policy = "read" } node "n1" { policy = "read" }"#.into(),
-        datacenters: Vec::new(),
-    };
-    config.acl = Some(acl::Settings { initial_tokens: vec![reader], ..access });
-    let members = watch::Sender::new(Members::default());
-    let world = Dependencies {
-        members: members.subscribe(),
-        dialer: Dialer::new(None, "dc1", "consul"),
-        local_gateway: None,
-        events: None,
-        keyring: None,
-        large_reads: None,
-    };
-    let server = Server::start(config, world).await.unwrap();
-    until("the tokens", || server.store().state().acl_by_secret(READER).map(drop)).await;
-    let of = |token: &str| Meta { token: Some(token.to_owned()), ..Meta::default() };
-    for name in ["n1", "n2"] {
-        let node = Node { name: name.into(), address: "192.0.2.1".into(), ..Node::default() };
-        let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
-        let request = RegisterRequest { node: Some(node), service: Some(service), ..RegisterRequest::default() };
-        CatalogClient::new(server.channel()).register(of(ROOT).request(request)).await.unwrap();
-    }
-    let web = ServiceHealthRequest { service: "web".into(), ..ServiceHealthRequest::default() };
-    let memory = server.in_process();
-    for (token, seen) in [(ROOT, vec!["n1", "n2"]), (READER, vec!["n1"])] {
-        let (reply, answer) = memory.service_health(&of(token), &web).await.expect("it leads, and has the token");
-        let nodes = reply.instances.iter().filter_map(|i| Some(i.node.as_ref()?.name.as_str()));
-        assert_eq!((nodes.collect::<Vec<_>>(), answer.filtered), (seen, token == READER));
-    }
-
-    // Datacenters that replicate tokens get them when something has changed.
-    let list = async |min_index: u64, unless_same: bool| {
-        let wait = Some(Duration::from_millis(1));
-        let asked = causeway_proto::acl::ListRequest { copies: true, unless_same, ..Default::default() };
-        let reply =
-            AclClient::new(server.channel()).list(Meta { min_index, wait, ..of(ROOT) }.request(asked)).await.unwrap();
-        let index = AnswerMeta::of(&reply).index;
-        let reply = reply.into_inner();
-        (index, reply.same, reply.items.is_empty())
-    };
-    let (index, same, empty) = list(0, true).await;
-    assert!(!same && !empty);
-    assert_eq!([list(index, true).await, list(index, false).await], [(index, true, true), (index, false, false)]);
-    assert_eq!(list(index - 1, true).await, (index, false, false));
-    server.stop().await;
-}
-
-/// The primary datacenter may be slow to resolve a token. Large reads of others are answered meanwhile.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_read_has_no_place_before_its_token_is_resolved() {
-    let dir = TempDir::new().unwrap();
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc2", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
-    config.bootstrap = true;
-    config.primary_datacenter = Some("dc1".into());
-    config.acl = Some(access_control(DefaultPolicy::Allow));
-    let questions = Arc::new(AtomicUsize::new(0));
-    let count = questions.clone();
-    let silent = Channel::from_fn(move |request: Request| {
-        count.fetch_add(usize::from(request.uri().path().ends_with("/Resolve")), Ordering::SeqCst);
-        std::future::pending()
-    });
-    let members = watch::Sender::new(Members::default());
-    // Must not be dropped in an async context.
-    let one_thread = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let world = Dependencies {
-        members: members.subscribe(),
-        dialer: Dialer::new(None, "dc2", "consul"),
-        local_gateway: Some(silent),
-        events: None,
-        keyring: None,
-        large_reads: Some(Box::leak(Box::new(one_thread)).handle().clone()),
-    };
-    let server = Server::start(config, world).await.unwrap();
-    until("a leader", || server.status().is_leader.then_some(())).await;
-    let list = |token: Option<&str>| {
-        let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
-        let mut client = CatalogClient::new(server.channel());
-        async move { client.list_nodes(meta.request(ListNodesRequest::default())).await }
-    };
-    let mut unknown = tokio::spawn(list(Some("of the primary datacenter")));
-    until("its question", || (questions.load(Ordering::SeqCst) > 0).then_some(())).await;
-    tokio::select! {
-        answer = list(None) => assert!(answer.is_ok(), "{answer:?}"),
-        answer = &mut unknown => panic!("the read that waits was answered first: {answer:?}"),
-    }
-    unknown.abort();
-    server.stop().await;
 }

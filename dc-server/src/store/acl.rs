@@ -309,8 +309,8 @@ impl Writer<'_> {
         if let Some(bootstrap) = &change.bootstrap {
             self.may_bootstrap(bootstrap)?;
         }
-        let term = self.state.acls.primary.as_ref().map_or(0, |seat| seat.term);
-        if change.seat.as_ref().is_some_and(|seat| seat.term <= term) {
+        let term = self.state.acls.primary.as_ref().map_or(0, |primary_record| primary_record.term);
+        if change.seat.as_ref().is_some_and(|primary_record| primary_record.term <= term) {
             return refused("the primary datacenter was moved concurrently; check /v1/acl/replication");
         }
         // The new primary has copied the state before its move: a later change would be in no copy.
@@ -329,8 +329,10 @@ impl Writer<'_> {
         match (self.state.indexes.acl_bootstrap, bootstrap.reset_index) {
             (0, _) => Ok(()),
             (last, 0) => refused(format!("ACL bootstrap no longer allowed (reset index: {last})")),
-            (last, asked) if last == asked => Ok(()),
-            (last, asked) => refused(format!("Invalid bootstrap reset index (specified {asked}, reset index: {last})")),
+            (last, requested) if last == requested => Ok(()),
+            (last, requested) => {
+                refused(format!("Invalid bootstrap reset index (specified {requested}, reset index: {last})"))
+            }
         }
     }
 
@@ -349,11 +351,11 @@ impl Writer<'_> {
         if change.bootstrap.is_some() {
             self.state.indexes.acl_bootstrap = self.index;
         }
-        if let Some(seat) = &change.seat {
+        if let Some(primary_record) = &change.seat {
             if change.taken {
                 self.adopt_copies();
             }
-            self.state.acls.primary = Some(Arc::new(seat.clone()));
+            self.state.acls.primary = Some(Arc::new(primary_record.clone()));
             // Wakes the datacenters that copy these tables.
             [Kind::Token, Kind::Policy, Kind::Role].into_iter().for_each(|kind| self.acl_touch(kind));
         }
@@ -593,12 +595,12 @@ mod tests {
     fn a_moved_seat_ends_what_was_decided_before_it() {
         let store = Store::new();
         set(&store, 5, &[a_policy("p1", "one")]);
-        let seat = |term, taken| Change {
+        let primary_record = |term, taken| Change {
             seat: Some(PrimaryRecord { term, datacenter: "dc2".into() }),
             taken,
             ..Change::default()
         };
-        assert_eq!(apply(&store, 6, seat(1, false)), "");
+        assert_eq!(apply(&store, 6, primary_record(1, false)), "");
         assert_eq!(store.state().acl_index(Kind::Unspecified), 6, "whoever copies hears of it");
         assert!(set(&store, 7, &[a_policy("p2", "two")]).contains("moved concurrently"));
         assert!(delete(&store, 8, Kind::Policy, "p1").contains("moved concurrently"));
@@ -606,12 +608,12 @@ mod tests {
         assert_eq!(set(&store, 9, &[local]), "", "what holds here alone goes on");
         let now = Change { set: vec![a_policy("p2", "two")], term: 1, ..Change::default() };
         assert_eq!(apply(&store, 10, now), "");
-        assert!(apply(&store, 11, seat(1, false)).contains("moved concurrently; check"));
+        assert!(apply(&store, 11, primary_record(1, false)).contains("moved concurrently; check"));
         let mut bytes = Vec::new();
         Store::write_snapshot(&store.state(), &mut bytes).unwrap();
         let other = Store::new();
         other.restore(&mut bytes.as_slice()).unwrap();
-        assert_eq!(other.state().acl_primary().map(|seat| seat.term), Some(1));
+        assert_eq!(other.state().acl_primary().map(|primary_record| primary_record.term), Some(1));
     }
 
     #[test]
@@ -620,8 +622,8 @@ mod tests {
         let Some(Of::Token(it)) = a_token("a1", "s1", &[]).item else { unreachable!() };
         set(&store, 5, &[token(Token { origin: "dc1".into(), expiration_time_ms: 9, ..it })]);
         assert!(store.state().acl_expired(10).is_empty(), "its owner sees to it");
-        let seat = Some(PrimaryRecord { term: 1, datacenter: "dc2".into() });
-        assert_eq!(apply(&store, 6, Change { seat, taken: true, ..Change::default() }), "");
+        let primary_record = Some(PrimaryRecord { term: 1, datacenter: "dc2".into() });
+        assert_eq!(apply(&store, 6, Change { seat: primary_record, taken: true, ..Change::default() }), "");
         assert_eq!(store.state().acl_by_secret("s1").unwrap().origin, "");
         assert_eq!(store.state().acl_expired(10).len(), 1);
         let first = Change { bootstrap: Some(Bootstrap::default()), term: 1, ..Change::default() };

@@ -150,7 +150,7 @@ impl State {
 /// Whether a service has all of these tags.
 fn has_tags(service: &Service, tags: &[String]) -> bool {
     tags.iter()
-        .all(|wanted| service.tags.iter().any(|tag| tag == wanted || tag.to_lowercase() == wanted.to_lowercase()))
+        .all(|required| service.tags.iter().any(|tag| tag == required || tag.to_lowercase() == required.to_lowercase()))
 }
 
 /// Whether a registration may be refused after a part of it was applied. Not so if its service has a name and its checks belong

@@ -23,10 +23,10 @@ impl State {
         if !kind.is_empty() && !name.is_empty() {
             return (self.configs.get(&key(kind, name)).cloned().into_iter().collect(), index);
         }
-        let wanted = |entry: &&Arc<Entry>| {
+        let is_selected = |entry: &&Arc<Entry>| {
             (kind.is_empty() || entry.kind == kind) && (name.is_empty() || fold(&entry.name) == fold(name))
         };
-        (self.configs.values().filter(wanted).cloned().collect(), index)
+        (self.configs.values().filter(is_selected).cloned().collect(), index)
     }
 
     /// Inserts or replaces an entry.

@@ -52,7 +52,7 @@ impl Writer<'_> {
         for (key, entry) in found {
             self.state.kv.remove(&key);
             // Earlier releases let users lock these keys.
-            self.remove_from_held(&entry.session, &key);
+            self.unindex_lock(&entry.session, &key);
             self.state.federation.insert(key, Arc::new(Entry { session: String::new(), ..Entry::clone(&entry) }));
         }
         self.state.indexes.federation = self.index;

@@ -19,13 +19,13 @@ pub fn state(data: &[u8]) {
     }
 }
 
-/// Splits the input into pieces, each after a length of two bytes.
-fn pieces(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Splits the input into chunks, each after a length of two bytes.
+fn chunks(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let ([a, b], rest) = data.split_first_chunk::<2>()?;
-        let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes([*a, *b])).min(rest.len()));
+        let (chunk, rest) = rest.split_at(usize::from(u16::from_be_bytes([*a, *b])).min(rest.len()));
         data = rest;
-        Some(piece)
+        Some(chunk)
     })
 }
 
@@ -34,9 +34,9 @@ fn stream(data: &[u8]) -> Vec<u8> {
         Record::Header(SnapshotHeader { version: crate::feature::FIRST, last_index: 9, ..SnapshotHeader::default() });
     let whole = |record| SnapshotRecord { record: Some(record) }.encode_to_vec();
     let mut all = vec![whole(header)];
-    for piece in pieces(data).take(64) {
+    for chunk in chunks(data).take(64) {
         // Encoded again by the parser, so that the state is written with the same bytes.
-        match SnapshotRecord::decode(piece) {
+        match SnapshotRecord::decode(chunk) {
             Ok(SnapshotRecord { record: Some(Record::Header(_) | Record::End(_)) | None }) | Err(_) => {}
             Ok(record) => all.push(record.encode_to_vec()),
         }
@@ -72,8 +72,8 @@ fn restored(mut input: &[u8], commands: &[u8]) {
     };
     same(&store);
     let mut index = 10;
-    for piece in pieces(commands).take(16) {
-        if let Ok(command) = Command::decode(piece) {
+    for chunk in chunks(commands).take(16) {
+        if let Ok(command) = Command::decode(chunk) {
             index += 1;
             store.apply(index, &command);
         }

@@ -54,10 +54,10 @@ impl State {
             let key = entry.key.as_str();
             let session = entry.session.as_str();
             assert!(self.sessions.contains_key(session), "{key} is locked by a missing session");
-            assert!(self.held.get(session).is_some_and(|keys| keys.contains(key)), "the lock of {key} is not indexed");
+            assert!(self.locks.get(session).is_some_and(|keys| keys.contains(key)), "the lock of {key} is not indexed");
             locks += 1;
         }
-        let indexed: usize = self.held.values().map(imbl::OrdSet::len).sum();
+        let indexed: usize = self.locks.values().map(imbl::OrdSet::len).sum();
         assert_eq!(indexed, locks, "a session lists a key that it has not locked");
     }
 }

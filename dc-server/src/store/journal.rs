@@ -15,13 +15,13 @@ use prost::Message as _;
 /// Upper bound on the changes of each kind: health, registrations, keys, leaders.
 const MAX_CHANGES: [usize; 4] = [4096, 4096, 2048, 256];
 /// Longest recorded part of a check's name and output, bytes.
-const MAX_TEXT: usize = 256;
+const MAX_TEXT_BYTES: usize = 256;
 /// Longest change, bytes.
-const MAX_CHANGE: usize = 5 << 10;
+const MAX_CHANGE_BYTES: usize = 5 << 10;
 
 /// Upper bound on the encoded journal, bytes.
-pub(super) const MAX_SIZE: usize =
-    (MAX_CHANGES[0] + MAX_CHANGES[1] + MAX_CHANGES[2] + MAX_CHANGES[3]) * (MAX_CHANGE + 16);
+pub(super) const MAX_JOURNAL_BYTES: usize =
+    (MAX_CHANGES[0] + MAX_CHANGES[1] + MAX_CHANGES[2] + MAX_CHANGES[3]) * (MAX_CHANGE_BYTES + 16);
 
 /// Log index, and number of the change within that entry.
 type Position = (u64, u32);
@@ -66,8 +66,8 @@ impl Journal {
     /// Records a change, the `nth` of its log entry.
     pub(super) fn note(&mut self, nth: u32, change: Change) {
         let Some(place) = kind_index(&change) else { return };
-        let (Some(kind), Some(most)) = (self.kinds.get_mut(place), MAX_CHANGES.get(place)) else { return };
-        if change.encoded_len() > MAX_CHANGE {
+        let (Some(kind), Some(max)) = (self.kinds.get_mut(place), MAX_CHANGES.get(place)) else { return };
+        if change.encoded_len() > MAX_CHANGE_BYTES {
             kind.lost_through = kind.lost_through.max(change.index);
             return;
         }
@@ -78,7 +78,7 @@ impl Journal {
             kind.by_position.remove(&before);
         }
         kind.by_position.insert(position, Arc::new(change));
-        while kind.by_position.len() > *most {
+        while kind.by_position.len() > *max {
             let Some((position, oldest)) = kind.by_position.get_min().cloned() else { return };
             kind.by_position.remove(&position);
             kind.lost_through = kind.lost_through.max(position.0);
@@ -136,17 +136,18 @@ impl Journal {
     /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest first. Also returns the index up to
     /// which changes may be missing, and the index for the next blocking query.
     pub(super) fn changes(&self, kinds: &[i32], after: u64, limit: usize) -> (Vec<Change>, u64, u64) {
-        let asked = || self.kinds.iter().enumerate().filter(move |(place, _)| includes(kinds, *place)).map(|(_, k)| k);
-        let most = if limit == 0 { usize::MAX } else { limit };
-        let newer = asked().flat_map(|kind| {
+        let selected =
+            || self.kinds.iter().enumerate().filter(move |(place, _)| includes(kinds, *place)).map(|(_, k)| k);
+        let max = if limit == 0 { usize::MAX } else { limit };
+        let newer = selected().flat_map(|kind| {
             let newer = kind.by_position.iter().rev().take_while(move |((index, _), _)| *index > after);
-            newer.filter(|(_, change)| !is_hidden(change)).take(most)
+            newer.filter(|(_, change)| !is_hidden(change)).take(max)
         });
         let mut changes: Vec<(&Position, &Arc<Change>)> = newer.collect();
         changes.sort_by_key(|(position, _)| **position);
-        let older = changes.len().saturating_sub(most);
-        let last = asked().filter_map(|kind| kind.by_position.get_max()).map(|((index, _), _)| *index).max();
-        let lost = asked().map(|kind| kind.lost_through).max().unwrap_or(0);
+        let older = changes.len().saturating_sub(max);
+        let last = selected().filter_map(|kind| kind.by_position.get_max()).map(|((index, _), _)| *index).max();
+        let lost = selected().map(|kind| kind.lost_through).max().unwrap_or(0);
         (
             changes.into_iter().skip(older).map(|(_, change)| Change::clone(change)).collect(),
             lost,
@@ -155,8 +156,8 @@ impl Journal {
     }
 }
 
-/// Shortens a text to [`MAX_TEXT`].
+/// Shortens a text to [`MAX_TEXT_BYTES`].
 pub(super) fn shorten(text: &str) -> String {
-    let end = (0..=text.len().min(MAX_TEXT)).rev().find(|end| text.is_char_boundary(*end));
+    let end = (0..=text.len().min(MAX_TEXT_BYTES)).rev().find(|end| text.is_char_boundary(*end));
     text.get(..end.unwrap_or_default()).unwrap_or_default().to_owned()
 }

@@ -11,7 +11,7 @@ use super::Topic;
 use super::state::{Name, Refusal, State, Writer};
 
 /// Longest key, bytes.
-pub const MAX_KEY: usize = 4096;
+pub const MAX_KEY_BYTES: usize = 4096;
 
 impl State {
     /// An entry, and the index for a blocking query: the entry's own or, if there is none, the table's.
@@ -61,16 +61,16 @@ impl State {
 
     /// The longest prefix that this string shares with any key. A search in Consul's radix tree ends at the node of this prefix,
     /// and a change below that node wakes the blocking query.
-    fn longest_shared_prefix<'a>(&self, wanted: &'a str) -> &'a str {
+    fn longest_shared_prefix<'a>(&self, requested: &'a str) -> &'a str {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let before = self.kv.range::<_, str>((Unbounded, Excluded(wanted))).next_back();
-        let after = self.kv.range::<_, str>((Included(wanted), Unbounded)).next();
-        let shared = |key: &Name| key.bytes().zip(wanted.bytes()).take_while(|(a, b)| a == b).count();
+        let before = self.kv.range::<_, str>((Unbounded, Excluded(requested))).next_back();
+        let after = self.kv.range::<_, str>((Included(requested), Unbounded)).next();
+        let shared = |key: &Name| key.bytes().zip(requested.bytes()).take_while(|(a, b)| a == b).count();
         let mut length = before.into_iter().chain(after).map(|(key, _)| shared(key)).max().unwrap_or_default();
-        while !wanted.is_char_boundary(length) {
+        while !requested.is_char_boundary(length) {
             length -= 1;
         }
-        wanted.get(..length).unwrap_or_default()
+        requested.get(..length).unwrap_or_default()
     }
 
     /// Number of tombstones; the leader reaps them.
@@ -174,11 +174,11 @@ impl Writer<'_> {
         self.note_key(if old.is_some() { Action::Changed } else { Action::Added }, &key);
         let holder = old.as_ref().map_or("", |old| old.session.as_str());
         if holder != entry.session {
-            self.remove_from_held(holder, &key);
+            self.unindex_lock(holder, &key);
             if !entry.session.is_empty() {
-                let mut keys = self.state.held.get(entry.session.as_str()).cloned().unwrap_or_default();
+                let mut keys = self.state.locks.get(entry.session.as_str()).cloned().unwrap_or_default();
                 keys.insert(Arc::clone(&key));
-                self.state.held.insert(entry.session.as_str().into(), keys);
+                self.state.locks.insert(entry.session.as_str().into(), keys);
             }
         }
         self.state.kv.insert(Arc::clone(&key), Arc::new(entry));
@@ -251,7 +251,7 @@ impl Writer<'_> {
     fn kv_remove(&mut self, key: &str) -> bool {
         let Some(old) = self.state.kv.remove(key) else { return false };
         let name: Name = key.into();
-        self.remove_from_held(&old.session, &name);
+        self.unindex_lock(&old.session, &name);
         self.note_key(Action::Removed, &name);
         self.state.indexes.kv = self.index;
         self.touched.keys.insert(name);
@@ -290,16 +290,16 @@ impl Writer<'_> {
         }
     }
 
-    pub(super) fn remove_from_held(&mut self, session: &str, key: &Name) {
+    pub(super) fn unindex_lock(&mut self, session: &str, key: &Name) {
         if session.is_empty() {
             return;
         }
-        if let Some(mut keys) = self.state.held.get(session).cloned() {
+        if let Some(mut keys) = self.state.locks.get(session).cloned() {
             keys.remove(key);
             if keys.is_empty() {
-                self.state.held.remove(session);
+                self.state.locks.remove(session);
             } else {
-                self.state.held.insert(session.into(), keys);
+                self.state.locks.insert(session.into(), keys);
             }
         }
     }

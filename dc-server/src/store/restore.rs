@@ -1,7 +1,7 @@
-//! Restores a saved state through the log, in pieces. The last piece replaces the whole state, on every server alike.
+//! Restores a saved state through the log, in chunks. The last chunk replaces the whole state, on every server alike.
 //!
-//! Nothing changes before that. Pieces that are out of order, too large, damaged or of a newer version are refused, and the
-//! pending restore is dropped. An abandoned one is dropped after [`MAX_PAUSE`] log entries.
+//! Nothing changes before that. Chunks that are out of order, too large, damaged or of a newer version are refused, and the
+//! pending restore is dropped. An abandoned one is dropped after [`MAX_IDLE_ENTRIES`] log entries.
 
 use std::sync::Arc;
 
@@ -10,27 +10,27 @@ use causeway_proto::snapshot::RestoreRequest;
 use super::state::{PendingRestore, Refusal, State, Writer};
 use super::{Event, snapshot};
 
-/// Longest piece, bytes.
-pub const MAX_PIECE: usize = 512 << 10;
+/// Longest chunk, bytes.
+pub const MAX_CHUNK_BYTES: usize = 512 << 10;
 /// Largest state that can be restored, bytes: it is held in memory completely, and for a moment twice.
-pub const MAX_STATE: u64 = 1 << 30;
+pub const MAX_STATE_BYTES: u64 = 1 << 30;
 /// Highest index of a state that can be restored: the log continues from there.
 pub(super) const MAX_INDEX: u64 = 1 << 61;
 /// Log entries after which an unfinished restore is dropped.
-const MAX_PAUSE: u64 = 16_384;
+const MAX_IDLE_ENTRIES: u64 = 16_384;
 
-/// Reads the pieces as one stream.
-struct PieceReader<'a> {
-    pieces: &'a [Arc<[u8]>],
+/// Reads the chunks as one stream.
+struct ChunkReader<'a> {
+    chunks: &'a [Arc<[u8]>],
     at: usize,
 }
 
-impl std::io::Read for PieceReader<'_> {
+impl std::io::Read for ChunkReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-        while let Some((first, rest)) = self.pieces.split_first() {
+        while let Some((first, rest)) = self.chunks.split_first() {
             let left = first.get(self.at..).unwrap_or_default();
             if left.is_empty() {
-                (self.pieces, self.at) = (rest, 0);
+                (self.chunks, self.at) = (rest, 0);
                 continue;
             }
             let n = left.len().min(out.len());
@@ -46,40 +46,40 @@ impl std::io::Read for PieceReader<'_> {
 
 /// Drops an abandoned restore.
 pub(super) fn drop_abandoned(state: &mut State) {
-    if state.staged.as_ref().is_some_and(|s| state.index.saturating_sub(s.index) > MAX_PAUSE) {
+    if state.staged.as_ref().is_some_and(|s| state.index.saturating_sub(s.index) > MAX_IDLE_ENTRIES) {
         state.staged = None;
     }
 }
 
-/// Adds a piece; `Ok(Some(..))`: it was the last, and the state was replaced. `index`: of the log entry, shifted.
-pub(super) fn add_piece(state: &mut State, index: u64, piece: &RestoreRequest) -> Result<Option<Vec<Event>>, Refusal> {
+/// Adds a chunk; `Ok(Some(..))`: it was the last, and the state was replaced. `index`: of the log entry, shifted.
+pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -> Result<Option<Vec<Event>>, Refusal> {
     let mut staged = match state.staged.take() {
-        _ if piece.offset == 0 => PendingRestore { id: piece.id.clone(), ..PendingRestore::default() },
-        Some(staged) if staged.id == piece.id => PendingRestore::clone(&staged),
+        _ if chunk.offset == 0 => PendingRestore { id: chunk.id.clone(), ..PendingRestore::default() },
+        Some(staged) if staged.id == chunk.id => PendingRestore::clone(&staged),
         other => {
             // Keep the other restore.
             state.staged = other;
             return Err(Refusal::Restore("another restore has started; start again".to_owned()));
         }
     };
-    if staged.bytes != piece.offset {
+    if staged.bytes != chunk.offset {
         let reason =
-            format!("a chunk is missing: {} bytes arrived, the next one starts at {}", staged.bytes, piece.offset);
+            format!("a chunk is missing: {} bytes arrived, the next one starts at {}", staged.bytes, chunk.offset);
         return Err(Refusal::Restore(reason));
     }
-    staged.bytes += piece.bytes.len() as u64;
-    if piece.bytes.len() > MAX_PIECE || staged.bytes > MAX_STATE {
-        return Err(Refusal::Restore(format!("it is too large: {} MiB are allowed", MAX_STATE >> 20)));
+    staged.bytes += chunk.bytes.len() as u64;
+    if chunk.bytes.len() > MAX_CHUNK_BYTES || staged.bytes > MAX_STATE_BYTES {
+        return Err(Refusal::Restore(format!("it is too large: {} MiB are allowed", MAX_STATE_BYTES >> 20)));
     }
-    staged.pieces.push(piece.bytes.as_slice().into());
+    staged.chunks.push(chunk.bytes.as_slice().into());
     staged.index = index;
-    if !piece.last {
+    if !chunk.last {
         state.staged = Some(Arc::new(staged));
         return Ok(None);
     }
-    let mut new = snapshot::read(&mut PieceReader { pieces: &staged.pieces, at: 0 }, &state.acls.datacenter)
+    let mut new = snapshot::read(&mut ChunkReader { chunks: &staged.chunks, at: 0 }, &state.acls.datacenter)
         .map_err(|error| Refusal::Restore(error.to_string()))?;
-    // The first piece raised the level, unless the leader is of a release without levels, which refuses this state as well.
+    // The first chunk raised the level, unless the leader is of a release without levels, which refuses this state as well.
     if new.feature_level() > state.feature_level() {
         return Err(Refusal::Restore(format!(
             "it has feature level {}, and this datacenter {}; upgrade the servers",
@@ -106,7 +106,7 @@ pub(super) fn add_piece(state: &mut State, index: u64, piece: &RestoreRequest) -
     let restored_at = new.index;
     Writer::new(&mut new, restored_at, 0).federation_migrate();
     // Keep the federation's table if the state is another datacenter's: with that one's identity, others would refuse this one.
-    let origin = snapshot::origin(&mut PieceReader { pieces: &staged.pieces, at: 0 });
+    let origin = snapshot::origin(&mut ChunkReader { chunks: &staged.chunks, at: 0 });
     if origin.is_some_and(|origin| origin != state.datacenter()) {
         new.federation = std::mem::take(&mut state.federation);
     }

@@ -78,7 +78,7 @@ impl Writer<'_> {
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).sessions.remove(id);
         }
-        let keys: Vec<Name> = self.state.held.get(id).into_iter().flat_map(|keys| keys.iter().cloned()).collect();
+        let keys: Vec<Name> = self.state.locks.get(id).into_iter().flat_map(|keys| keys.iter().cloned()).collect();
         let delay_ms = session.lock_delay_ms.min(MAX_LOCK_DELAY_MS);
         for key in keys {
             if session.behavior == "delete" {

@@ -60,8 +60,8 @@ mod tests {
         let (store, old) = (Store::new(), Store::new());
         assert!(set(&store, 4, "now", 0) && set(&old, 4, "then", 0));
         let restore = |store: &Store, index, bytes: Vec<u8>| {
-            let piece = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
-            let command = Command { call: None, command: Some(command::Command::Restore(piece)) };
+            let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
+            let command = Command { call: None, command: Some(command::Command::Restore(chunk)) };
             assert!(store.apply(index, &command).outcome.done);
             store.state().authority().map(|a| a.certificate.clone())
         };

@@ -22,8 +22,8 @@ use super::state::{Name, NodeRow, State, Writer, fold};
 use crate::feature::{FIRST, KNOWN};
 
 /// Longest record, bytes; a longer one is damaged.
-const MAX_RECORD: usize = 64 << 20;
-const _: () = assert!(journal::MAX_SIZE < MAX_RECORD, "the journal is one record");
+const MAX_RECORD_BYTES: usize = 64 << 20;
+const _: () = assert!(journal::MAX_JOURNAL_BYTES < MAX_RECORD_BYTES, "the journal is one record");
 /// Upper bound on indexes and shifts: twice [`super::restore::MAX_INDEX`], from which a log may continue.
 const MAX_INDEX: u64 = 1 << 62;
 /// Name under which a pending restore's index is written.
@@ -137,8 +137,8 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for item in state.acl_items() {
         out.put(Record::Acl(item))?;
     }
-    if let Some(seat) = state.acl_primary() {
-        out.put(Record::AclSeat(causeway_proto::acl::PrimaryRecord::clone(seat)))?;
+    if let Some(primary_record) = state.acl_primary() {
+        out.put(Record::AclSeat(causeway_proto::acl::PrimaryRecord::clone(primary_record)))?;
     }
     if let Some(autopilot) = &state.autopilot {
         out.put(Record::Autopilot(Autopilot::clone(autopilot)))?;
@@ -167,8 +167,8 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     }
     if let Some(staged) = &state.staged {
         let mut offset = 0;
-        for piece in &staged.pieces {
-            let bytes = piece.to_vec();
+        for chunk in &staged.chunks {
+            let bytes = chunk.to_vec();
             let len = bytes.len() as u64;
             out.put(Record::Staged(RestoreRequest { id: staged.id.clone(), offset, bytes, last: false }))?;
             offset += len;
@@ -221,7 +221,7 @@ impl<R: Read> RecordReader<R> {
                 break;
             }
         }
-        let length = usize::try_from(length).ok().filter(|length| *length <= MAX_RECORD);
+        let length = usize::try_from(length).ok().filter(|length| *length <= MAX_RECORD_BYTES);
         let length = length.ok_or_else(|| self.damaged("its length is impossible"))?;
         self.buffer.clear();
         // Grows with the bytes that are read, so that a damaged length allocates no memory.
@@ -288,7 +288,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
                 set.insert(coordinate.segment.as_str().into(), Arc::new(coordinate));
             }
             Record::Acl(item) => state.link_acl(item),
-            Record::AclSeat(seat) => state.acls.primary = Some(Arc::new(seat)),
+            Record::AclSeat(primary_record) => state.acls.primary = Some(Arc::new(primary_record)),
             Record::Autopilot(config) => state.autopilot = Some(Arc::new(config)),
             Record::Authority(authority) => state.authority = Some(Arc::new(authority)),
             Record::Session(session) => {
@@ -302,11 +302,11 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
                 let table = if tree { &mut state.trees } else { &mut state.tombstones };
                 table.insert(key.into(), index);
             }
-            Record::Staged(piece) => {
+            Record::Staged(chunk) => {
                 let staged = Arc::make_mut(state.staged.get_or_insert_default());
-                staged.id = piece.id;
-                staged.bytes += piece.bytes.len() as u64;
-                staged.pieces.push(piece.bytes.into());
+                staged.id = chunk.id;
+                staged.bytes += chunk.bytes.len() as u64;
+                staged.chunks.push(chunk.bytes.into());
             }
             Record::CallTime(time) => state.calls.restore_time(&time),
             Record::Call(call) => {
@@ -397,9 +397,9 @@ fn set_index(state: &mut State, record: &IndexRecord) -> bool {
 fn add_entry(state: &mut State, entry: Entry) {
     let key = Name::from(entry.key.as_str());
     if !entry.session.is_empty() {
-        let mut keys = state.held.get(entry.session.as_str()).cloned().unwrap_or_default();
+        let mut keys = state.locks.get(entry.session.as_str()).cloned().unwrap_or_default();
         keys.insert(Arc::clone(&key));
-        state.held.insert(entry.session.as_str().into(), keys);
+        state.locks.insert(entry.session.as_str().into(), keys);
     }
     state.kv.insert(key, Arc::new(entry));
 }

@@ -345,9 +345,9 @@ pub(super) struct Acls {
 #[derive(Debug, Clone, Default)]
 pub(super) struct PendingRestore {
     pub(super) id: String,
-    pub(super) pieces: Vec<Arc<[u8]>>,
+    pub(super) chunks: Vec<Arc<[u8]>>,
     pub(super) bytes: u64,
-    /// Index of the last piece.
+    /// Index of the last chunk.
     pub(super) index: u64,
 }
 
@@ -372,7 +372,7 @@ pub struct State {
     pub(super) names: OrdMap<Name, Name>,
     pub(super) kv: OrdMap<Name, Arc<Entry>>,
     /// Keys by the session that holds them.
-    pub(super) held: OrdMap<Name, OrdSet<Name>>,
+    pub(super) locks: OrdMap<Name, OrdSet<Name>>,
     /// Indexes of deletions, by key.
     pub(super) tombstones: OrdMap<Name, u64>,
     /// Indexes of recursive deletions, by prefix.

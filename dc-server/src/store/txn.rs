@@ -87,14 +87,14 @@ impl Writer<'_> {
     }
 
     fn txn_kv(&mut self, op: &KvOp) -> Result<Results, Refusal> {
-        let given = op.entry.clone().unwrap_or_default();
-        let key = given.key.clone();
+        let provided = op.entry.clone().unwrap_or_default();
+        let key = provided.key.clone();
         if key.is_empty() && op.verb != "delete-tree" {
             return Err(Refusal::Op("Must provide key".to_owned()));
         }
-        let index = given.modify_index;
+        let index = provided.modify_index;
         // Lock and modify indexes in a request are conditions at most, never content.
-        let entry = Entry { lock_index: 0, create_index: 0, modify_index: 0, ..given };
+        let entry = Entry { lock_index: 0, create_index: 0, modify_index: 0, ..provided };
         let stale = |what: &str| Refusal::Op(format!("failed to {what} key {key:?}, index is stale"));
         let found = self.state.kv.get(key.as_str()).cloned();
         match op.verb.as_str() {
@@ -137,9 +137,9 @@ impl Writer<'_> {
             "check-session" => match found {
                 None => return Err(Refusal::Op(format!("failed to check session, key {key:?} doesn't exist"))),
                 Some(found) if found.session != entry.session => {
-                    let (current, wanted) = (&found.session, &entry.session);
+                    let (current, expected) = (&found.session, &entry.session);
                     let text =
-                        format!("failed session check for key {key:?}, current session {current:?} != {wanted:?}");
+                        format!("failed session check for key {key:?}, current session {current:?} != {expected:?}");
                     return Err(Refusal::Op(text));
                 }
                 Some(_) => {}

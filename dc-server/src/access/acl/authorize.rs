@@ -221,9 +221,9 @@ pub fn need(path: &str) -> Option<Need> {
 
 /// The permission that a request needs, which may be less than its method's.
 pub fn need_of(path: &str, request: &Bytes) -> Option<Need> {
-    let names_none = || message::<ExportsRequest>(request).is_ok_and(|asked| asked.readers_of.is_empty());
+    let names_none = || message::<ExportsRequest>(request).is_ok_and(|decoded| decoded.readers_of.is_empty());
     // Failover rules apply whatever an agent's tokens may read. The handler returns nothing else, and only inside this datacenter.
-    let is_for_failover = || message::<ConfigList>(request).is_ok_and(|asked| asked.known.is_some());
+    let is_for_failover = || message::<ConfigList>(request).is_ok_and(|decoded| decoded.known.is_some());
     need(path).map(|need| match need {
         Need::Readers if names_none() => Need::Open,
         Need::ConfigList if is_for_failover() => Need::Open,
@@ -242,40 +242,40 @@ pub enum AccessDecision {
     Answer(Bytes),
 }
 
-fn denied(who: &Authorizer, needed: Permission<'_>) -> Status {
-    Reason::Denied.status(who.refusal(needed))
+fn denied(authorizer: &Authorizer, needed: Permission<'_>) -> Status {
+    Reason::Denied.status(authorizer.refusal(needed))
 }
 
 /// Refuses a token without this permission.
-fn must(who: &Authorizer, needed: Permission<'_>) -> Result<AccessDecision, Status> {
-    if who.allows(needed) { Ok(AccessDecision::Whole) } else { Err(denied(who, needed)) }
+fn must(authorizer: &Authorizer, needed: Permission<'_>) -> Result<AccessDecision, Status> {
+    if authorizer.allows(needed) { Ok(AccessDecision::Whole) } else { Err(denied(authorizer, needed)) }
 }
 
 /// Requires write permission on an object that the request does not name. The refusal names it only if the token may read it.
-fn must_write(who: &Authorizer, kind: Kind, name: &str) -> Result<AccessDecision, Status> {
-    let seen = who.allows(Permission::Of(kind, name, Access::Read));
-    match who.allows(Permission::Of(kind, name, Access::Write)) {
+fn must_write(authorizer: &Authorizer, kind: Kind, name: &str) -> Result<AccessDecision, Status> {
+    let seen = authorizer.allows(Permission::Of(kind, name, Access::Read));
+    match authorizer.allows(Permission::Of(kind, name, Access::Write)) {
         true => Ok(AccessDecision::Whole),
-        false => Err(denied(who, Permission::Of(kind, if seen { name } else { "" }, Access::Write))),
+        false => Err(denied(authorizer, Permission::Of(kind, if seen { name } else { "" }, Access::Write))),
     }
 }
 
-fn to_apply(asked: &kv::ApplyRequest) -> Permission<'_> {
-    match asked.verb() {
-        kv::Verb::DeleteTree => Permission::KeyTree(&asked.key),
-        _ => Permission::Of(Kind::Key, &asked.key, Access::Write),
+fn to_apply(decoded: &kv::ApplyRequest) -> Permission<'_> {
+    match decoded.verb() {
+        kv::Verb::DeleteTree => Permission::KeyTree(&decoded.key),
+        _ => Permission::Of(Kind::Key, &decoded.key, Access::Write),
     }
 }
 
 /// Whether a key, or all keys with a prefix, may be written.
-pub fn may_apply(who: &Authorizer, asked: &kv::ApplyRequest) -> bool {
-    who.allows(to_apply(asked))
+pub fn may_apply(authorizer: &Authorizer, decoded: &kv::ApplyRequest) -> bool {
+    authorizer.allows(to_apply(decoded))
 }
 
 /// Decides how a request is handled. `lists`: whether listing keys needs the `list` permission.
 pub fn authorize(
     need: Need,
-    who: &Authorizer,
+    authorizer: &Authorizer,
     request: &Bytes,
     state: &State,
     lists: bool,
@@ -284,24 +284,24 @@ pub fn authorize(
     match need {
         Need::Open => Ok(AccessDecision::Whole),
         Need::Sees(sees) => Ok(AccessDecision::Part(sees)),
-        Need::KvApply => must(who, to_apply(&message(request)?)),
-        Need::KvGet => must(who, Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read)),
+        Need::KvApply => must(authorizer, to_apply(&message(request)?)),
+        Need::KvGet => must(authorizer, Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read)),
         Need::KvList => {
             if lists {
-                must(who, Permission::Of(Kind::Key, &message::<kv::ListRequest>(request)?.prefix, List))?;
+                must(authorizer, Permission::Of(Kind::Key, &message::<kv::ListRequest>(request)?.prefix, List))?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Entries))
         }
         Need::KvKeys => {
             if lists {
-                must(who, Permission::Of(Kind::Key, &message::<kv::KeysRequest>(request)?.prefix, List))?;
+                must(authorizer, Permission::Of(Kind::Key, &message::<kv::KeysRequest>(request)?.prefix, List))?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Keys))
         }
         Need::Txn => {
-            let asked: TxnRequest = message(request)?;
-            let refused = asked.ops.iter().enumerate().filter_map(|(at, op)| {
-                let status = must_op(who, op, state).err()?;
+            let decoded: TxnRequest = message(request)?;
+            let refused = decoded.ops.iter().enumerate().filter_map(|(at, op)| {
+                let status = must_op(authorizer, op, state).err()?;
                 Some(OpError { op_index: u32::try_from(at).unwrap_or(u32::MAX), what: status.message().to_owned() })
             });
             let errors: Vec<OpError> = refused.collect();
@@ -310,93 +310,94 @@ pub fn authorize(
             }
             Ok(AccessDecision::Answer(body(&TxnReply { errors, ..TxnReply::default() })))
         }
-        Need::Register => register(who, &message(request)?, state),
-        Need::Deregister => deregister(who, &message(request)?, state),
+        Need::Register => register(authorizer, &message(request)?, state),
+        Need::Deregister => deregister(authorizer, &message(request)?, state),
         Need::CoordinateOf => {
-            must(who, Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read))?;
+            must(authorizer, Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read))?;
             Ok(AccessDecision::Part(ReplyFilter::Coordinates))
         }
         Need::CoordinateUpdate => {
-            let asked: UpdateRequest = message(request)?;
-            asked
-                .update
-                .map_or(Ok(AccessDecision::Whole), |update| must(who, Permission::Of(Kind::Node, &update.node, Write)))
+            let decoded: UpdateRequest = message(request)?;
+            decoded.update.map_or(Ok(AccessDecision::Whole), |update| {
+                must(authorizer, Permission::Of(Kind::Node, &update.node, Write))
+            })
         }
         Need::SessionCreate => {
-            let asked: session::CreateRequest = message(request)?;
-            let create = |of: session::Session| must(who, Permission::Of(Kind::Session, &of.node, Write));
-            asked.session.map_or(Ok(AccessDecision::Whole), create)
+            let decoded: session::CreateRequest = message(request)?;
+            let create = |of: session::Session| must(authorizer, Permission::Of(Kind::Session, &of.node, Write));
+            decoded.session.map_or(Ok(AccessDecision::Whole), create)
         }
-        Need::SessionDestroy => must_session(who, &message::<session::DestroyRequest>(request)?.id, state),
-        Need::SessionRenew => must_session(who, &message::<session::RenewRequest>(request)?.id, state),
+        Need::SessionDestroy => must_session(authorizer, &message::<session::DestroyRequest>(request)?.id, state),
+        Need::SessionRenew => must_session(authorizer, &message::<session::RenewRequest>(request)?.id, state),
         Need::QueryApply => {
-            let asked: QueryApply = message(request)?;
-            let query = asked.query.unwrap_or_default();
+            let decoded: QueryApply = message(request)?;
+            let query = decoded.query.unwrap_or_default();
             let old = state.query(&query.id).0;
             if let Some(name) = query_name(&query) {
-                must(who, Permission::Of(Kind::Query, name, Write))?;
+                must(authorizer, Permission::Of(Kind::Query, name, Write))?;
             }
             match old.as_ref().and_then(|old| query_name(old)) {
-                Some(name) => must_write(who, Kind::Query, name),
+                Some(name) => must_write(authorizer, Kind::Query, name),
                 None => Ok(AccessDecision::Whole),
             }
         }
         Need::QueryGet => {
-            let asked: GetRequest = message(request)?;
-            let query = state.query(&asked.id).0;
+            let decoded: GetRequest = message(request)?;
+            let query = state.query(&decoded.id).0;
             if let Some(name) = query.as_ref().and_then(|query| query_name(query)) {
-                must_read_query(who, name)?;
+                must_read_query(authorizer, name)?;
             }
             // A query without a name is visible to callers that know its ID.
             Ok(AccessDecision::Part(ReplyFilter::Queries))
         }
         Need::QueryList => {
             // A replica must not take filtered queries for deleted ones.
-            let copies = message::<QueryList>(request)?.copies && who.acl(Read);
+            let copies = message::<QueryList>(request)?.copies && authorizer.acl(Read);
             Ok(AccessDecision::Part(if copies { ReplyFilter::Queries } else { ReplyFilter::AllQueries }))
         }
         Need::ConfigApply => {
             let entry = message::<ConfigApply>(request)?.entry.unwrap_or_default();
-            to_config(&entry.kind, &entry.name, Write).map_or(Ok(AccessDecision::Whole), |needed| must(who, needed))
+            to_config(&entry.kind, &entry.name, Write)
+                .map_or(Ok(AccessDecision::Whole), |needed| must(authorizer, needed))
         }
         Need::ConfigList => {
-            let asked: ConfigList = message(request)?;
-            let one = !asked.kind.is_empty() && !asked.name.is_empty();
-            if let Some(needed) = to_config(&asked.kind, &asked.name, Read).filter(|_| one) {
-                must(who, needed)?;
+            let decoded: ConfigList = message(request)?;
+            let one = !decoded.kind.is_empty() && !decoded.name.is_empty();
+            if let Some(needed) = to_config(&decoded.kind, &decoded.name, Read).filter(|_| one) {
+                must(authorizer, needed)?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Configs))
         }
         Need::Event => {
             let event = message::<FireRequest>(request)?.event.unwrap_or_default();
-            must(who, Permission::Of(Kind::Event, &event.name, Write))
+            must(authorizer, Permission::Of(Kind::Event, &event.name, Write))
         }
         Need::Keyring => {
-            let asked: OperateRequest = message(request)?;
-            match asked.verb() {
-                KeyVerb::List if who.keyring(Read) => Ok(AccessDecision::Whole),
+            let decoded: OperateRequest = message(request)?;
+            match decoded.verb() {
+                KeyVerb::List if authorizer.keyring(Read) => Ok(AccessDecision::Whole),
                 KeyVerb::List => Err(Reason::Refused.status("Reading keyring denied by ACLs")),
                 // Other datacenters may call this, so an open default policy does not suffice.
-                KeyVerb::Authority => must(who, Permission::Acl(Write)),
-                _ if who.keyring(Write) => Ok(AccessDecision::Whole),
+                KeyVerb::Authority => must(authorizer, Permission::Acl(Write)),
+                _ if authorizer.keyring(Write) => Ok(AccessDecision::Whole),
                 _ => Err(Reason::Refused.status("Modifying keyring denied due to ACLs")),
             }
         }
         Need::Readers => {
             // Names from DNS are in lower case, and rules apply to the name in the catalog. The refusal must not reveal that one.
-            let asked = message::<ExportsRequest>(request)?.readers_of;
-            let name = state.service(&asked).map_or(asked.as_str(), |row| &**row.name());
-            match who.service(name, Read) {
+            let decoded = message::<ExportsRequest>(request)?.readers_of;
+            let name = state.service(&decoded).map_or(decoded.as_str(), |row| &**row.name());
+            match authorizer.service(name, Read) {
                 true => Ok(AccessDecision::Whole),
-                false => Err(denied(who, Permission::Of(Kind::Service, &asked, Read))),
+                false => Err(denied(authorizer, Permission::Of(Kind::Service, &decoded, Read))),
             }
         }
-        Need::Operator(access) => must(who, Permission::Operator(access)),
-        Need::Snapshot => must(who, Permission::Acl(Write)),
+        Need::Operator(access) => must(authorizer, Permission::Operator(access)),
+        Need::Snapshot => must(authorizer, Permission::Acl(Write)),
         Need::Acl(access) => {
-            must(who, Permission::Acl(access))?;
+            must(authorizer, Permission::Acl(access))?;
             // The handler checks the items; this only protects secrets.
-            Ok(if who.acl(Write) { AccessDecision::Whole } else { AccessDecision::Part(ReplyFilter::Tokens) })
+            Ok(if authorizer.acl(Write) { AccessDecision::Whole } else { AccessDecision::Part(ReplyFilter::Tokens) })
         }
     }
 }
@@ -410,10 +411,10 @@ pub fn refine(path: &str, entry: AccessDecision) -> AccessDecision {
 }
 
 /// A node registered with the ID of another one replaces it and everything on it, so both must be writable.
-fn must_write_replaced(who: &Authorizer, node: &Node, state: &State) -> Result<AccessDecision, Status> {
+fn must_write_replaced(authorizer: &Authorizer, node: &Node, state: &State) -> Result<AccessDecision, Status> {
     let owner = (!node.id.is_empty()).then(|| state.node_or_id(&node.id)).flatten();
     match owner.filter(|row| !row.node().name.eq_ignore_ascii_case(&node.name)) {
-        Some(row) => must_write(who, Kind::Node, &row.node().name),
+        Some(row) => must_write(authorizer, Kind::Node, &row.node().name),
         None => Ok(AccessDecision::Whole),
     }
 }
@@ -426,44 +427,44 @@ fn is_of_same(check: &Check, old: &Check, node: &str) -> bool {
 }
 
 /// Authorises a registration. Without a change to the node itself, no permission to write the node is needed.
-pub fn register(who: &Authorizer, asked: &RegisterRequest, state: &State) -> Result<AccessDecision, Status> {
+pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &State) -> Result<AccessDecision, Status> {
     use Access::Write;
-    let node = asked.node.clone().unwrap_or_default();
+    let node = decoded.node.clone().unwrap_or_default();
     let known = state.node(&node.name);
     let same = known.as_ref().is_some_and(|row| {
         let old = row.node();
-        asked.skip_node_update
+        decoded.skip_node_update
             || (&old.address, &old.tagged_addresses, &old.meta) == (&node.address, &node.tagged_addresses, &node.meta)
                 && old.locality == node.locality
                 && (node.id.is_empty() || node.id == old.id)
     });
     let of_node = Permission::Of(Kind::Node, &node.name, Write);
     if !same {
-        must(who, of_node)?;
+        must(authorizer, of_node)?;
     }
-    must_write_replaced(who, &node, state)?;
+    must_write_replaced(authorizer, &node, state)?;
     let registered = |id: &str| known.as_ref().and_then(|row| row.services().find(|s| s.id == id).cloned());
     // A token that may deregister a check may also set it to critical: so the agent can do so after the service's token was deleted.
     let known_check =
         |check: &Check| known.as_ref().is_some_and(|row| row.checks().any(|old| is_of_same(check, old, &node.name)));
     let fails = |check: &Check| check.status == "critical" && known_check(check);
-    if asked.skip_node_update
-        && asked.service.is_none()
-        && asked.checks.iter().all(fails)
-        && who.node(&node.name, Write)
+    if decoded.skip_node_update
+        && decoded.service.is_none()
+        && decoded.checks.iter().all(fails)
+        && authorizer.node(&node.name, Write)
     {
         return Ok(AccessDecision::Whole);
     }
     let mut own = None;
-    if let Some(service) = &asked.service {
+    if let Some(service) = &decoded.service {
         let id = if service.id.is_empty() { service.name.as_str() } else { service.id.as_str() };
         own = Some(id);
-        must(who, Permission::Of(Kind::Service, &service.name, Write))?;
+        must(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
         if let Some(other) = registered(id) {
-            must_write(who, Kind::Service, &other.name)?;
+            must_write(authorizer, Kind::Service, &other.name)?;
         }
     }
-    for check in &asked.checks {
+    for check in &decoded.checks {
         if !check.node.is_empty() && !check.node.eq_ignore_ascii_case(&node.name) {
             let text = format!(
                 "Node '{}' for check '{}' doesn't match register request node '{}'",
@@ -474,61 +475,61 @@ pub fn register(who: &Authorizer, asked: &RegisterRequest, state: &State) -> Res
         // Nor may a registration take over the ID of another service's check.
         if let Some(old) = known.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id)) {
             match registered(&old.service_id) {
-                Some(service) => must_write(who, Kind::Service, &service.name)?,
-                None => must(who, of_node)?,
+                Some(service) => must_write(authorizer, Kind::Service, &service.name)?,
+                None => must(authorizer, of_node)?,
             };
         }
         if check.service_id.is_empty() {
-            must(who, of_node)?;
+            must(authorizer, of_node)?;
         } else if own != Some(check.service_id.as_str()) {
             let Some(service) = registered(&check.service_id) else {
                 let text = format!("Unknown service '{}' for check '{}'", check.service_id, check.id);
                 return Err(Reason::Refused.status(text));
             };
-            must_write(who, Kind::Service, &service.name)?;
+            must_write(authorizer, Kind::Service, &service.name)?;
         }
     }
     Ok(AccessDecision::Whole)
 }
 
-fn deregister(who: &Authorizer, asked: &DeregisterRequest, state: &State) -> Result<AccessDecision, Status> {
-    let of_node = must(who, Permission::Of(Kind::Node, &asked.node, Access::Write));
+fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &State) -> Result<AccessDecision, Status> {
+    let of_node = must(authorizer, Permission::Of(Kind::Node, &decoded.node, Access::Write));
     if of_node.is_ok() {
         return of_node;
     }
-    let row = state.node(&asked.node);
-    if !asked.service_id.is_empty() {
-        let found = row.as_ref().and_then(|row| row.services().find(|s| s.id == asked.service_id).cloned());
+    let row = state.node(&decoded.node);
+    if !decoded.service_id.is_empty() {
+        let found = row.as_ref().and_then(|row| row.services().find(|s| s.id == decoded.service_id).cloned());
         let Some(service) = found else {
-            return Err(Reason::Refused.status(format!("Unknown service '{}'", asked.service_id)));
+            return Err(Reason::Refused.status(format!("Unknown service '{}'", decoded.service_id)));
         };
-        return must_write(who, Kind::Service, &service.name);
+        return must_write(authorizer, Kind::Service, &service.name);
     }
-    if !asked.check_id.is_empty() {
-        let found = row.as_ref().and_then(|row| row.checks().find(|c| c.id == asked.check_id).cloned());
+    if !decoded.check_id.is_empty() {
+        let found = row.as_ref().and_then(|row| row.checks().find(|c| c.id == decoded.check_id).cloned());
         let Some(check) = found else {
-            return Err(Reason::Refused.status(format!("Unknown check '{}'", asked.check_id)));
+            return Err(Reason::Refused.status(format!("Unknown check '{}'", decoded.check_id)));
         };
         if !check.service_name.is_empty() {
-            return must_write(who, Kind::Service, &check.service_name);
+            return must_write(authorizer, Kind::Service, &check.service_name);
         }
     }
     of_node
 }
 
-fn must_session(who: &Authorizer, id: &str, state: &State) -> Result<AccessDecision, Status> {
+fn must_session(authorizer: &Authorizer, id: &str, state: &State) -> Result<AccessDecision, Status> {
     match state.session(id).0 {
-        Some(session) => must_write(who, Kind::Session, &session.node),
+        Some(session) => must_write(authorizer, Kind::Session, &session.node),
         // The handler reports a missing session.
         None => Ok(AccessDecision::Whole),
     }
 }
 
 /// A caller that knows a query's ID but may not read it does not learn its name.
-fn must_read_query(who: &Authorizer, name: &str) -> Result<(), Status> {
-    match who.query(name, Access::Read) {
+fn must_read_query(authorizer: &Authorizer, name: &str) -> Result<(), Status> {
+    match authorizer.query(name, Access::Read) {
         true => Ok(()),
-        false => Err(denied(who, Permission::Of(Kind::Query, "", Access::Read))),
+        false => Err(denied(authorizer, Permission::Of(Kind::Query, "", Access::Read))),
     }
 }
 
@@ -547,11 +548,11 @@ fn to_config<'a>(kind: &str, name: &'a str, access: Access) -> Option<Permission
     }
 }
 
-fn may_config(who: &Authorizer, kind: &str, name: &str, access: Access) -> bool {
-    to_config(kind, name, access).is_none_or(|needed| who.allows(needed))
+fn may_config(authorizer: &Authorizer, kind: &str, name: &str, access: Access) -> bool {
+    to_config(kind, name, access).is_none_or(|needed| authorizer.allows(needed))
 }
 
-fn must_op(who: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Result<AccessDecision, Status> {
+fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Result<AccessDecision, Status> {
     use Access::{Read, Write};
     let verb = match &op.op {
         Some(op::Op::Kv(op)) => &op.verb,
@@ -569,15 +570,17 @@ fn must_op(who: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Res
         Some(op::Op::Kv(op)) => {
             let key = op.entry.as_ref().map_or("", |entry| entry.key.as_str());
             match op.verb.as_str() {
-                "check-session" | "check-index" | "check-not-exists" => must(who, Permission::Of(Kind::Key, key, Read)),
-                "delete-tree" => must(who, Permission::KeyTree(key)),
-                _ => must(who, Permission::Of(Kind::Key, key, Write)),
+                "check-session" | "check-index" | "check-not-exists" => {
+                    must(authorizer, Permission::Of(Kind::Key, key, Read))
+                }
+                "delete-tree" => must(authorizer, Permission::KeyTree(key)),
+                _ => must(authorizer, Permission::Of(Kind::Key, key, Write)),
             }
         }
         Some(op::Op::Node(op)) => {
             let Some(node) = &op.node else { return Ok(AccessDecision::Whole) };
-            must(who, Permission::Of(Kind::Node, &node.name, Write))?;
-            must_write_replaced(who, node, state)
+            must(authorizer, Permission::Of(Kind::Node, &node.name, Write))?;
+            must_write_replaced(authorizer, node, state)
         }
         Some(op::Op::Service(op)) => {
             let service = op.service.clone().unwrap_or_default();
@@ -585,13 +588,13 @@ fn must_op(who: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Res
             let row = state.node(&op.node);
             let old = row.and_then(|row| row.services().find(|s| s.id == *id).map(|s| s.name.clone()));
             if !service.name.is_empty() {
-                must(who, Permission::Of(Kind::Service, &service.name, Write))?;
+                must(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
             }
             match &old {
-                Some(old) => must_write(who, Kind::Service, old),
+                Some(old) => must_write(authorizer, Kind::Service, old),
                 None if !service.name.is_empty() => Ok(AccessDecision::Whole),
                 // The service does not exist and the request gives no name: use the ID.
-                None => must(who, Permission::Of(Kind::Service, id, Write)),
+                None => must(authorizer, Permission::Of(Kind::Service, id, Write)),
             }
         }
         Some(op::Op::Check(op)) => {
@@ -601,35 +604,35 @@ fn must_op(who: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Res
                 |id: &str| row.as_ref().and_then(|row| row.services().find(|s| s.id == id).map(|s| s.name.clone()));
             let old = row.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id).cloned());
             let may = |check: &Check, service: Option<String>| match service {
-                Some(name) => must_write(who, Kind::Service, &name),
+                Some(name) => must_write(authorizer, Kind::Service, &name),
                 None if !check.service_id.is_empty() && !check.service_name.is_empty() => {
-                    must(who, Permission::Of(Kind::Service, &check.service_name, Write))
+                    must(authorizer, Permission::Of(Kind::Service, &check.service_name, Write))
                 }
                 // A check of the node, whatever service name it states.
-                None => must(who, Permission::Of(Kind::Node, &check.node, Write)),
+                None => must(authorizer, Permission::Of(Kind::Node, &check.node, Write)),
             };
             may(&check, service(&check.service_id))?;
             old.map_or(Ok(AccessDecision::Whole), |old| may(&old, service(&old.service_id)))
         }
-        Some(op::Op::Session(op)) => must_session(who, &op.id, state),
+        Some(op::Op::Session(op)) => must_session(authorizer, &op.id, state),
         None => Ok(AccessDecision::Whole),
     }
 }
 
 /// Removes the instances whose node or service the token may not read, and returns whether there were any.
-pub fn filter_instances(who: &Authorizer, instances: &mut Vec<ServiceHealth>) -> bool {
+pub fn filter_instances(authorizer: &Authorizer, instances: &mut Vec<ServiceHealth>) -> bool {
     let sees = |instance: &ServiceHealth| {
-        instance.node.as_ref().is_some_and(|of| who.node(&of.name, Access::Read))
-            && instance.service.as_ref().is_some_and(|of| who.service(&of.name, Access::Read))
+        instance.node.as_ref().is_some_and(|of| authorizer.node(&of.name, Access::Read))
+            && instance.service.as_ref().is_some_and(|of| authorizer.service(&of.name, Access::Read))
     };
-    !who.is_everything() && retain(instances, sees)
+    !authorizer.is_everything() && retain(instances, sees)
 }
 
 /// Filters one message of a response (without prefix), and returns whether anything was removed.
-pub fn filter_reply(sees: ReplyFilter, who: &Authorizer, answer: Bytes) -> Result<(Bytes, bool), Status> {
+pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -> Result<(Bytes, bool), Status> {
     use Access::{Read, Write};
-    let node = |name: &str| who.node(name, Read);
-    let service = |name: &str| who.service(name, Read);
+    let node = |name: &str| authorizer.node(name, Read);
+    let service = |name: &str| authorizer.service(name, Read);
     let check = |check: &Check| node(&check.node) && (check.service_name.is_empty() || service(&check.service_name));
     let of_node = |of: &Option<causeway_proto::catalog::Node>| of.as_ref().is_some_and(|of| node(&of.name));
     let of_service = |of: &Option<causeway_proto::catalog::Service>| of.as_ref().is_some_and(|of| service(&of.name));
@@ -660,25 +663,26 @@ pub fn filter_reply(sees: ReplyFilter, who: &Authorizer, answer: Bytes) -> Resul
         })?,
         ReplyFilter::Checks => edit(answer, |reply: &mut ChecksReply| retain(&mut reply.checks, check))?,
         ReplyFilter::Health => {
-            edit(answer, |reply: &mut ServiceHealthReply| filter_instances(who, &mut reply.instances))?
+            edit(answer, |reply: &mut ServiceHealthReply| filter_instances(authorizer, &mut reply.instances))?
         }
         ReplyFilter::Coordinates => {
             edit(answer, |reply: &mut CoordinatesReply| retain(&mut reply.nodes, |n| node(&n.node)))?
         }
-        ReplyFilter::Sessions => {
-            edit(answer, |reply: &mut SessionsReply| retain(&mut reply.sessions, |s| who.session(&s.node, Read)))?
-        }
+        ReplyFilter::Sessions => edit(answer, |reply: &mut SessionsReply| {
+            retain(&mut reply.sessions, |s| authorizer.session(&s.node, Read))
+        })?,
         ReplyFilter::Entries => {
-            edit(answer, |reply: &mut kv::ListReply| retain(&mut reply.entries, |e| who.key(&e.key, Read)))?
+            edit(answer, |reply: &mut kv::ListReply| retain(&mut reply.entries, |e| authorizer.key(&e.key, Read)))?
         }
         ReplyFilter::Keys => {
-            edit(answer, |reply: &mut kv::KeysReply| retain(&mut reply.keys, |key| who.key(key, Read)))?
+            edit(answer, |reply: &mut kv::KeysReply| retain(&mut reply.keys, |key| authorizer.key(key, Read)))?
         }
         ReplyFilter::Queries | ReplyFilter::AllQueries => edit(answer, |reply: &mut QueriesReply| {
-            let unnamed = sees == ReplyFilter::Queries || who.acl(Write);
-            let mut left = retain(&mut reply.queries, |q| query_name(q).map_or(unnamed, |name| who.query(name, Read)));
+            let unnamed = sees == ReplyFilter::Queries || authorizer.acl(Write);
+            let mut left =
+                retain(&mut reply.queries, |q| query_name(q).map_or(unnamed, |name| authorizer.query(name, Read)));
             for query in &mut reply.queries {
-                left |= hide_captured_token(who, query);
+                left |= hide_captured_token(authorizer, query);
             }
             left
         })?,
@@ -690,18 +694,18 @@ pub fn filter_reply(sees: ReplyFilter, who: &Authorizer, answer: Bytes) -> Resul
             let mut left = false;
             if let Some(query) = reply.query.as_mut() {
                 if let Some(name) = query_name(query) {
-                    must_read_query(who, name)?;
+                    must_read_query(authorizer, name)?;
                 }
-                left = hide_captured_token(who, query);
+                left = hide_captured_token(authorizer, query);
             }
             (reply.encode_to_vec().into(), left)
         }
         ReplyFilter::Configs => edit(answer, |reply: &mut EntriesReply| {
-            retain(&mut reply.entries, |e| may_config(who, &e.kind, &e.name, Read))
+            retain(&mut reply.entries, |e| may_config(authorizer, &e.kind, &e.name, Read))
         })?,
         ReplyFilter::Txn => edit(answer, |reply: &mut TxnReply| {
             retain(&mut reply.results, |Done { result }| match result {
-                Some(result::Result::Kv(entry)) => who.key(&entry.key, Read),
+                Some(result::Result::Kv(entry)) => authorizer.key(&entry.key, Read),
                 Some(result::Result::Node(of)) => node(&of.name),
                 Some(result::Result::Service(of)) => service(&of.name),
                 Some(result::Result::Check(of)) => check(of),
@@ -714,13 +718,13 @@ pub fn filter_reply(sees: ReplyFilter, who: &Authorizer, answer: Bytes) -> Resul
                 Some(What::Registration(of)) => {
                     node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
                 }
-                Some(What::Key(of)) => who.key(&of.key, Read),
+                Some(What::Key(of)) => authorizer.key(&of.key, Read),
                 Some(What::Leader(of)) => node(&of.node),
                 None => false,
             })
         })?,
         // A single event, before which nothing was sent.
-        ReplyFilter::View => VisibleInstances::default().filter(who, answer)?,
+        ReplyFilter::View => VisibleInstances::default().filter(authorizer, answer)?,
         ReplyFilter::Tokens => edit(answer, |reply: &mut ItemsReply| {
             for item in &mut reply.items {
                 reply.redacted |= hide_secret(item);
@@ -748,9 +752,9 @@ fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
 
 /// Hides the token that a query captured, unless the caller may write access control. Returns whether it did: a replica must not
 /// take the placeholder for a token.
-fn hide_captured_token(who: &Authorizer, query: &mut PreparedQuery) -> bool {
+fn hide_captured_token(authorizer: &Authorizer, query: &mut PreparedQuery) -> bool {
     let derived = || DerivedToken::parse(&query.token).is_some();
-    let hidden = !query.token.is_empty() && !who.acl(Access::Write) && !derived();
+    let hidden = !query.token.is_empty() && !authorizer.acl(Access::Write) && !derived();
     if hidden {
         HIDDEN.clone_into(&mut query.token);
     }
@@ -763,16 +767,16 @@ pub struct VisibleInstances(BTreeSet<(String, String)>);
 
 impl VisibleInstances {
     /// Filters an event (without prefix), and returns whether anything was removed.
-    pub fn filter(&mut self, who: &Authorizer, event: Bytes) -> Result<(Bytes, bool), Status> {
-        let node = |name: &str| who.node(name, Access::Read);
-        let service = |name: &str| who.service(name, Access::Read);
+    pub fn filter(&mut self, authorizer: &Authorizer, event: Bytes) -> Result<(Bytes, bool), Status> {
+        let node = |name: &str| authorizer.node(name, Access::Read);
+        let service = |name: &str| authorizer.service(name, Access::Read);
         edit(event, |event: &mut ViewEvent| {
             if event.reset {
                 self.0.clear();
             }
             match &mut event.change {
                 Some(Change::ServiceHealth(change)) => {
-                    let mut shown = |of: &ServiceHealth| {
+                    let mut credential = |of: &ServiceHealth| {
                         let (Some(on), Some(of)) = (&of.node, &of.service) else { return false };
                         let key = (on.name.clone(), of.id.clone());
                         let seen = node(&on.name) && service(&of.name);
@@ -781,7 +785,7 @@ impl VisibleInstances {
                         }
                         seen
                     };
-                    let left = retain(&mut change.upsert, &mut shown);
+                    let left = retain(&mut change.upsert, &mut credential);
                     let gone = |key: &InstanceKey| self.0.remove(&(key.node.clone(), key.service_id.clone()));
                     retain(&mut change.remove, gone) | left
                 }
@@ -828,8 +832,8 @@ pub fn captured(path: &str, request: &Bytes, state: &State) -> Option<(String, b
     if !path.ends_with("Queries/Execute") {
         return None;
     }
-    let asked: ExecuteRequest = message(request).ok()?;
-    let query = state.resolve_query(&asked.id_or_name)?;
+    let decoded: ExecuteRequest = message(request).ok()?;
+    let query = state.resolve_query(&decoded.id_or_name)?;
     (!query.token.is_empty()).then(|| (query.token.clone(), !query.origin.is_empty()))
 }
 

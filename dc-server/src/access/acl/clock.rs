@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     /// Unix time, nanoseconds.
-    told_ns: u64,
+    reported_ns: u64,
     at: Instant,
 }
 
 impl Clock {
     /// Starts with the system clock.
     pub fn new(wall_ns: u64, now: Instant) -> Self {
-        Self { told_ns: wall_ns, at: now }
+        Self { reported_ns: wall_ns, at: now }
     }
 
     /// Unix time in nanoseconds: the system clock or, if that was set back, the time it would show.
     pub fn tell(&mut self, wall_ns: u64, now: Instant) -> u64 {
         let passed = now.saturating_duration_since(self.at);
-        let would = self.told_ns.saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
+        let projected_ns = self.reported_ns.saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
         // A difference below one percent means that the clock is being slewed (corrected gradually).
-        let slewed = Duration::from_nanos(would.saturating_sub(wall_ns)) < passed / 100;
-        self.told_ns = if slewed { wall_ns.max(self.told_ns) } else { wall_ns.max(would) };
+        let slewed = Duration::from_nanos(projected_ns.saturating_sub(wall_ns)) < passed / 100;
+        self.reported_ns = if slewed { wall_ns.max(self.reported_ns) } else { wall_ns.max(projected_ns) };
         self.at = now;
-        self.told_ns
+        self.reported_ns
     }
 }
 

@@ -14,6 +14,7 @@ use causeway_proto::acl::{Item, Ref, Token};
 use crate::store::{State, acl_reference, same_acl};
 
 /// The copy of a token for another datacenter. `secret`: whether it includes the secret.
+// rename-later: copy_for_datacenter
 pub fn given(token: Token, to: &str, secret: bool) -> Token {
     let derived = match token.secret_id.as_str() {
         "" => Vec::new(),
@@ -25,6 +26,7 @@ pub fn given(token: Token, to: &str, secret: bool) -> Token {
 
 /// Whether the copies here contain secrets, as made by an earlier release. They are kept until an operator raises the feature
 /// level or the primary stops sending secrets: earlier releases cannot read the new form, which would prevent a downgrade.
+// rename-later: have_legacy_secrets
 pub fn are_as_before(state: &State) -> bool {
     state.is_for_first_release() && state.acl_tokens().any(|token| !token.local && !token.secret_id.is_empty())
 }
@@ -39,7 +41,7 @@ pub enum TokenCopy<'a> {
 }
 
 /// The copy of a token to store. `ours`: the existing copy. `None`: it has neither secret nor derived key, so it could not be found.
-fn kept(keep: TokenCopy<'_>, mut token: Token, ours: Option<&Token>) -> Option<Token> {
+fn copy_to_store(keep: TokenCopy<'_>, mut token: Token, ours: Option<&Token>) -> Option<Token> {
     match keep {
         TokenCopy::Derived(own) if !token.secret_id.is_empty() => {
             token.derived = DerivedToken::new(&token.secret_id, own).as_bytes().to_vec();
@@ -65,7 +67,7 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
     };
     let local = |item: &Item| matches!(&item.item, Some(Of::Token(token)) if token.local);
     let ours: BTreeMap<_, _> = ours.iter().filter(|item| !local(item)).map(|i| (key(i), i)).collect();
-    let mut wanted = BTreeMap::new();
+    let mut desired = BTreeMap::new();
     for item in theirs.iter().filter(|item| !local(item)) {
         let key = key(item);
         let of = match item.item.clone() {
@@ -74,7 +76,7 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
                     Some(Of::Token(old)) => Some(old),
                     _ => None,
                 });
-                let Some(token) = kept(keep, token, old) else { continue };
+                let Some(token) = copy_to_store(keep, token, old) else { continue };
                 Of::Token(Token { origin: primary.to_owned(), ..token })
             }
             Some(Of::Policy(mut policy)) => {
@@ -88,10 +90,11 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
             // These always belong to their own datacenter.
             Some(Of::AuthMethod(_) | Of::BindingRule(_)) | None => continue,
         };
-        wanted.insert(key, Item { item: Some(of) });
+        desired.insert(key, Item { item: Some(of) });
     }
-    let gone = ours.iter().filter(|(key, _)| !wanted.contains_key(*key)).map(|(_, item)| acl_reference(item)).collect();
-    let set = wanted.into_iter().filter(|(key, new)| !ours.get(key).is_some_and(|old| same_acl(old, new)));
+    let gone =
+        ours.iter().filter(|(key, _)| !desired.contains_key(*key)).map(|(_, item)| acl_reference(item)).collect();
+    let set = desired.into_iter().filter(|(key, new)| !ours.get(key).is_some_and(|old| same_acl(old, new)));
     // Policies first, since the other items refer to them.
     let mut set: Vec<Item> = set.map(|(_, item)| item).collect();
     set.sort_by_key(|item| match &item.item {

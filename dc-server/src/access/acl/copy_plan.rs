@@ -13,7 +13,7 @@ use crate::feature;
 use crate::store::{State, acl_reference};
 
 /// Maximum number of items that an error message names.
-const MAX_NAMED: usize = 5;
+const MAX_ITEMS_IN_ERROR: usize = 5;
 
 /// The writes that make the copies equal to the primary's items.
 #[derive(Debug, Default)]
@@ -163,7 +163,7 @@ fn noun(kind: Kind) -> &'static str {
 }
 
 fn list(items: &[String]) -> String {
-    let (named, others) = items.split_at(items.len().min(MAX_NAMED));
+    let (named, others) = items.split_at(items.len().min(MAX_ITEMS_IN_ERROR));
     match others.len() {
         0 => named.join(", "),
         count => format!("{} and {count} more", named.join(", ")),

@@ -124,8 +124,8 @@ mod tests {
             meta.write(request.headers_mut());
             channel.call(request).await.unwrap();
         }
-        let wanted = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
-        let wanted = wanted.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
-        assert_eq!(*arrived.lock(), wanted);
+        let expected = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
+        let expected = expected.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
+        assert_eq!(*arrived.lock(), expected);
     }
 }

@@ -52,9 +52,9 @@ pub enum MoveError {
 }
 
 /// The primary datacenter: by the record or, before any move, by the configuration. `None`: this one.
-pub fn primary(seat: Option<&PrimaryRecord>, configured: Option<&str>, own: &str) -> Option<String> {
-    let of_seat = seat.map(|seat| seat.datacenter.as_str());
-    of_seat.or(configured).filter(|dc| !dc.eq_ignore_ascii_case(own)).map(str::to_owned)
+pub fn primary(primary_record: Option<&PrimaryRecord>, configured: Option<&str>, own: &str) -> Option<String> {
+    let recorded = primary_record.map(|primary_record| primary_record.datacenter.as_str());
+    recorded.or(configured).filter(|dc| !dc.eq_ignore_ascii_case(own)).map(str::to_owned)
 }
 
 /// Checks whether a datacenter can become the primary. `says`: its replication state.
@@ -84,7 +84,7 @@ pub enum PrimaryStep {
 
 /// Compares the terms of our record and theirs.
 pub fn next_step(own: &str, ours: Option<&PrimaryRecord>, theirs: Option<&PrimaryRecord>) -> PrimaryStep {
-    let term = |seat: Option<&PrimaryRecord>| seat.map_or(0, |seat| seat.term);
+    let term = |primary_record: Option<&PrimaryRecord>| primary_record.map_or(0, |primary_record| primary_record.term);
     match theirs {
         Some(theirs) if theirs.term > term(ours) && theirs.datacenter.eq_ignore_ascii_case(own) => {
             PrimaryStep::Take(theirs.clone())
@@ -99,13 +99,13 @@ pub fn next_step(own: &str, ours: Option<&PrimaryRecord>, theirs: Option<&Primar
 mod tests {
     use super::*;
 
-    fn seat(term: u64, datacenter: &str) -> PrimaryRecord {
+    fn record_of(term: u64, datacenter: &str) -> PrimaryRecord {
         PrimaryRecord { term, datacenter: datacenter.into() }
     }
 
     #[test]
     fn a_seat_goes_before_the_configuration() {
-        let moved = seat(1, "dc2");
+        let moved = primary_record(1, "dc2");
         assert_eq!(primary(None, None, "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc2"), Some("dc1".into()));
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn terms_decide_who_is_followed() {
-        let (one, two) = (seat(1, "dc2"), seat(2, "dc1"));
+        let (one, two) = (primary_record(1, "dc2"), primary_record(2, "dc1"));
         assert_eq!(next_step("dc2", None, None), PrimaryStep::Copy);
         assert_eq!(next_step("dc2", None, Some(&one)), PrimaryStep::Take(one.clone()));
         assert_eq!(next_step("dc3", None, Some(&one)), PrimaryStep::Follow(one.clone()));

@@ -32,15 +32,15 @@ use crate::store::{State, Store, Topic};
 /// Upper bound on the cached identities, for each cache.
 const MAX_IDENTITIES: usize = 4096;
 /// How long a token unknown to the primary is cached.
-const UNKNOWN: Duration = Duration::from_secs(1);
+const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a lookup at the primary.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a write that is forwarded to the primary.
-const FORWARDED: Duration = Duration::from_secs(9);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long a command waits for another datacenter to become the primary; it succeeds without that, too.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the leader creates missing items and deletes expired ones.
-const KEEP_EVERY: Duration = Duration::from_millis(500);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Concurrent lookups at the primary.
 const MAX_LOOKUPS: usize = 64;
 /// Upper bound on the datacenters for which derived keys are cached: those without copies of tokens.
@@ -81,7 +81,7 @@ pub(crate) async fn delete_reset_file(file: Option<&Path>) {
 /// The primary's answer about a token.
 struct PrimaryAnswer {
     /// `None`: the token does not exist.
-    who: Option<Arc<Identity>>,
+    identity: Option<Arc<Identity>>,
     at: Instant,
     /// Index of our own tables at that time. A copy of this token may have come or gone since.
     index: u64,
@@ -97,12 +97,12 @@ struct Inner {
     /// Identities by accessor ID, with the table index from which they were computed.
     own: RwLock<HashMap<String, (u64, Arc<Identity>)>>,
     /// The primary's answers by derived key.
-    told: Mutex<HashMap<DerivedToken, PrimaryAnswer>>,
+    primary_answers: Mutex<HashMap<DerivedToken, PrimaryAnswer>>,
     /// Keys derived for other datacenters, by datacenter.
     derived: Mutex<HashMap<String, Accessors>>,
     /// Keys derived for the failover of copied prepared queries, by datacenter.
     lent: Mutex<HashMap<String, Accessors>>,
-    questions: Semaphore,
+    lookup_slots: Semaphore,
     copied: Mutex<ReplicationStatus>,
     /// Cached keys of auth methods.
     keys: Keys,
@@ -154,10 +154,10 @@ impl Acls {
             store,
             gateways,
             own: RwLock::default(),
-            told: Mutex::default(),
+            primary_answers: Mutex::default(),
             derived: Mutex::default(),
             lent: Mutex::default(),
-            questions: Semaphore::new(MAX_LOOKUPS),
+            lookup_slots: Semaphore::new(MAX_LOOKUPS),
             copied: Mutex::default(),
         }))
     }
@@ -211,7 +211,7 @@ impl Acls {
         let meta = Meta { datacenter: Some(datacenter.to_owned()), hops: meta.hops + 1, ..Meta::default() };
         let gateways = self.client_gateways();
         gateways
-            .call(&meta, PATIENCE, ReplicationRequest {}, client!(AclClient::replication))
+            .call(&meta, LOOKUP_TIMEOUT, ReplicationRequest {}, client!(AclClient::replication))
             .await
             .map(tonic::Response::into_inner)
     }
@@ -219,50 +219,53 @@ impl Acls {
     /// Forwards a move of the primary to the current one.
     pub(crate) async fn forward_move(&self, meta: &Meta, request: MoveRequest) -> Result<MoveReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARDED, request, client!(AclClient::move_primary)).await.map(tonic::Response::into_inner)
+        gateways
+            .call(meta, FORWARD_TIMEOUT, request, client!(AclClient::move_primary))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but it still may.
-    pub(crate) async fn wait_for_takeover(&self, seat: &PrimaryRecord, meta: &Meta) -> bool {
+    pub(crate) async fn wait_for_takeover(&self, primary_record: &PrimaryRecord, meta: &Meta) -> bool {
         let taken = async {
             loop {
-                if let Ok(says) = self.replication_of(&seat.datacenter, meta).await
-                    && says.term >= seat.term
+                if let Ok(says) = self.replication_of(&primary_record.datacenter, meta).await
+                    && says.term >= primary_record.term
                 {
                     return;
                 }
-                tokio::time::sleep(KEEP_EVERY / 2).await;
+                tokio::time::sleep(MAINTENANCE_INTERVAL / 2).await;
             }
         };
         tokio::time::timeout(TAKEOVER_TIMEOUT, taken).await.is_ok()
     }
 
     /// The identity of a token in this server's store; `None`: unknown or expired.
-    pub fn local_identity(&self, shown: Credential<'_>) -> Option<Arc<Identity>> {
+    pub fn local_identity(&self, credential: Credential<'_>) -> Option<Arc<Identity>> {
         let state = self.0.store.state();
-        self.identity(&state, find(&state, shown, now_ms())?)
+        self.identity(&state, find(&state, credential, now_ms())?)
     }
 
     fn identity(&self, state: &State, token: &Token) -> Option<Arc<Identity>> {
         let inner = &*self.0;
         let index = state.acl_index(Kind::Unspecified);
-        let kept = inner.own.read();
-        if let Some((at, who)) = kept.get(&token.accessor_id)
+        let cache = inner.own.read();
+        if let Some((at, identity)) = cache.get(&token.accessor_id)
             && *at == index
         {
-            return Some(who.clone());
+            return Some(identity.clone());
         }
-        drop(kept);
-        let who = identify(state, token, &inner.datacenter, inner.settings.default)
+        drop(cache);
+        let identity = identify(state, token, &inner.datacenter, inner.settings.default)
             .inspect_err(|error| tracing::error!(accessor = token.accessor_id, %error, "cannot parse the rules of a token; refusing the token"))
             .ok()?;
-        let who = Arc::new(who);
-        let mut kept = inner.own.write();
-        if kept.len() >= MAX_IDENTITIES {
-            kept.clear();
+        let identity = Arc::new(identity);
+        let mut cache = inner.own.write();
+        if cache.len() >= MAX_IDENTITIES {
+            cache.clear();
         }
-        kept.insert(token.accessor_id.clone(), (index, who.clone()));
-        Some(who)
+        cache.insert(token.accessor_id.clone(), (index, identity.clone()));
+        Some(identity)
     }
 
     /// Whether a secret belongs to a token that is valid here. `true` also if that cannot be found out now.
@@ -273,29 +276,29 @@ impl Acls {
             _ => return true,
         }
         let key = DerivedToken::new(secret, &self.0.datacenter);
-        let is_unknown = |told: &PrimaryAnswer| told.who.is_none() && told.at + UNKNOWN > began;
-        self.primary().is_some() && !self.0.told.lock().get(&key).is_some_and(is_unknown)
+        let is_unknown = |answer: &PrimaryAnswer| answer.identity.is_none() && answer.at + UNKNOWN_TOKEN_TTL > began;
+        self.primary().is_some() && !self.0.primary_answers.lock().get(&key).is_some_and(is_unknown)
     }
 
     /// Resolves a credential. An unknown token is refused, whatever the reason that it cannot be resolved.
-    pub async fn resolve(&self, shown: Credential<'_>) -> Result<Arc<Identity>, Status> {
-        if let Some(who) = self.local_identity(shown) {
-            return Ok(who);
+    pub async fn resolve(&self, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
+        if let Some(identity) = self.local_identity(credential) {
+            return Ok(identity);
         }
         // It exists, but has expired.
-        if shown.find(&self.0.store.state()).is_some() {
+        if credential.find(&self.0.store.state()).is_some() {
             return Err(not_found());
         }
-        let derived = match shown {
+        let derived = match credential {
             Credential::Anonymous => return Ok(self.anonymous()),
             Credential::Secret(secret) => DerivedToken::new(secret, &self.0.datacenter),
             Credential::Derived(derived) => derived,
         };
         match self.primary() {
-            Some(primary) => self.ask(&primary, shown, derived).await,
+            Some(primary) => self.resolve_at_primary(&primary, credential, derived).await,
             None if self.awaits_first_token() => {
-                let _ = tokio::time::timeout(PATIENCE, self.first_token()).await;
-                self.local_identity(shown).ok_or_else(|| self.unknown_token())
+                let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.first_token()).await;
+                self.local_identity(credential).ok_or_else(|| self.unknown_token())
             }
             None => Err(self.unknown_token()),
         }
@@ -338,9 +341,9 @@ impl Acls {
     }
 
     /// Resolves the key that the datacenter `to` presents when it executes its copy of a prepared query here.
-    pub(crate) fn lent(&self, to: &str, shown: &DerivedToken) -> Option<Arc<Identity>> {
+    pub(crate) fn lent(&self, to: &str, credential: &DerivedToken) -> Option<Arc<Identity>> {
         let own = &self.0.datacenter;
-        self.find_derived(&self.0.lent, to, shown, |token| {
+        self.find_derived(&self.0.lent, to, credential, |token| {
             let derived = match token.secret_id.as_str() {
                 "" => DerivedToken::from_bytes(&token.derived)?,
                 secret => DerivedToken::new(secret, own),
@@ -355,7 +358,7 @@ impl Acls {
         &self,
         all: &Mutex<HashMap<String, Accessors>>,
         datacenter: &str,
-        shown: &DerivedToken,
+        credential: &DerivedToken,
         derive: impl Fn(&Token) -> Option<DerivedToken>,
     ) -> Option<Arc<Identity>> {
         let state = self.0.store.state();
@@ -370,20 +373,31 @@ impl Acls {
                 let found = tokens.filter_map(|token| Some((derive(token)?, token.accessor_id.clone())));
                 all.insert(datacenter.to_owned(), (index, found.collect()));
             }
-            all.get(datacenter)?.1.get(shown)?.clone()
+            all.get(datacenter)?.1.get(credential)?.clone()
         };
         let token = state.acl_token(&accessor)?;
-        self.identity(&state, token).filter(|who| !is_expired(who))
+        self.identity(&state, token).filter(|identity| !is_expired(identity))
     }
 
     /// The identity of anonymous callers if there is no anonymous token yet.
     fn anonymous(&self) -> Arc<Identity> {
         let authorizer = Arc::new(Authorizer::new(&Ruleset::default(), self.0.settings.default).of_token(ANONYMOUS));
-        Arc::new(Identity { accessor: ANONYMOUS.to_owned(), local: false, expires_ms: 0, authorizer, told: None })
+        Arc::new(Identity {
+            accessor: ANONYMOUS.to_owned(),
+            local: false,
+            expires_ms: 0,
+            authorizer,
+            primary_reply: None,
+        })
     }
 
     /// Resolves a token at the primary, or from its cached answer.
-    async fn ask(&self, primary: &str, shown: Credential<'_>, key: DerivedToken) -> Result<Arc<Identity>, Status> {
+    async fn resolve_at_primary(
+        &self,
+        primary: &str,
+        credential: Credential<'_>,
+        key: DerivedToken,
+    ) -> Result<Arc<Identity>, Status> {
         let inner = &*self.0;
         let (index, copies) = {
             let state = inner.store.state();
@@ -391,35 +405,35 @@ impl Acls {
             (state.acl_index(Kind::Unspecified), state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some())
         };
         let mut before = None;
-        if let Some(told) = inner.told.lock().get(&key) {
-            let holds = if told.who.is_some() { inner.settings.ttl } else { UNKNOWN };
-            let same = told.index == index;
-            if told.at.elapsed() < holds && (same || told.who.is_none()) {
-                return told.who.clone().filter(|who| !is_expired(who)).ok_or_else(not_found);
+        if let Some(answer) = inner.primary_answers.lock().get(&key) {
+            let holds = if answer.identity.is_some() { inner.settings.ttl } else { UNKNOWN_TOKEN_TTL };
+            let same = answer.index == index;
+            if answer.at.elapsed() < holds && (same || answer.identity.is_none()) {
+                return answer.identity.clone().filter(|identity| !is_expired(identity)).ok_or_else(not_found);
             }
             // The token's copy has come and gone since: it was deleted, so the cached identity must not be used.
-            before = told.who.clone().filter(|_| same || !copies);
+            before = answer.identity.clone().filter(|_| same || !copies);
         }
-        let Ok(_one) = inner.questions.try_acquire() else {
+        let Ok(_one) = inner.lookup_slots.try_acquire() else {
             return self.without_primary(
                 before,
                 &Reason::Overloaded.status("too many token lookups in the primary datacenter"),
             );
         };
-        let (token, request) = match shown {
+        let (token, request) = match credential {
             Credential::Secret(secret) => (secret.to_owned(), ResolveRequest::default()),
             // An older release looks up the call's token, and will not find this one.
             _ => (key.text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
         };
         let meta = Meta { datacenter: Some(primary.to_owned()), token: Some(token), hops: 1, ..Meta::default() };
         let gateways = &inner.gateways;
-        match gateways.call(&meta, PATIENCE, request, client!(AclClient::resolve)).await {
+        match gateways.call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::resolve)).await {
             Ok(reply) => {
                 let reply = reply.into_inner();
-                let who = identify_remote(reply.clone(), now_ms(), &inner.datacenter, inner.settings.default);
-                let who = who.ok().filter(|_| reply.enabled).map(Arc::new);
-                self.cache(key, index, who.clone());
-                who.ok_or_else(not_found)
+                let identity = identify_remote(reply.clone(), now_ms(), &inner.datacenter, inner.settings.default);
+                let identity = identity.ok().filter(|_| reply.enabled).map(Arc::new);
+                self.cache(key, index, identity.clone());
+                identity.ok_or_else(not_found)
             }
             Err(status) if Reason::of(&status) == Reason::Denied => {
                 self.cache(key, index, None);
@@ -431,7 +445,7 @@ impl Acls {
 
     /// The result while the primary is unreachable: only cached identities may continue.
     fn without_primary(&self, before: Option<Arc<Identity>>, reason: &Status) -> Result<Arc<Identity>, Status> {
-        let known = before.filter(|who| !is_expired(who) && self.0.settings.down == DownPolicy::Extend);
+        let known = before.filter(|identity| !is_expired(identity) && self.0.settings.down == DownPolicy::Extend);
         tracing::debug!(
             error = reason.message(),
             known = known.is_some(),
@@ -440,20 +454,20 @@ impl Acls {
         known.ok_or_else(not_found)
     }
 
-    fn cache(&self, key: DerivedToken, index: u64, who: Option<Arc<Identity>>) {
-        let mut told = self.0.told.lock();
-        if told.len() >= MAX_IDENTITIES {
-            told.retain(|_, told| told.who.is_some());
+    fn cache(&self, key: DerivedToken, index: u64, identity: Option<Arc<Identity>>) {
+        let mut answers = self.0.primary_answers.lock();
+        if answers.len() >= MAX_IDENTITIES {
+            answers.retain(|_, answer| answer.identity.is_some());
         }
-        if told.len() >= MAX_IDENTITIES && !told.contains_key(&key) {
+        if answers.len() >= MAX_IDENTITIES && !answers.contains_key(&key) {
             // Unknown tokens never evict known ones.
-            if who.is_none() {
+            if identity.is_none() {
                 return;
             }
-            let oldest = told.iter().min_by_key(|(_, told)| told.at).map(|(key, _)| *key);
-            oldest.and_then(|key| told.remove(&key));
+            let oldest = answers.iter().min_by_key(|(_, answer)| answer.at).map(|(key, _)| *key);
+            oldest.and_then(|key| answers.remove(&key));
         }
-        told.insert(key, PrimaryAnswer { who, at: Instant::now(), index });
+        answers.insert(key, PrimaryAnswer { identity, at: Instant::now(), index });
     }
 
     /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
@@ -465,19 +479,19 @@ impl Acls {
     /// Forwards a write to the primary.
     pub(crate) async fn forward_set(&self, meta: &Meta, request: SetRequest) -> Result<ItemReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARDED, request, client!(AclClient::set)).await.map(tonic::Response::into_inner)
+        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::set)).await.map(tonic::Response::into_inner)
     }
 
     /// Forwards a deletion to the primary.
     pub(crate) async fn forward_delete(&self, meta: &Meta, request: DeleteRequest) -> Result<DeleteReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARDED, request, client!(AclClient::delete)).await.map(tonic::Response::into_inner)
+        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::delete)).await.map(tonic::Response::into_inner)
     }
 
     /// Forwards a logout to the primary.
     pub(crate) async fn forward_logout(&self, meta: &Meta, request: LogoutRequest) -> Result<LogoutReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARDED, request, client!(AclClient::logout)).await.map(tonic::Response::into_inner)
+        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::logout)).await.map(tonic::Response::into_inner)
     }
 
     /// Asks the primary for the secret of a token that was copied without it; `None`: unavailable.
@@ -490,7 +504,7 @@ impl Acls {
         };
         let request = GetRequest { kind: Kind::Token.into(), id: accessor.to_owned(), name: String::new() };
         let gateways = self.client_gateways();
-        let reply = gateways.call(&meta, PATIENCE, request, client!(AclClient::get)).await.ok()?.into_inner();
+        let reply = gateways.call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::get)).await.ok()?.into_inner();
         match reply.item?.item? {
             Of::Token(token) => Some(token.secret_id),
             _ => None,
@@ -500,14 +514,17 @@ impl Acls {
     /// Asks the primary for the call's own token.
     pub(crate) async fn forward_own(&self, meta: &Meta) -> Result<ItemReply, Status> {
         let gateways = &self.0.gateways;
-        gateways.call(meta, FORWARDED, OwnRequest {}, client!(AclClient::own)).await.map(tonic::Response::into_inner)
+        gateways
+            .call(meta, FORWARD_TIMEOUT, OwnRequest {}, client!(AclClient::own))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Completes when a token's identity or rights have changed.
-    pub async fn until_changed(&self, shown: Credential<'_>, was: &Arc<Identity>) {
+    pub async fn until_changed(&self, credential: Credential<'_>, was: &Arc<Identity>) {
         loop {
             let mut changes = self.0.store.watch(&[Topic::Acls]);
-            match self.resolve(shown).await {
+            match self.resolve(credential).await {
                 Ok(now) if Arc::ptr_eq(&now, was) || now.is(was) => {}
                 _ => return,
             }
@@ -515,8 +532,8 @@ impl Acls {
             if was.expires_ms > 0 {
                 wait = wait.min(Duration::from_millis(was.expires_ms.saturating_sub(now_ms()) + 1));
             }
-            if self.local_identity(shown).is_none() {
-                wait = wait.min(self.0.settings.ttl.max(UNKNOWN));
+            if self.local_identity(credential).is_none() {
+                wait = wait.min(self.0.settings.ttl.max(UNKNOWN_TOKEN_TTL));
             }
             let _ = tokio::time::timeout(wait, changes.changed()).await;
         }
@@ -525,11 +542,11 @@ impl Acls {
 
 /// Term of the primary, which each move increments.
 fn term(state: &State) -> u64 {
-    state.acl_primary().map_or(0, |seat| seat.term)
+    state.acl_primary().map_or(0, |primary_record| primary_record.term)
 }
 
-fn is_expired(who: &Identity) -> bool {
-    who.expires_ms != 0 && who.expires_ms <= now_ms()
+fn is_expired(identity: &Identity) -> bool {
+    identity.expires_ms != 0 && identity.expires_ms <= now_ms()
 }
 
 #[cfg(test)]

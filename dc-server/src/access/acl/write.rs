@@ -44,7 +44,7 @@ pub enum WriteError {
 /// Shortest and longest TTL of a token (Consul's `acl_token_min_expiration_ttl` and `_max_`).
 const TTL: std::ops::RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(86_400);
 /// Longest name of a token, bytes.
-const MAX_NAME: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 /// Prefix of the UUIDs of built-in items.
 const RESERVED: &str = "00000000-0000-0000-0000-0000000000";
 
@@ -263,8 +263,10 @@ fn prepare_token(
         let Some(old) = before(&token.accessor_id) else {
             return refuse(format!("Cannot find token {:?}", token.accessor_id));
         };
-        let given = std::mem::take(&mut token.secret_id);
-        if !given.is_empty() && state.acl_by_secret(&given).is_none_or(|of| of.accessor_id != old.accessor_id) {
+        let provided_secret = std::mem::take(&mut token.secret_id);
+        if !provided_secret.is_empty()
+            && state.acl_by_secret(&provided_secret).is_none_or(|of| of.accessor_id != old.accessor_id)
+        {
             return refuse("Changing a tokens SecretID is not permitted");
         }
         if token.local != old.local {
@@ -301,8 +303,8 @@ fn prepare_token(
             of.template
         ));
     }
-    if token.name.len() > MAX_NAME {
-        return refuse(format!("Invalid Token: Name has more than {MAX_NAME} bytes"));
+    if token.name.len() > MAX_NAME_BYTES {
+        return refuse(format!("Invalid Token: Name has more than {MAX_NAME_BYTES} bytes"));
     }
     Ok(token)
 }
@@ -339,8 +341,8 @@ fn expiry(token: &mut Token, now_ms: u64) -> Result<(), WriteError> {
         return refuse(format!("ExpirationTime cannot be less than {least} in the future (was {was})"));
     }
     if left > *TTL.end() {
-        let most = duration::format(*TTL.end());
-        return refuse(format!("ExpirationTime cannot be more than {most} in the future (was {was})"));
+        let max_ttl = duration::format(*TTL.end());
+        return refuse(format!("ExpirationTime cannot be more than {max_ttl} in the future (was {was})"));
     }
     Ok(())
 }
@@ -632,8 +634,8 @@ mod tests {
         assert_eq!((made.accessor_id, made.secret_id), (drawn().id, drawn().secret));
         assert_eq!(made.policies[0].id, "11111111-1111-1111-1111-111111111111");
         assert_eq!((made.expiration_time_ms, made.expiration_ttl_ns), (1_000_003_600_000, 0));
-        let kept = of_token(Token { accessor_id: existing.into(), local: true, ..t() }, false).unwrap();
-        assert_eq!(kept.secret_id, "33333333-1111-1111-1111-111111111111");
+        let updated = of_token(Token { accessor_id: existing.into(), local: true, ..t() }, false).unwrap();
+        assert_eq!(updated.secret_id, "33333333-1111-1111-1111-111111111111");
     }
 
     #[test]

@@ -18,11 +18,11 @@ use crate::access::acl::resolver::now_ms;
 use crate::access::acl::{Credential, DownPolicy, Identity, identify_remote};
 
 /// The time for which a result is used without asking again, which is the delay of a revocation.
-pub(super) const TTL: Duration = Duration::from_secs(2);
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// The timeout of a lookup, which may take three requests.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of cached results.
-const MAX_CACHED: usize = 4096;
+const MAX_CACHED_RESULTS: usize = 4096;
 
 /// The identity of a token; `None`: ACLs are disabled.
 pub(super) type Caller = Option<Arc<Identity>>;
@@ -54,20 +54,21 @@ impl Tokens {
         let caller = || neighbour(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
         let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
 
-        let is_valid =
-            |caller: &Caller| caller.as_ref().is_none_or(|who| who.expires_ms == 0 || who.expires_ms > now_ms());
+        let is_valid = |caller: &Caller| {
+            caller.as_ref().is_none_or(|identity| identity.expires_ms == 0 || identity.expires_ms > now_ms())
+        };
         let cached = self.cache().get(&key).cloned().filter(|(_, caller)| is_valid(caller));
         if let Some((at, caller)) = &cached
-            && at.elapsed() < TTL
+            && at.elapsed() < CACHE_TTL
         {
             return Ok(caller.clone());
         }
 
-        let found = tokio::time::timeout(TIMEOUT, self.look_up(&key.0, token)).await;
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(&key.0, token)).await;
         match found.unwrap_or_else(|_| Err(Reason::Deadline.status("the lookup timed out"))) {
             Ok(caller) => {
                 let mut cache = self.cache();
-                if cache.len() >= MAX_CACHED
+                if cache.len() >= MAX_CACHED_RESULTS
                     && let Some(oldest) = cache.iter().min_by_key(|(_, (at, _))| *at).map(|(key, _)| key.clone())
                 {
                     cache.remove(&oldest);
@@ -97,14 +98,14 @@ impl Tokens {
 
     /// Asks a datacenter, and then the primary that it names, since a secondary lacks the secrets from which keys are derived.
     async fn look_up(&self, first: &str, token: Option<DerivedToken>) -> Result<Caller, Status> {
-        let reply = match self.ask(first, token).await {
+        let reply = match self.resolve_at(first, token).await {
             Err(unknown) if Reason::of(&unknown) == Reason::Denied => {
                 let mut client = AclClient::new(self.settings.gateway.clone());
                 let primary = client.replication(to(first).request(ReplicationRequest {})).await?.into_inner().primary;
                 if primary.is_empty() || primary == first {
                     return Err(unknown);
                 }
-                self.ask(&primary, token).await?
+                self.resolve_at(&primary, token).await?
             }
             reply => reply?,
         };
@@ -113,11 +114,11 @@ impl Tokens {
         }
 
         let default = if reply.default_allow { DefaultPolicy::Allow } else { DefaultPolicy::Deny };
-        let who = identify_remote(reply, now_ms(), &self.settings.datacenter, default);
-        who.map(|who| Some(Arc::new(who))).map_err(|error| Reason::Denied.status(error.to_string()))
+        let identity = identify_remote(reply, now_ms(), &self.settings.datacenter, default);
+        identity.map(|identity| Some(Arc::new(identity))).map_err(|error| Reason::Denied.status(error.to_string()))
     }
 
-    async fn ask(&self, datacenter: &str, token: Option<DerivedToken>) -> Result<ResolveReply, Status> {
+    async fn resolve_at(&self, datacenter: &str, token: Option<DerivedToken>) -> Result<ResolveReply, Status> {
         // Release 0.1.0 ignores `derived`. It then fails to find the call's token, instead of answering for the anonymous one.
         let meta = Meta { token: token.map(|token| token.text()), ..to(datacenter) };
         let derived = token.map(|token| token.as_bytes().to_vec()).unwrap_or_default();

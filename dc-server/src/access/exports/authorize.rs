@@ -191,8 +191,8 @@ pub struct Admission {
 
 /// Requests the rows of an inventory instead of its counts, which would include hidden items.
 pub(crate) fn itemized(request: &Bytes) -> Result<Bytes, Status> {
-    let asked: InventoryRequest = message(request)?;
-    Ok(if asked.counts { body(&InventoryRequest { counts: false, ..asked }) } else { request.clone() })
+    let decoded: InventoryRequest = message(request)?;
+    Ok(if decoded.counts { body(&InventoryRequest { counts: false, ..decoded }) } else { request.clone() })
 }
 
 /// Whether a node has an exported service.
@@ -233,23 +233,23 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
                 }
             }
             Rule::ServiceNodes => {
-                let asked: ServiceNodesRequest = message(request)?;
-                if !asked.service.is_empty() && !rights.service(family, Op::Read, &asked.service) {
-                    changed = Some(body(&ServiceNodesRequest { service: ABSENT.to_owned(), ..asked }));
+                let decoded: ServiceNodesRequest = message(request)?;
+                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
+                    changed = Some(body(&ServiceNodesRequest { service: ABSENT.to_owned(), ..decoded }));
                 }
             }
             Rule::ServiceHealth => {
-                let asked: ServiceHealthRequest = message(request)?;
-                if !asked.service.is_empty() && !rights.service(family, Op::Read, &asked.service) {
-                    changed = Some(body(&ServiceHealthRequest { service: ABSENT.to_owned(), ..asked }));
+                let decoded: ServiceHealthRequest = message(request)?;
+                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
+                    changed = Some(body(&ServiceHealthRequest { service: ABSENT.to_owned(), ..decoded }));
                 } else if !all {
                     filter = Filter::Health;
                 }
             }
             Rule::ServiceChecks => {
-                let asked: ServiceChecksRequest = message(request)?;
-                if !asked.service.is_empty() && !rights.service(family, Op::Read, &asked.service) {
-                    changed = Some(body(&ServiceChecksRequest { service: ABSENT.to_owned(), ..asked }));
+                let decoded: ServiceChecksRequest = message(request)?;
+                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
+                    changed = Some(body(&ServiceChecksRequest { service: ABSENT.to_owned(), ..decoded }));
                 } else if !all {
                     filter = Filter::Checks;
                 }
@@ -259,30 +259,30 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
             Rule::KvList => may_key(rights, family, Op::Read, &message::<kv::ListRequest>(request)?.prefix)?,
             Rule::KvKeys => may_key(rights, family, Op::Read, &message::<kv::KeysRequest>(request)?.prefix)?,
             Rule::ExecuteRemote => {
-                let mut asked: ExecuteRemoteRequest = message(request)?;
-                if let Some(service) = asked.query.as_mut().and_then(|q| q.service.as_mut())
+                let mut decoded: ExecuteRemoteRequest = message(request)?;
+                if let Some(service) = decoded.query.as_mut().and_then(|q| q.service.as_mut())
                     && !rights.service(family, Op::Read, &service.service)
                 {
                     ABSENT.clone_into(&mut service.service);
-                    changed = Some(body(&asked));
+                    changed = Some(body(&decoded));
                 } else if !all {
                     filter = Filter::Instances;
                 }
             }
             Rule::Txn => message::<TxnRequest>(request)?.ops.iter().try_for_each(|op| may_op(rights, family, op))?,
             Rule::View => {
-                let asked: SubscribeRequest = message(request)?;
-                let seen = match asked.kind() {
+                let decoded: SubscribeRequest = message(request)?;
+                let seen = match decoded.kind() {
                     TopicKind::ServiceHealth => {
-                        let seen = rights.service(family, Op::Read, &asked.key);
+                        let seen = rights.service(family, Op::Read, &decoded.key);
                         if seen && !all {
                             filter = Filter::Changes;
                         }
                         seen
                     }
                     TopicKind::Node => {
-                        node = Some(asked.key.clone());
-                        sees_node(state, rights, family, &asked.key)
+                        node = Some(decoded.key.clone());
+                        sees_node(state, rights, family, &decoded.key)
                     }
                     TopicKind::ServiceNames => {
                         filter = Filter::Names;
@@ -290,8 +290,8 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
                     }
                     TopicKind::Unspecified => return Err(denied("this kind of view")),
                 };
-                if !seen && !asked.key.is_empty() {
-                    changed = Some(body(&SubscribeRequest { key: ABSENT.to_owned(), ..asked }));
+                if !seen && !decoded.key.is_empty() {
+                    changed = Some(body(&SubscribeRequest { key: ABSENT.to_owned(), ..decoded }));
                 }
             }
         }

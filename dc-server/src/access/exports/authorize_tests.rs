@@ -217,23 +217,23 @@ fn outcome(path: &str, rights: &Rights, request: &bytes::Bytes, store: &Store) -
 fn every_method_by_every_policy_and_caller() {
     let store = store();
     let policies = policies();
-    for (method, request, wanted) in rows() {
+    for (method, request, expected) in rows() {
         let path = format!("/causeway.{method}");
-        assert_eq!(wanted.len(), policies.len(), "{method}");
-        let closed = wanted.chars().nth(1).unwrap();
-        for ((name, policy), wanted) in policies.iter().zip(wanted.chars()) {
+        assert_eq!(expected.len(), policies.len(), "{method}");
+        let closed = expected.chars().nth(1).unwrap();
+        for ((name, policy), expected) in policies.iter().zip(expected.chars()) {
             // dc9 has no grant. Anywhere in the chain of callers, it reduces the rights to its own.
-            let stranger = if policy.rules.is_some() { closed } else { wanted };
-            for (from, wanted) in [
-                ("dc2", wanted),
-                ("dc1,dc2", wanted),
+            let stranger = if policy.rules.is_some() { closed } else { expected };
+            for (from, expected) in [
+                ("dc2", expected),
+                ("dc1,dc2", expected),
                 ("dc9", stranger),
                 ("dc2,dc9", stranger),
                 ("dc9,dc2", stranger),
                 ("dc1,dc9", stranger),
             ] {
                 let got = outcome(&path, &policy.rights(from, "dc1"), &request, &store);
-                assert_eq!(got, wanted, "{method} under {name:?} for {from}");
+                assert_eq!(got, expected, "{method} under {name:?} for {from}");
             }
         }
     }
@@ -274,14 +274,14 @@ fn events_alone_can_be_granted() {
     };
     let store = store();
     let fire = body(&event::FireRequest::default());
-    for (rule, wanted) in [
+    for (rule, expected) in [
         (rule(&["*"], true, &[Family::Event]), 'p'),
         (rule(&["*"], false, &[Family::Event]), 'd'),
         (rule(&["*"], true, &[Family::Kv]), 'd'),
         (rule(&["web"], true, &[Family::Event]), 'd'),
     ] {
         let rights = Policy { rules: Some(vec![rule.clone()]), ..Policy::default() }.rights("dc2", "dc1");
-        assert_eq!(outcome("/causeway.event.v1.Events/Fire", &rights, &fire, &store), wanted, "{rule:?}");
+        assert_eq!(outcome("/causeway.event.v1.Events/Fire", &rights, &fire, &store), expected, "{rule:?}");
         assert_eq!(
             outcome("/causeway.catalog.v1.Catalog/Register", &rights, &body(&RegisterRequest::default()), &store),
             'd'
@@ -339,7 +339,7 @@ fn ruling_is_granted_by_name() {
                 ..Policy::default()
             }
         };
-        for (policy, from, wanted) in [
+        for (policy, from, expected) in [
             (grant(writes, family), "dc2", 'p'),
             (grant(!writes, family), "dc2", 'd'),
             (grant(writes, Family::Kv), "dc2", 'd'),
@@ -348,7 +348,7 @@ fn ruling_is_granted_by_name() {
         ] {
             assert_eq!(
                 outcome(&path, &policy.rights(from, "dc1"), &request, &store),
-                wanted,
+                expected,
                 "{method} {from} {policy:?}"
             );
         }
@@ -502,25 +502,25 @@ fn output_of_node_checks_stays_here() {
         ..catalog::CheckDefinition::default()
     };
     let defined = |check: Check| Check { definition: Some(Box::new(definition.clone())), ..check };
-    let given = [defined(check("", "secret")), defined(check("web", "of web"))];
-    let wanted = [check("", ""), check("web", "of web")];
+    let input = [defined(check("", "secret")), defined(check("web", "of web"))];
+    let expected = [check("", ""), check("web", "of web")];
     let instance = |checks: &[Check]| catalog::ServiceHealth { checks: checks.to_vec(), ..Default::default() };
-    let (family, checks) = (Family::Health, ChecksReply { checks: given.to_vec() });
-    assert_eq!(left::<ChecksReply>(Filter::Checks, family, &checks).unwrap().checks, wanted);
-    let health = health::ServiceHealthReply { instances: vec![instance(&given)] };
+    let (family, checks) = (Family::Health, ChecksReply { checks: input.to_vec() });
+    assert_eq!(left::<ChecksReply>(Filter::Checks, family, &checks).unwrap().checks, expected);
+    let health = health::ServiceHealthReply { instances: vec![instance(&input)] };
     let health: health::ServiceHealthReply = left(Filter::Health, family, &health).unwrap();
-    assert_eq!(health.instances, [instance(&wanted)]);
+    assert_eq!(health.instances, [instance(&expected)]);
     for filter in [Filter::Execute, Filter::Instances] {
-        let reply = ExecuteReply { service: "web".into(), instances: vec![instance(&given)], ..Default::default() };
+        let reply = ExecuteReply { service: "web".into(), instances: vec![instance(&input)], ..Default::default() };
         let reply: ExecuteReply = left(filter, Family::Query, &reply).unwrap();
-        assert_eq!(reply.instances, [instance(&wanted)]);
+        assert_eq!(reply.instances, [instance(&expected)]);
     }
     let change = |checks: &[Check]| {
         let change = ServiceHealthChange { upsert: vec![instance(checks)], ..Default::default() };
         Some(Change::ServiceHealth(change))
     };
-    let event = ViewEvent { change: change(&given), ..ViewEvent::default() };
-    assert_eq!(left::<ViewEvent>(Filter::Changes, Family::View, &event).unwrap().change, change(&wanted));
+    let event = ViewEvent { change: change(&input), ..ViewEvent::default() };
+    assert_eq!(left::<ViewEvent>(Filter::Changes, Family::View, &event).unwrap().change, change(&expected));
 }
 
 /// Another datacenter can replace secrets if a token is required for that, whatever is exported. It can neither read nor choose them.

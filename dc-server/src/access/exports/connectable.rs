@@ -34,8 +34,8 @@ pub(super) fn check_write(path: &str, rights: &Rights, request: &Bytes, state: &
 
     let is_refused = match path {
         "/causeway.catalog.v1.Catalog/Register" => {
-            let asked: RegisterRequest = message(request)?;
-            is_protected(&asked.service) || replaces(&asked.node)
+            let decoded: RegisterRequest = message(request)?;
+            is_protected(&decoded.service) || replaces(&decoded.node)
         }
         "/causeway.catalog.v1.Catalog/Deregister" => has_protected(&message::<DeregisterRequest>(request)?.node),
         "/causeway.txn.v1.Txn/Apply" => {

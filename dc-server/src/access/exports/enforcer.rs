@@ -28,7 +28,7 @@ use crate::access::frame::{put, take};
 use crate::store::Store;
 
 /// Upper bound on the datacenters whose calls are counted; no federation has more.
-const SITES: usize = 4096;
+const MAX_DATACENTERS: usize = 4096;
 
 /// The current export policy, which can change at run time.
 #[derive(Debug, Clone)]
@@ -115,15 +115,15 @@ impl Exports {
     /// Applies the rate limit to another datacenter's call. `from`: the chain of [`causeway_proto::meta::FROM`], which ends with
     /// our neighbour.
     pub fn count(&self, from: &str) -> Result<(), Status> {
-        let site = neighbour(from).to_ascii_lowercase();
-        let Some(rate) = self.policy.borrow().rate(&site) else { return Ok(()) };
+        let datacenter = neighbour(from).to_ascii_lowercase();
+        let Some(rate) = self.policy.borrow().rate(&datacenter) else { return Ok(()) };
         let mut calls = self.calls.lock();
-        if calls.len() >= SITES {
+        if calls.len() >= MAX_DATACENTERS {
             calls.clear();
         }
-        let wanted = Rate::of(f64::from(rate), rate);
-        let bucket = calls.entry(site).or_insert_with(|| Bucket::new(wanted));
-        bucket.set(wanted);
+        let configured = Rate::of(f64::from(rate), rate);
+        let bucket = calls.entry(datacenter).or_insert_with(|| Bucket::new(configured));
+        bucket.set(configured);
         if bucket.take(Instant::now()) {
             return Ok(());
         }

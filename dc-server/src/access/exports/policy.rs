@@ -101,6 +101,7 @@ impl Family {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rule {
     /// The datacenter; `*`: every one.
+    // rename-later: datacenter
     pub site: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
@@ -119,8 +120,8 @@ pub struct Rule {
 }
 
 impl Rule {
-    fn is_for(&self, site: &str) -> bool {
-        is_for(&self.site, site)
+    fn is_for(&self, datacenter: &str) -> bool {
+        is_for(&self.site, datacenter)
     }
 
     fn grants(&self, family: Family, op: Op) -> bool {
@@ -165,6 +166,7 @@ impl Rule {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Connect {
     /// The datacenter; `*`: every one.
+    // rename-later: datacenter
     pub site: String,
     /// Service names, or prefixes that end in `*`.
     pub services: Vec<String>,
@@ -208,8 +210,8 @@ impl Connect {
     }
 }
 
-fn is_for(granted: &str, site: &str) -> bool {
-    granted == "*" || granted.eq_ignore_ascii_case(site)
+fn is_for(granted: &str, datacenter: &str) -> bool {
+    granted == "*" || granted.eq_ignore_ascii_case(datacenter)
 }
 
 /// Everything that this datacenter exports.
@@ -225,30 +227,31 @@ pub struct Policy {
 
 impl Policy {
     /// The grants of a datacenter; `None`: not configured.
-    fn matching(&self, site: &str) -> Option<Vec<Rule>> {
+    fn matching(&self, datacenter: &str) -> Option<Vec<Rule>> {
         let rules = self.rules.as_ref()?;
-        Some(rules.iter().filter(|r| r.is_for(site)).cloned().collect())
+        Some(rules.iter().filter(|r| r.is_for(datacenter)).cloned().collect())
     }
 
     /// The rights of a call. `from`: the chain of callers, from [`causeway_proto::meta::FROM`]. `own`: this datacenter, which is
     /// in the chain if a query returns to its origin.
     pub fn rights(&self, from: &str, own: &str) -> Rights {
-        let rights = |site: &str| {
-            let mut rules = self.matching(site)?;
-            rules.extend(self.connect.iter().filter(|c| is_for(&c.site, site)).map(Connect::visibility));
+        let rights = |datacenter: &str| {
+            let mut rules = self.matching(datacenter)?;
+            rules.extend(self.connect.iter().filter(|c| is_for(&c.site, datacenter)).map(Connect::visibility));
             Some(rules)
         };
-        let sites: Vec<_> = from.split(',').map(str::trim).filter(|site| *site != own).map(rights).collect();
-        let protected = match self.rules.is_none() && !sites.is_empty() {
+        let datacenters: Vec<_> =
+            from.split(',').map(str::trim).filter(|datacenter| *site != own).map(rights).collect();
+        let protected = match self.rules.is_none() && !datacenters.is_empty() {
             true => self.connect.iter().flat_map(|connect| &connect.services).cloned().collect(),
             false => Vec::new(),
         };
-        Rights { sites, protected, tokens: false }
+        Rights { datacenters, protected, tokens: false }
     }
 
     /// Calls a second that a datacenter may make: the lowest rate in its grants; `None`: unlimited.
-    pub fn rate(&self, site: &str) -> Option<u32> {
-        let rules = self.rules.iter().flatten().filter(|r| r.is_for(site));
+    pub fn rate(&self, datacenter: &str) -> Option<u32> {
+        let rules = self.rules.iter().flatten().filter(|r| r.is_for(datacenter));
         rules.map(|r| r.rate).filter(|rate| *rate > 0).min()
     }
 
@@ -261,12 +264,12 @@ impl Policy {
 
     /// The policy as shown to the datacenter `from`; `None`: to a caller of this datacenter.
     pub fn shown(&self, datacenter: &str, from: Option<&str>) -> ExportsReply {
-        let site = from.and_then(|chain| chain.rsplit(',').next()).map(str::trim);
-        let rules = match site {
+        let caller = from.and_then(|chain| chain.rsplit(',').next()).map(str::trim);
+        let rules = match caller {
             None => self.rules.clone(),
-            Some(site) => self.matching(site),
+            Some(caller) => self.matching(caller),
         };
-        let connect = self.connect.iter().filter(|c| site.is_none_or(|site| is_for(&c.site, site)));
+        let connect = self.connect.iter().filter(|c| caller.is_none_or(|caller| is_for(&c.site, caller)));
         ExportsReply {
             readers: Vec::new(),
             datacenter: datacenter.to_owned(),
@@ -280,7 +283,7 @@ impl Policy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rights {
     /// The grants of each datacenter; `None`: not configured. Empty: a call from this datacenter.
-    sites: Vec<Option<Vec<Rule>>>,
+    datacenters: Vec<Option<Vec<Rule>>>,
     /// Patterns of the services that [`Rights::is_protected`].
     protected: Vec<String>,
     /// Whether calls also need a token.
@@ -300,7 +303,7 @@ impl Rights {
 
     /// Whether all data may be read and written, since nothing is configured.
     pub fn is_open(&self) -> bool {
-        self.sites.iter().all(Option::is_none)
+        self.datacenters.iter().all(Option::is_none)
     }
 
     /// Whether a service must not be written although calls are open, since some datacenter may connect to it. Whoever writes the
@@ -315,13 +318,13 @@ impl Rights {
     }
 
     fn every(&self, granted: impl Fn(&Rule) -> bool) -> bool {
-        self.sites.iter().all(|rules| rules.as_ref().is_none_or(|rules| rules.iter().any(&granted)))
+        self.datacenters.iter().all(|rules| rules.as_ref().is_none_or(|rules| rules.iter().any(&granted)))
     }
 
     /// Whether the family is granted by name (`methods`), which control over a datacenter requires.
     pub fn named(&self, family: Family, op: Op) -> bool {
         let granted = |rules: &Vec<Rule>| rules.iter().any(|r| r.methods.contains(&family) && r.grants(family, op));
-        self.sites.iter().all(|rules| rules.as_ref().is_some_and(granted))
+        self.datacenters.iter().all(|rules| rules.as_ref().is_some_and(granted))
     }
 
     /// Whether the family may be used for anything at all.
@@ -360,8 +363,8 @@ impl Rights {
 mod tests {
     use super::*;
 
-    fn rule(site: &str) -> Rule {
-        Rule { site: site.into(), read: true, ..Rule::default() }
+    fn rule(datacenter: &str) -> Rule {
+        Rule { site: datacenter.into(), read: true, ..Rule::default() }
     }
 
     fn policy() -> Policy {
@@ -387,10 +390,10 @@ mod tests {
 
     #[test]
     fn the_least_rate_of_a_site_holds() {
-        let of = |site, rate| Rule { rate, ..rule(site) };
+        let of = |datacenter, rate| Rule { rate, ..rule(datacenter) };
         let rules = vec![of("*", 9), of("dc2", 0), of("DC2", 5), of("dc3", 20)];
         let policy = Policy { rules: Some(rules), ..Policy::default() };
-        assert_eq!(["dc2", "dc3", "dc4"].map(|site| policy.rate(site)), [Some(5), Some(9), Some(9)]);
+        assert_eq!(["dc2", "dc3", "dc4"].map(|datacenter| policy.rate(datacenter)), [Some(5), Some(9), Some(9)]);
         let unlimited = Policy { rules: Some(vec![of("*", 0)]), ..Policy::default() };
         assert_eq!((Policy::default().rate("dc2"), unlimited.rate("dc2")), (None, None));
     }

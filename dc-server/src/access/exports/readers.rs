@@ -14,13 +14,13 @@ use super::authorize::ABSENT;
 use crate::access::frame::message;
 
 /// Upper bound on the tracked pairs of service and datacenter.
-const MAX: usize = 10_000;
+const MAX_READERS: usize = 10_000;
 /// Upper bound on the length of both names, bytes, since a request may have megabytes.
-const LONGEST: usize = 512;
+const MAX_NAMES_BYTES: usize = 512;
 /// How long a reader is kept after its last read: the longest blocking query.
-const KEPT: Duration = Duration::from_secs(600);
+const READER_TTL: Duration = Duration::from_secs(600);
 /// Interval at which expired readers are evicted while the table is full.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The service of a request, in lower case; `None`: none, or not exported.
 pub(super) fn service(path: &str, body: &Bytes) -> Option<String> {
@@ -30,8 +30,8 @@ pub(super) fn service(path: &str, body: &Bytes) -> Option<String> {
         "health.v1.Health/ServiceChecks" => message::<ServiceChecksRequest>(body).ok()?.service,
         "query.v1.Queries/ExecuteRemote" => message::<ExecuteRemoteRequest>(body).ok()?.query?.service?.service,
         "view.v1.Views/Subscribe" => {
-            let asked = message::<SubscribeRequest>(body).ok()?;
-            Some(asked).filter(|asked| asked.kind() == TopicKind::ServiceHealth)?.key
+            let decoded = message::<SubscribeRequest>(body).ok()?;
+            Some(decoded).filter(|decoded| decoded.kind() == TopicKind::ServiceHealth)?.key
         }
         _ => return None,
     };
@@ -56,16 +56,16 @@ pub(super) struct Readers {
 impl Readers {
     /// Records the start of a response to a datacenter.
     pub(super) fn begin(&mut self, now: Instant, service: &str, datacenter: &str) {
-        if service.len() + datacenter.len() > LONGEST {
+        if service.len() + datacenter.len() > MAX_NAMES_BYTES {
             return;
         }
-        let is_due = |at: Instant| now.saturating_duration_since(at) >= SWEEP;
-        if self.reads.len() >= MAX && self.swept.is_none_or(is_due) {
-            self.reads.retain(|_, reads| reads.is_kept(now));
+        let is_due = |at: Instant| now.saturating_duration_since(at) >= SWEEP_INTERVAL;
+        if self.reads.len() >= MAX_READERS && self.swept.is_none_or(is_due) {
+            self.reads.retain(|_, reads| reads.is_recent(now));
             self.swept = Some(now);
         }
         let key = (service.to_owned(), datacenter.to_owned());
-        if self.reads.len() < MAX || self.reads.contains_key(&key) {
+        if self.reads.len() < MAX_READERS || self.reads.contains_key(&key) {
             let reads = self.reads.entry(key).or_insert(Reads { open: 0, last: now });
             reads.open += 1;
             reads.last = now;
@@ -83,19 +83,19 @@ impl Readers {
     /// Datacenters that read a service now, or did recently.
     pub(super) fn of(&self, now: Instant, service: &str) -> Vec<Reader> {
         let service = service.to_lowercase();
-        let found = self.reads.iter().filter(|((name, _), reads)| *name == service && reads.is_kept(now));
+        let found = self.reads.iter().filter(|((name, _), reads)| *name == service && reads.is_recent(now));
         let reader = |((_, datacenter), reads): (&(String, String), &Reads)| Reader {
             datacenter: datacenter.clone(),
             follows: reads.open > 0,
-            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis()).unwrap_or(u64::MAX),
+            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis()).unwrap_or(u64::MAX_READERS),
         };
         merged(found.map(reader))
     }
 }
 
 impl Reads {
-    fn is_kept(&self, now: Instant) -> bool {
-        self.open > 0 || now.saturating_duration_since(self.last) < KEPT
+    fn is_recent(&self, now: Instant) -> bool {
+        self.open > 0 || now.saturating_duration_since(self.last) < READER_TTL
     }
 }
 
@@ -129,28 +129,28 @@ mod tests {
         readers.begin(at(1), "web", "dc3");
         readers.end(at(2), "web", "dc3");
         readers.begin(at(3), "db", "dc2");
-        let told = |readers: &Readers, now| -> Vec<(String, bool, u64)> {
+        let listed = |readers: &Readers, now| -> Vec<(String, bool, u64)> {
             readers.of(now, "Web").into_iter().map(|r| (r.datacenter, r.follows, r.ago_ms)).collect()
         };
-        assert_eq!(told(&readers, at(4)), [("dc2".into(), true, 4000), ("dc3".into(), false, 2000)]);
-        assert_eq!(told(&readers, at(603)), [("dc2".into(), true, 603_000)]);
+        assert_eq!(listed(&readers, at(4)), [("dc2".into(), true, 4000), ("dc3".into(), false, 2000)]);
+        assert_eq!(listed(&readers, at(603)), [("dc2".into(), true, 603_000)]);
         readers.end(at(604), "web", "dc2");
-        assert_eq!(told(&readers, at(1300)), []);
+        assert_eq!(listed(&readers, at(1300)), []);
     }
 
     #[test]
     fn names_fill_no_memory() {
         let (mut readers, now) = (Readers::default(), Instant::now());
-        readers.begin(now, &"s".repeat(LONGEST), "dc2");
+        readers.begin(now, &"s".repeat(MAX_NAMES_BYTES), "dc2");
         assert_eq!(readers.reads.len(), 0);
-        for n in 0..MAX + 10 {
+        for n in 0..MAX_READERS + 10 {
             readers.begin(now, &format!("s{n}"), "dc2");
         }
-        assert_eq!(readers.reads.len(), MAX);
-        for n in 0..MAX {
+        assert_eq!(readers.reads.len(), MAX_READERS);
+        for n in 0..MAX_READERS {
             readers.end(now, &format!("s{n}"), "dc2");
         }
-        readers.begin(now + KEPT, "web", "dc2");
+        readers.begin(now + READER_TTL, "web", "dc2");
         assert_eq!(readers.reads.len(), 1);
     }
 

@@ -15,7 +15,7 @@ use crate::access::names::{is_name, is_plain_name};
 /// Bind type for templated policies: `bind_name` is the template, `bind_variable` its variable.
 const TEMPLATED: &str = "templated-policy";
 /// Longest name or selector, bytes.
-const MAX_TEXT: usize = 8 * 1024;
+const MAX_TEXT_BYTES: usize = 8 * 1024;
 
 /// Why a binding rule is invalid or cannot be applied, in Consul's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,16 +69,16 @@ fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String
         let inner = &behind[2..];
         let end = inner.find('}').ok_or(TemplateError::Syntax)?;
         let at = template.len() - inner.len() + 1;
-        let said = inner[..end].trim();
-        let name_end = said.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')));
+        let expression = inner[..end].trim();
+        let name_end = expression.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')));
         match name_end {
-            None if said.is_empty() => return Err(TemplateError::Syntax),
+            None if expression.is_empty() => return Err(TemplateError::Syntax),
             None => {
-                let unknown = || TemplateError::Variable { at, name: said.to_owned() };
-                out.push_str(&value(said).ok_or_else(unknown)?);
+                let unknown = || TemplateError::Variable { at, name: expression.to_owned() };
+                out.push_str(&value(expression).ok_or_else(unknown)?);
             }
-            Some(end) if end > 0 && said[end..].starts_with('(') && said.ends_with(')') => {
-                return Err(TemplateError::Function { at, name: said[..end].to_owned() });
+            Some(end) if end > 0 && expression[end..].starts_with('(') && expression.ends_with(')') => {
+                return Err(TemplateError::Function { at, name: expression[..end].to_owned() });
             }
             Some(_) => return Err(TemplateError::Syntax),
         }
@@ -114,7 +114,7 @@ pub fn check(rule: &BindingRule, config: &Config) -> Result<(), BindError> {
     }
     let nobody = Claims::default();
     let known = |name: &str| nobody.variable(config, name).map(|_| "fake".to_owned());
-    if rule.bind_name.len().max(rule.bind_variable.len()) > MAX_TEXT {
+    if rule.bind_name.len().max(rule.bind_variable.len()) > MAX_TEXT_BYTES {
         return Err(BindError::Name);
     }
     if rule.bind_type == TEMPLATED {
@@ -163,7 +163,7 @@ pub fn bind<'a>(
         Subject::Claims => json!({ "value": &claims.values, "list": &claims.lists }),
         Subject::ServiceAccount => json!({ "serviceaccount": &claims.values }),
     };
-    let mut given = BTreeSet::new();
+    let mut unique_bindings = BTreeSet::new();
     let mut bound = LoginGrants::default();
     for rule in rules {
         // A rule that is no longer valid matches nothing.
@@ -186,7 +186,7 @@ pub fn bind<'a>(
         if !fits(&rule.bind_type, &name) {
             return Err(BindError::Computed { kind: rule.bind_type.clone(), name });
         }
-        if !given.insert((rule.bind_type.as_str(), name.clone())) {
+        if !unique_bindings.insert((rule.bind_type.as_str(), name.clone())) {
             continue;
         }
         match rule.bind_type.as_str() {

@@ -8,13 +8,13 @@ use super::config::{Config, Source};
 use super::json;
 
 /// Leeway with which missing times are derived from the others, as in Consul (seconds).
-const LEEWAY: i64 = 150;
+const LEEWAY_SECONDS: i64 = 150;
 /// Default clock skew (seconds).
-const SKEW: i64 = 60;
+const DEFAULT_SKEW_SECONDS: i64 = 60;
 /// Clock skew for the start of validity with an OpenID provider (seconds).
-const PROVIDER_SKEW: i64 = 300;
+const PROVIDER_SKEW_SECONDS: i64 = 300;
 /// Latest accepted time: the year 9999 (Unix seconds).
-const LAST: i64 = 253_402_300_799;
+const MAX_UNIX_SECONDS: i64 = 253_402_300_799;
 
 /// Why a signed token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,7 +74,7 @@ fn seconds(claims: &Map<String, Value>, name: &'static str) -> Result<i64, Claim
         Some(_) => return Err(wrong()),
     };
     #[allow(clippy::cast_possible_truncation, reason = "within the years that there are")]
-    if at.abs() <= LAST as f64 { Ok(at as i64) } else { Err(wrong()) }
+    if at.abs() <= MAX_UNIX_SECONDS as f64 { Ok(at as i64) } else { Err(wrong()) }
 }
 
 fn text<'a>(claims: &'a Map<String, Value>, name: &'static str) -> Result<&'a str, ClaimError> {
@@ -110,21 +110,21 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
         if ends == 0 || ends <= now {
             return Err(ClaimError::Expired);
         }
-        return if begins > now.saturating_add(PROVIDER_SKEW) { Err(ClaimError::NotYet) } else { Ok(()) };
+        return if begins > now.saturating_add(PROVIDER_SKEW_SECONDS) { Err(ClaimError::NotYet) } else { Ok(()) };
     }
     if (issued, begins, ends) == (0, 0, 0) {
         return Err(ClaimError::NoTimes);
     }
     if ends == 0 {
-        ends = issued.max(begins).saturating_add(leeway(config.expiration_leeway_ns, LEEWAY));
+        ends = issued.max(begins).saturating_add(leeway(config.expiration_leeway_ns, LEEWAY_SECONDS));
     }
     if begins == 0 {
         begins = match issued {
-            0 => ends.saturating_sub(leeway(config.not_before_leeway_ns, LEEWAY)),
+            0 => ends.saturating_sub(leeway(config.not_before_leeway_ns, LEEWAY_SECONDS)),
             issued => issued,
         };
     }
-    let skew = leeway(config.clock_skew_leeway_ns, SKEW);
+    let skew = leeway(config.clock_skew_leeway_ns, DEFAULT_SKEW_SECONDS);
     let (early, late) = (now.saturating_add(skew), now.saturating_sub(skew));
     if early < begins {
         return Err(ClaimError::NotYet);
@@ -139,7 +139,7 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
 pub fn check(config: &Config, payload: &[u8], now: i64) -> Result<Map<String, Value>, ClaimError> {
     let claims = json::object(payload).ok_or(ClaimError::Unreadable)?;
     let issuer = text(&claims, "iss")?;
-    let from = |wanted: &str| wanted.is_empty() || wanted == issuer;
+    let from = |expected: &str| expected.is_empty() || expected == issuer;
     let provider = if let Source::Discovery { url, .. } = &config.source { url } else { "" };
     let audience = audience(&claims)?;
     if !from(&config.bound_issuer) || !from(provider) {

@@ -103,7 +103,7 @@ pub struct Cluster {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     /// With keys from its configuration.
-    Given(Vec<Key>),
+    Static(Vec<Key>),
     /// With a JSON Web Key Set at a URL.
     Set(KeySource),
     /// With the key set of an OpenID provider, found by discovery.
@@ -274,8 +274,8 @@ impl Config {
 
     fn of_cluster(text: &str) -> Result<Self, ConfigError> {
         let fields = fields(text, CLUSTER_KEYS)?;
-        let given = JsonFields(&fields);
-        let required = |name| match given.text(name)? {
+        let json_fields = JsonFields(&fields);
+        let required = |name| match json_fields.text(name)? {
             text if text.is_empty() => Err(ConfigError::Missing(name)),
             text => Ok(text),
         };
@@ -304,10 +304,10 @@ impl Config {
     /// Parses the configuration of type `jwt`, a JSON object.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let fields = fields(text, KEYS)?;
-        let given = JsonFields(&fields);
-        let source = source(&given)?;
+        let json_fields = JsonFields(&fields);
+        let source = source(&json_fields)?;
         let mut algs = Vec::new();
-        for name in given.texts("JWTSupportedAlgs")? {
+        for name in json_fields.texts("JWTSupportedAlgs")? {
             algs.push(Alg::parse(&name).ok_or(ConfigError::Alg(name))?);
         }
         if algs.is_empty() {
@@ -322,13 +322,13 @@ impl Config {
             source,
             subject: Subject::Claims,
             algs,
-            bound_audiences: given.texts("BoundAudiences")?,
-            bound_issuer: given.text("BoundIssuer")?,
-            claim_mappings: given.mappings("ClaimMappings")?,
-            list_claim_mappings: given.mappings("ListClaimMappings")?,
-            expiration_leeway_ns: given.duration("ExpirationLeeway")?,
-            not_before_leeway_ns: given.duration("NotBeforeLeeway")?,
-            clock_skew_leeway_ns: given.duration("ClockSkewLeeway")?,
+            bound_audiences: json_fields.texts("BoundAudiences")?,
+            bound_issuer: json_fields.text("BoundIssuer")?,
+            claim_mappings: json_fields.mappings("ClaimMappings")?,
+            list_claim_mappings: json_fields.mappings("ListClaimMappings")?,
+            expiration_leeway_ns: json_fields.duration("ExpirationLeeway")?,
+            not_before_leeway_ns: json_fields.duration("NotBeforeLeeway")?,
+            clock_skew_leeway_ns: json_fields.duration("ClockSkewLeeway")?,
         })
     }
 }
@@ -340,11 +340,11 @@ fn check_authorities(key: &'static str, pem: &str) -> Result<(), ConfigError> {
     if all.peek().is_none() || !all.all(readable) { Err(ConfigError::Authority(key)) } else { Ok(()) }
 }
 
-fn source(given: &JsonFields<'_>) -> Result<Source, ConfigError> {
-    let pems = given.texts("JWTValidationPubKeys")?;
-    let (set, provider) = (given.text("JWKSURL")?, given.text("OIDCDiscoveryURL")?);
+fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
+    let pems = json_fields.texts("JWTValidationPubKeys")?;
+    let (set, provider) = (json_fields.text("JWKSURL")?, json_fields.text("OIDCDiscoveryURL")?);
     let place = |url: &str, of: &'static str, key: &'static str| -> Result<Option<KeySource>, ConfigError> {
-        let authorities = given.text(key)?;
+        let authorities = json_fields.text(key)?;
         if url.is_empty() {
             return if authorities.is_empty() { Ok(None) } else { Err(ConfigError::Without(key, of)) };
         }
@@ -374,5 +374,5 @@ fn source(given: &JsonFields<'_>) -> Result<Source, ConfigError> {
     for (at, pem) in pems.iter().enumerate() {
         keys.extend(key::from_pem(pem).map_err(|error| ConfigError::Key(at, error))?);
     }
-    Ok(Source::Given(keys))
+    Ok(Source::Static(keys))
 }

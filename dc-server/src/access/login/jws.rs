@@ -8,7 +8,7 @@ use super::json;
 use super::key::{Alg, Key};
 
 /// Longest accepted token, bytes. Groups of large directories take tens of kilobytes.
-pub const MAX_LENGTH: usize = 64 * 1024;
+pub const MAX_TOKEN_BYTES: usize = 64 * 1024;
 
 /// Why a token is malformed, or its signature invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,7 +16,7 @@ pub const MAX_LENGTH: usize = 64 * 1024;
 pub enum JwsError {
     #[error("missing jwt")]
     Missing,
-    #[error("error parsing token: it has {0} bytes; {MAX_LENGTH} at most are taken")]
+    #[error("error parsing token: it has {0} bytes; {MAX_TOKEN_BYTES} at most are taken")]
     TooLong(usize),
     #[error("error parsing token: compact JWS format must have three parts")]
     Parts,
@@ -49,7 +49,7 @@ impl<'a> Jws<'a> {
         if token.is_empty() {
             return Err(JwsError::Missing);
         }
-        if token.len() > MAX_LENGTH {
+        if token.len() > MAX_TOKEN_BYTES {
             return Err(JwsError::TooLong(token.len()));
         }
         let (signed, signature) = token.rsplit_once('.').ok_or(JwsError::Parts)?;

@@ -35,19 +35,19 @@ use super::kubernetes::{self, Account};
 use super::{LoginError, json, verify};
 
 /// How long keys are cached.
-const FRESH: Duration = Duration::from_secs(300);
+const CACHE_TTL: Duration = Duration::from_secs(300);
 /// How long cached keys are used if fetching fails.
-const STALE: Duration = Duration::from_secs(3600);
+const MAX_STALE_AGE: Duration = Duration::from_secs(3600);
 /// Minimum interval of fetches for tokens that no cached key has signed.
-const APART: Duration = Duration::from_secs(1);
+const MIN_REFETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a fetch.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest response, bytes.
-const MAX_LENGTH: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Upper bound on the cached key sets.
-const MAX_PLACES: usize = 64;
+const MAX_KEY_SETS: usize = 64;
 /// Concurrent fetches.
-const FETCHES: usize = 4;
+const MAX_CONCURRENT_FETCHES: usize = 4;
 
 /// Why keys could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +73,7 @@ enum HttpError {
     Redirect(StatusCode),
     #[error("it answered {0}")]
     Status(StatusCode),
-    #[error("{0} ({MAX_LENGTH} bytes are the most)")]
+    #[error("{0} ({MAX_RESPONSE_BYTES} bytes are the most)")]
     Body(BoxError),
     /// TLS could not be configured, or the connection failed.
     #[error(transparent)]
@@ -138,7 +138,7 @@ struct CachedKeys {
 
 /// Cached keys by their source.
 pub struct Keys {
-    kept: Mutex<HashMap<KeySource, CachedKeys>>,
+    cache: Mutex<HashMap<KeySource, CachedKeys>>,
     fetches: Semaphore,
     proxy: Proxy,
 }
@@ -152,39 +152,43 @@ impl std::fmt::Debug for Keys {
 impl Keys {
     /// An empty cache.
     pub fn new(proxy: Proxy) -> Self {
-        Self { kept: Mutex::default(), fetches: Semaphore::new(FETCHES), proxy }
+        Self { cache: Mutex::default(), fetches: Semaphore::new(MAX_CONCURRENT_FETCHES), proxy }
     }
 
     /// Validates a token and returns its claims. `now`: Unix time in seconds. If no cached key signed it, the keys may have been
     /// rotated and are fetched again.
     pub async fn login(&self, config: &Config, token: &str, now: i64) -> Result<Claims, LoginError> {
         let jws = Jws::parse(token)?;
-        let place = match &config.source {
-            Source::Given(keys) => return verify(config, &jws, keys, now),
+        let key_source = match &config.source {
+            Source::Static(keys) => return verify(config, &jws, keys, now),
             Source::Cluster(cluster) => return self.review(cluster, token).await,
-            Source::Set(place) | Source::Discovery { place, .. } => place,
+            Source::Set(key_source) | Source::Discovery { key_source, .. } => key_source,
         };
         let arrived = Instant::now();
-        let kept = self.get(place, &config.source, FRESH).await?;
-        match verify(config, &jws, &kept, now) {
+        let cached_keys = self.get(key_source, &config.source, CACHE_TTL).await?;
+        match verify(config, &jws, &cached_keys, now) {
             Err(LoginError::Jws(JwsError::NoKey)) => {
-                let newer = self.fetched_since(place, &config.source, arrived).await?;
-                if Arc::ptr_eq(&newer, &kept) { Err(JwsError::NoKey.into()) } else { verify(config, &jws, &newer, now) }
+                let newer = self.fetched_since(key_source, &config.source, arrived).await?;
+                if Arc::ptr_eq(&newer, &cached_keys) {
+                    Err(JwsError::NoKey.into())
+                } else {
+                    verify(config, &jws, &newer, now)
+                }
             }
             done => done,
         }
     }
 
-    /// Keys from a fetch that began after `since`, if they can be fetched. Waits until [`APART`] has passed since the last fetch; one fetch
+    /// Keys from a fetch that began after `since`, if they can be fetched. Waits until [`MIN_REFETCH_INTERVAL`] has passed since the last fetch; one fetch
     /// then serves all logins that waited.
     async fn fetched_since(
         &self,
-        place: &KeySource,
+        key_source: &KeySource,
         source: &Source,
         since: Instant,
     ) -> Result<Arc<Vec<Key>>, FetchError> {
-        let cached = || self.kept.lock().get(place).cloned();
-        let Some(first) = cached() else { return self.get(place, source, APART).await };
+        let cached = || self.cache.lock().get(key_source).cloned();
+        let Some(first) = cached() else { return self.get(key_source, source, MIN_REFETCH_INTERVAL).await };
         let mut refetched = first.refetched.lock().await;
 
         let current = cached().unwrap_or_else(|| first.clone());
@@ -193,91 +197,91 @@ impl Keys {
             return Ok(current.keys);
         }
 
-        tokio::time::sleep_until((last + APART).into()).await;
+        tokio::time::sleep_until((last + MIN_REFETCH_INTERVAL).into()).await;
         let began = Instant::now();
-        let keys = self.get(place, source, APART).await;
+        let keys = self.get(key_source, source, MIN_REFETCH_INTERVAL).await;
         *refetched = Some(began);
         keys
     }
 
     /// Has the cluster's API review a token, and returns the service account.
     async fn review(&self, cluster: &Cluster, token: &str) -> Result<Claims, LoginError> {
-        let place = |url| KeySource { url, authorities: cluster.authorities.clone() };
-        let (reviews, bearer) = (place(cluster.reviews()), cluster.token.get());
-        let asked = async {
+        let key_source = |url| KeySource { url, authorities: cluster.authorities.clone() };
+        let (reviews, bearer) = (key_source(cluster.reviews()), cluster.token.get());
+        let requested = async {
             let _one = self.fetches.acquire().await.map_err(|_| failed(&reviews.url, "the server stops"))?;
-            let review = ask(&reviews, &self.proxy, bearer, Some(kubernetes::review(token))).await?;
+            let review = send_request(&reviews, &self.proxy, bearer, Some(kubernetes::review(token))).await?;
             let account = Account::read(&review)?;
-            let described = ask(&place(cluster.account(&account)), &self.proxy, bearer, None).await?;
+            let described = send_request(&key_source(cluster.account(&account)), &self.proxy, bearer, None).await?;
             Ok(account.claims(&described)?)
         };
-        let late = |_| Err(failed(&reviews.url, format!("no answer within {} s", PATIENCE.as_secs())).into());
-        tokio::time::timeout(PATIENCE, asked).await.unwrap_or_else(late)
+        let late = |_| Err(failed(&reviews.url, format!("no answer within {} s", FETCH_TIMEOUT.as_secs())).into());
+        tokio::time::timeout(FETCH_TIMEOUT, requested).await.unwrap_or_else(late)
     }
 
     /// Checks that the keys for a new configuration can be fetched.
     pub async fn check(&self, config: &Config) -> Result<(), CheckError> {
-        let (field, place) = match &config.source {
-            Source::Given(_) | Source::Cluster(_) => return Ok(()),
-            Source::Set(place) => ("JWKSURL", place),
-            Source::Discovery { place, .. } => ("OIDCDiscoveryURL", place),
+        let (field, key_source) = match &config.source {
+            Source::Static(_) | Source::Cluster(_) => return Ok(()),
+            Source::Set(key_source) => ("JWKSURL", key_source),
+            Source::Discovery { key_source, .. } => ("OIDCDiscoveryURL", key_source),
         };
-        self.get(place, &config.source, Duration::ZERO).await.map_err(|cause| CheckError { field, cause })?;
+        self.get(key_source, &config.source, Duration::ZERO).await.map_err(|cause| CheckError { field, cause })?;
         Ok(())
     }
 
-    fn known(&self, place: &KeySource, age: Duration) -> Option<Arc<Vec<Key>>> {
-        let kept = self.kept.lock();
-        kept.get(place).filter(|kept| kept.at.elapsed() < age).map(|kept| kept.keys.clone())
+    fn known(&self, key_source: &KeySource, age: Duration) -> Option<Arc<Vec<Key>>> {
+        let cache = self.cache.lock();
+        cache.get(key_source).filter(|cached| cached.at.elapsed() < age).map(|cached| cached.keys.clone())
     }
 
     /// The keys of a source, at most `age` old if they can be fetched.
-    async fn get(&self, place: &KeySource, source: &Source, age: Duration) -> Result<Arc<Vec<Key>>, FetchError> {
-        if let Some(keys) = self.known(place, age) {
+    async fn get(&self, key_source: &KeySource, source: &Source, age: Duration) -> Result<Arc<Vec<Key>>, FetchError> {
+        if let Some(keys) = self.known(key_source, age) {
             return Ok(keys);
         }
         let fetched = async {
-            let _one = self.fetches.acquire().await.map_err(|_| failed(&place.url, "the server stops"))?;
+            let _one = self.fetches.acquire().await.map_err(|_| failed(&key_source.url, "the server stops"))?;
             // A previous holder of the permit may have fetched them.
-            if let Some(keys) = self.known(place, age) {
+            if let Some(keys) = self.known(key_source, age) {
                 return Ok(keys);
             }
             let at = Instant::now();
-            let keys = Arc::new(keys_of(place, source, &self.proxy).await?);
-            let mut kept = self.kept.lock();
-            if kept.len() >= MAX_PLACES {
-                kept.clear();
+            let keys = Arc::new(keys_of(key_source, source, &self.proxy).await?);
+            let mut cache = self.cache.lock();
+            if cache.len() >= MAX_KEY_SETS {
+                cache.clear();
             }
-            let refetched = kept.get(place).map(|old| Arc::clone(&old.refetched)).unwrap_or_default();
-            kept.insert(place.clone(), CachedKeys { keys: keys.clone(), at, refetched });
+            let refetched = cache.get(key_source).map(|old| Arc::clone(&old.refetched)).unwrap_or_default();
+            cache.insert(key_source.clone(), CachedKeys { keys: keys.clone(), at, refetched });
             Ok(keys)
         };
-        let late = |_| Err(failed(&place.url, format!("no answer within {} s", PATIENCE.as_secs())));
-        let done = tokio::time::timeout(PATIENCE, fetched).await.unwrap_or_else(late);
+        let late = |_| Err(failed(&key_source.url, format!("no answer within {} s", FETCH_TIMEOUT.as_secs())));
+        let done = tokio::time::timeout(FETCH_TIMEOUT, fetched).await.unwrap_or_else(late);
         done.or_else(|error| {
             // When an auth method is being written, cached keys do not count.
-            let old = if age == Duration::ZERO { None } else { self.known(place, STALE) };
+            let old = if age == Duration::ZERO { None } else { self.known(key_source, MAX_STALE_AGE) };
             tracing::warn!(%error, known = old.is_some(), "cannot fetch the keys of an auth method");
             old.ok_or(error)
         })
     }
 }
 
-async fn keys_of(place: &KeySource, source: &Source, proxy: &Proxy) -> Result<Vec<Key>, FetchError> {
+async fn keys_of(key_source: &KeySource, source: &Source, proxy: &Proxy) -> Result<Vec<Key>, FetchError> {
     let Source::Discovery { url, .. } = source else {
-        return set(&place.url, fetch(place, proxy).await?);
+        return set(&key_source.url, fetch(key_source, proxy).await?);
     };
-    let said =
-        json::object(&fetch(place, proxy).await?).ok_or_else(|| failed(&place.url, "the answer is no JSON object"))?;
-    let text = |name: &str| said.get(name).and_then(Value::as_str).unwrap_or_default();
+    let document = json::object(&fetch(key_source, proxy).await?)
+        .ok_or_else(|| failed(&key_source.url, "the answer is no JSON object"))?;
+    let text = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
     let issuer = text("issuer");
     if issuer != url {
         let reason =
             format!("oidc: issuer did not match the issuer returned by provider, expected {url:?} got {issuer:?}");
-        return Err(failed(&place.url, reason));
+        return Err(failed(&key_source.url, reason));
     }
-    let keys = KeySource { url: text("jwks_uri").to_owned(), authorities: place.authorities.clone() };
-    fetchable(&keys.url).map_err(|error| failed(&place.url, format!("jwks_uri: {error}")))?;
+    let keys = KeySource { url: text("jwks_uri").to_owned(), authorities: key_source.authorities.clone() };
+    fetchable(&keys.url).map_err(|error| failed(&key_source.url, format!("jwks_uri: {error}")))?;
     set(&keys.url, fetch(&keys, proxy).await?)
 }
 
@@ -286,19 +290,19 @@ fn set(url: &str, body: Bytes) -> Result<Vec<Key>, FetchError> {
 }
 
 /// GETs a URL and returns the body of a successful response.
-async fn fetch(place: &KeySource, proxy: &Proxy) -> Result<Bytes, FetchError> {
-    ask(place, proxy, None, None).await
+async fn fetch(key_source: &KeySource, proxy: &Proxy) -> Result<Bytes, FetchError> {
+    send_request(key_source, proxy, None, None).await
 }
 
 /// Sends a request with an optional bearer token. `body`: JSON to POST.
-async fn ask(
-    place: &KeySource,
+async fn send_request(
+    key_source: &KeySource,
     proxy: &Proxy,
     bearer: Option<&str>,
     body: Option<String>,
 ) -> Result<Bytes, FetchError> {
-    let fail = |reason: &dyn std::fmt::Display| failed(&place.url, reason);
-    let uri: Uri = place.url.parse().map_err(|e| fail(&e))?;
+    let fail = |reason: &dyn std::fmt::Display| failed(&key_source.url, reason);
+    let uri: Uri = key_source.url.parse().map_err(|e| fail(&e))?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let tls = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
@@ -308,7 +312,7 @@ async fn ask(
         return exchange(stream, request).await.map_err(|reason| fail(&reason));
     }
     let stream = proxy.connect(&host, port).await.map_err(|e| fail(&e))?;
-    let config = trusting(&place.authorities).await.map_err(|reason| fail(&reason))?;
+    let config = tls_config(&key_source.authorities).await.map_err(|reason| fail(&reason))?;
     let name = ServerName::try_from(host).map_err(|e| fail(&e))?;
     let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|e| fail(&e))?;
     exchange(stream, request).await.map_err(|reason| fail(&reason))
@@ -329,12 +333,12 @@ fn request(uri: &Uri, bearer: Option<&str>, body: Option<String>) -> Result<Requ
 }
 
 /// TLS configuration that trusts these CA certificates (PEM), or the system's.
-async fn trusting(authorities: &str) -> Result<Arc<ClientConfig>, HttpError> {
+async fn tls_config(authorities: &str) -> Result<Arc<ClientConfig>, HttpError> {
     if authorities.is_empty() {
         let system = tokio::task::spawn_blocking(Material::system).await.map_err(HttpError::transport)?;
         return Ok(https_client(&system.map_err(HttpError::transport)?, None));
     }
-    let verifier = Arc::new(HostVerifier::trusting([authorities.as_bytes()]));
+    let verifier = Arc::new(HostVerifier::tls_config([authorities.as_bytes()]));
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(HttpError::transport)?;
@@ -351,7 +355,7 @@ where
         code if code.is_redirection() => return Err(HttpError::Redirect(code)),
         code => return Err(HttpError::Status(code)),
     }
-    let body = Limited::new(response.into_body(), MAX_LENGTH).collect().await;
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     body.map(http_body_util::Collected::to_bytes).map_err(HttpError::Body)
 }
 
@@ -363,19 +367,19 @@ mod tests {
 
     #[tokio::test]
     async fn keys_are_fetched_through_a_proxy() {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let noted = Arc::clone(&asked);
+        let requested = Arc::new(Mutex::new(Vec::new()));
+        let noted = Arc::clone(&requested);
         let proxy = Proxy::new(move |target| {
             noted.lock().push(target.to_owned());
             Some(Box::pin(async { Err(io::Error::other("the proxy is away")) }))
         });
-        let place = |url: &str| KeySource { url: url.to_owned(), authorities: String::new() };
-        let error = fetch(&place("https://login.example/keys"), &proxy).await.unwrap_err();
+        let key_source = |url: &str| KeySource { url: url.to_owned(), authorities: String::new() };
+        let error = fetch(&key_source("https://login.example/keys"), &proxy).await.unwrap_err();
         assert_eq!(
-            (error.reason.as_str(), asked.lock().as_slice()),
+            (error.reason.as_str(), requested.lock().as_slice()),
             ("the proxy is away", &["login.example:443".to_owned()][..])
         );
-        let error = fetch(&place("https://127.0.0.1:1/keys"), &proxy).await.unwrap_err();
+        let error = fetch(&key_source("https://127.0.0.1:1/keys"), &proxy).await.unwrap_err();
         assert!(!error.reason.contains("proxy"), "{error}");
     }
 
@@ -383,7 +387,7 @@ mod tests {
     async fn cluster() -> (String, tokio::sync::mpsc::UnboundedReceiver<String>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (heard, requests) = tokio::sync::mpsc::unbounded_channel();
+        let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = Vec::new();
@@ -412,7 +416,7 @@ mod tests {
                 let body = body.to_string();
                 let head = format!("HTTP/1.1 {code} OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
                 stream.write_all((head + &body).as_bytes()).await.unwrap();
-                let _ = heard.send(text);
+                let _ = sender.send(text);
             }
         });
         (url, requests)

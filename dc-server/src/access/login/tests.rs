@@ -36,9 +36,9 @@ fn rsa() -> Signer {
 }
 
 fn ec(which: &'static signature::EcdsaSigningAlgorithm) -> Signer {
-    let chance = SystemRandom::new();
-    let key = EcdsaKeyPair::generate_pkcs8(which, &chance).unwrap();
-    Signer::Ec(EcdsaKeyPair::from_pkcs8(which, key.as_ref(), &chance).unwrap(), chance)
+    let rng = SystemRandom::new();
+    let key = EcdsaKeyPair::generate_pkcs8(which, &rng).unwrap();
+    Signer::Ec(EcdsaKeyPair::from_pkcs8(which, key.as_ref(), &rng).unwrap(), rng)
 }
 
 fn p256() -> Signer {
@@ -98,7 +98,7 @@ impl Signer {
                 key.sign(padding, &SystemRandom::new(), signed, &mut out).unwrap();
                 out
             }
-            Self::Ec(key, chance) => key.sign(chance, signed).unwrap().as_ref().to_vec(),
+            Self::Ec(key, rng) => key.sign(rng, signed).unwrap().as_ref().to_vec(),
             Self::Ed(key) => key.sign(signed).as_ref().to_vec(),
             Self::Mac(secret) => {
                 let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
@@ -143,7 +143,7 @@ fn config_of(more: Value, pem: &str) -> Config {
 }
 
 fn logged_in(config: &Config, token: &str) -> Result<Claims, String> {
-    let config::Source::Given(keys) = &config.source else { panic!("keys are given here") };
+    let config::Source::Static(keys) = &config.source else { panic!("keys are given here") };
     let jws = Jws::parse(token).map_err(|e| e.to_string())?;
     verify(config, &jws, keys, NOW).map_err(|e| e.to_string())
 }
@@ -168,10 +168,10 @@ fn each_algorithm_verifies_with_its_own_sort_of_key_and_no_other() {
                 }
             }
             // Correctly signed, but the header states another algorithm.
-            for said in ["RS256", "PS256", "ES256", "ES384", "EdDSA", "RS512"].iter().filter(|said| *said != alg) {
-                let header = json!({ "alg": said }).to_string();
+            for text in ["RS256", "PS256", "ES256", "ES384", "EdDSA", "RS512"].iter().filter(|text| *text != alg) {
+                let header = json!({ "alg": text }).to_string();
                 let token = signer.jwt_of(&header, &claims(json!({})).to_string(), alg);
-                assert_eq!(logged_in(&config, &token), Err(JwsError::NoKey.to_string()), "{alg} said to be {said}");
+                assert_eq!(logged_in(&config, &token), Err(JwsError::NoKey.to_string()), "{alg} said to be {text}");
             }
         }
     }
@@ -255,9 +255,9 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
     for payload in ["[]", "nojson", r#"{"aud":"us","aud":"us"}"#, "5"] {
         assert_eq!(of(header, payload), Err(ClaimError::Unreadable.to_string()), "{payload}");
     }
-    let long = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_LENGTH) })));
+    let long = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES) })));
     assert_eq!(Jws::parse(&long).unwrap_err(), JwsError::TooLong(long.len()));
-    let just = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_LENGTH / 2) })));
+    let just = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES / 2) })));
     assert!(logged_in(&config, &just).is_ok());
 }
 
@@ -300,8 +300,8 @@ fn times_count_as_in_consul() {
         (json!({ "exp": -5 }), no(&expired), no(&expired), no(&expired)),
     ] {
         let token = signer.jwt("EdDSA", &claims(changed.clone()));
-        for (config, wanted) in [(&plain, by_default), (&strict, by_strict), (&wide, by_wide)] {
-            assert_eq!(logged_in(config, &token).map(|_| ()), wanted, "{changed}");
+        for (config, expected) in [(&plain, by_default), (&strict, by_strict), (&wide, by_wide)] {
+            assert_eq!(logged_in(config, &token).map(|_| ()), expected, "{changed}");
         }
     }
     for bad in [json!("1"), json!(1e300), json!(-1e300), json!([1]), json!(true), json!(253_402_300_800_i64)] {
@@ -586,13 +586,13 @@ fn rules_give_what_they_say_and_nothing_else() {
         bound(&[templated.clone(), templated]).unwrap().templated.iter().map(|of| &of.name).collect::<Vec<_>>(),
         ["x-bob"]
     );
-    for (kind, name, said) in [
+    for (kind, name, text) in [
         ("templated-policy", "builtin/dns", "builtin/dns has no variables"),
         ("templated-policy", "builtin/x", "no such ACL templated policy"),
         ("service", "web", "BindVars cannot be set"),
     ] {
         let rule = BindingRule { bind_variable: variable.clone(), ..rule(kind, name, "") };
-        assert!(bind::check(&rule, &names()).unwrap_err().to_string().contains(said), "{kind} {name}");
+        assert!(bind::check(&rule, &names()).unwrap_err().to_string().contains(text), "{kind} {name}");
     }
     let token_name_format = "${auth_method_type}-${auth_method_name}-${value.name}".to_owned();
     let method = AuthMethod { token_name_format, ..method("CI") };

@@ -10,7 +10,7 @@ use causeway_certs::authority::{Authority, IssueError};
 use causeway_proto::channel::Channel;
 use causeway_proto::rejection::Reason;
 use causeway_proto::signing::signing_server::{Signing as Service, SigningServer};
-use causeway_proto::signing::{Authority as Kept, SetAuthority, SignReply, SignRequest};
+use causeway_proto::signing::{Authority as StoredAuthority, SetAuthority, SignReply, SignRequest};
 use causeway_util::rate::Bucket;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
@@ -19,17 +19,17 @@ use super::{ISSUE_RATE, ProofCheck};
 use crate::store::{State, Store};
 
 /// Longest request, bytes.
-const MAX_REQUEST: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Validity of the authority, days.
-const AUTHORITY_DAYS: u32 = 3650;
+const CA_VALIDITY_DAYS: u32 = 3650;
 /// How long before its expiry the authority is replaced.
-const AUTHORITY_AHEAD: Duration = Duration::from_secs(60 * 24 * 3600);
+const CA_RENEWAL_MARGIN: Duration = Duration::from_secs(60 * 24 * 3600);
 
 struct SigningService {
     store: Arc<Store>,
     datacenter: String,
     domain: String,
-    life: Duration,
+    lifetime: Duration,
     proven: ProofCheck,
     rate_limit: Mutex<Bucket>,
 }
@@ -47,18 +47,19 @@ impl Service for SigningService {
             return Err(Reason::Overloaded.status("too many agents request certificates; retry in a moment"));
         }
         let state = self.store.state();
-        let Some(kept) = state.authority() else {
+        let Some(stored) = state.authority() else {
             return Err(Reason::NoLeader.status("the CA for agent certificates does not exist yet; retry in a moment"));
         };
         let invalid = |e: IssueError| Reason::Invalid.status(e.to_string());
         let subject = agents::subject(&self.datacenter, &self.domain, &request.dns_names, &request.ips);
         let subject = subject.map_err(invalid)?;
-        let authority = Authority::from_pem(kept.certificate.as_bytes(), kept.key.as_bytes())
+        let authority = Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())
             .map_err(|e| Reason::Internal.status(e.to_string()))?;
-        let certificate = authority.sign_for(&request.csr, &subject, self.life, SystemTime::now()).map_err(invalid)?;
+        let certificate =
+            authority.sign_for(&request.csr, &subject, self.lifetime, SystemTime::now()).map_err(invalid)?;
         metrics::counter!("causeway_agent_certificates_total").increment(1);
         tracing::info!(node = request.node, "issued a certificate to an agent");
-        Ok(Response::new(SignReply { certificate, authority: kept.certificate.clone() }))
+        Ok(Response::new(SignReply { certificate, authority: stored.certificate.clone() }))
     }
 }
 
@@ -67,28 +68,28 @@ pub(crate) fn channel(
     store: Arc<Store>,
     datacenter: &str,
     domain: &str,
-    life: Duration,
+    lifetime: Duration,
     proven: ProofCheck,
 ) -> Channel {
     let (datacenter, domain) = (datacenter.to_owned(), domain.to_owned());
     let service =
-        SigningService { store, datacenter, domain, life, proven, rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)) };
-    Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST))
+        SigningService { store, datacenter, domain, lifetime, proven, rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)) };
+    Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES))
 }
 
 /// Trust anchors for agents' certificates, always from the current store.
 pub(crate) fn agents(store: Arc<Store>) -> Agents {
-    let last: ArcSwapOption<(Arc<Kept>, Arc<AgentRoots>)> = ArcSwapOption::empty();
+    let last: ArcSwapOption<(Arc<StoredAuthority>, Arc<AgentRoots>)> = ArcSwapOption::empty();
     Arc::new(move || {
         let state = store.state();
-        let kept = state.authority()?;
-        if let Some(last) = last.load().as_ref().filter(|last| Arc::ptr_eq(&last.0, kept)) {
+        let stored = state.authority()?;
+        if let Some(last) = last.load().as_ref().filter(|last| Arc::ptr_eq(&last.0, stored)) {
             return Some(last.1.clone());
         }
-        match AgentRoots::from_pem(&kept.certificate) {
+        match AgentRoots::from_pem(&stored.certificate) {
             Ok(roots) => {
                 let roots = Arc::new(roots);
-                last.store(Some(Arc::new((kept.clone(), roots.clone()))));
+                last.store(Some(Arc::new((stored.clone(), roots.clone()))));
                 Some(roots)
             }
             Err(error) => {
@@ -102,15 +103,16 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
 /// A new authority to write if there is none, or if it expires soon.
 pub(crate) fn due(state: &State) -> Result<Option<SetAuthority>, IssueError> {
     let now = SystemTime::now();
-    let kept = state.authority();
-    if let Some(kept) = kept
-        && Authority::from_pem(kept.certificate.as_bytes(), kept.key.as_bytes())?.ends()? > now + AUTHORITY_AHEAD
+    let stored = state.authority();
+    if let Some(stored) = stored
+        && Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())?.ends()? > now + CA_RENEWAL_MARGIN
     {
         return Ok(None);
     }
-    let made = Authority::create(AUTHORITY_DAYS, &[], now)?;
-    let authority = Kept { certificate: made.cert_pem().to_owned(), key: made.key_pem().to_owned(), index: 0 };
-    Ok(Some(SetAuthority { authority: Some(authority), replaces: kept.map_or(0, |kept| kept.index) }))
+    let made = Authority::create(CA_VALIDITY_DAYS, &[], now)?;
+    let authority =
+        StoredAuthority { certificate: made.cert_pem().to_owned(), key: made.key_pem().to_owned(), index: 0 };
+    Ok(Some(SetAuthority { authority: Some(authority), replaces: stored.map_or(0, |stored| stored.index) }))
 }
 
 #[cfg(test)]
@@ -133,22 +135,22 @@ mod tests {
     async fn who_gets_a_certificate() {
         let csr = KeyRequest::new(None).unwrap().csr;
         let proven: ProofCheck = Arc::new(|_, proof| proof == b"right");
-        let life = Duration::from_secs(3600);
-        let ask = |store: &Arc<Store>, request: SignRequest| {
-            let mut client = SigningClient::new(channel(store.clone(), "dc1", "consul", life, proven.clone()));
+        let lifetime = Duration::from_secs(3600);
+        let sign_with = |store: &Arc<Store>, request: SignRequest| {
+            let mut client = SigningClient::new(channel(store.clone(), "dc1", "consul", lifetime, proven.clone()));
             async move { client.sign(request).await.map(Response::into_inner) }
         };
         let store = with_authority();
         let good = SignRequest { csr: csr.clone(), proof: b"right".to_vec(), ..SignRequest::default() };
-        let reply = ask(&store, good.clone()).await.unwrap();
+        let reply = sign_with(&store, good.clone()).await.unwrap();
         assert_eq!(reply.authority, store.state().authority().unwrap().certificate);
         let wrong = SignRequest { proof: b"wrong".to_vec(), ..good.clone() };
-        assert_eq!(Reason::of(&ask(&store, wrong).await.unwrap_err()), Reason::Denied);
+        assert_eq!(Reason::of(&sign_with(&store, wrong).await.unwrap_err()), Reason::Denied);
         let named = SignRequest { dns_names: vec!["server.dc1.consul".into()], ..good.clone() };
-        assert_eq!(Reason::of(&ask(&store, named).await.unwrap_err()), Reason::Invalid);
+        assert_eq!(Reason::of(&sign_with(&store, named).await.unwrap_err()), Reason::Invalid);
         let broken = SignRequest { csr: b"x".to_vec(), ..good.clone() };
-        assert_eq!(Reason::of(&ask(&store, broken).await.unwrap_err()), Reason::Invalid);
-        let early = ask(&Arc::new(Store::new()), good).await.unwrap_err();
+        assert_eq!(Reason::of(&sign_with(&store, broken).await.unwrap_err()), Reason::Invalid);
+        let early = sign_with(&Arc::new(Store::new()), good).await.unwrap_err();
         assert_eq!(Reason::of(&early), Reason::NoLeader);
     }
 

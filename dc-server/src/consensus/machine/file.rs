@@ -17,9 +17,9 @@ pub const MAGIC: [u8; 8] = *b"CWAYSNP\n";
 /// Version of the format.
 pub const VERSION: u32 = 1;
 /// Bytes before the head.
-pub const PREFIX: usize = 20;
+pub const PREFIX_BYTES: usize = 20;
 /// Longest head, bytes: enough for a configuration of a few thousand servers.
-pub const MAX_HEAD: usize = 1 << 20;
+pub const MAX_HEAD_BYTES: usize = 1 << 20;
 
 /// Why the head of a snapshot file cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum HeadError {
     /// The file has this other version of the format.
     #[error("it has format {0} and this executable knows {VERSION}")]
     Version(u32),
-    /// The head is longer than [`MAX_HEAD`].
+    /// The head is longer than [`MAX_HEAD_BYTES`].
     #[error("its head is too long")]
     TooLong,
     /// The head is damaged.
@@ -81,7 +81,7 @@ pub fn encode(meta: &SnapshotMeta) -> Vec<u8> {
 }
 
 /// Decodes the prefix into the length and checksum of the head.
-pub fn read_prefix(prefix: &[u8; PREFIX]) -> Result<(usize, u32), HeadError> {
+pub fn read_prefix(prefix: &[u8; PREFIX_BYTES]) -> Result<(usize, u32), HeadError> {
     let word = |at: usize| u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
     if prefix[..8] != MAGIC {
         return Err(HeadError::NotSnapshot);
@@ -90,7 +90,7 @@ pub fn read_prefix(prefix: &[u8; PREFIX]) -> Result<(usize, u32), HeadError> {
         return Err(HeadError::Version(word(8)));
     }
     let len = word(12) as usize;
-    if len > MAX_HEAD {
+    if len > MAX_HEAD_BYTES {
         return Err(HeadError::TooLong);
     }
     Ok((len, word(16)))
@@ -129,9 +129,9 @@ mod tests {
     }
 
     fn read(bytes: &[u8]) -> Result<SnapshotMeta, Box<dyn std::error::Error>> {
-        let prefix = bytes.first_chunk::<PREFIX>().ok_or("short")?;
+        let prefix = bytes.first_chunk::<PREFIX_BYTES>().ok_or("short")?;
         let (len, crc) = read_prefix(prefix)?;
-        read_head(bytes.get(PREFIX..PREFIX + len).ok_or("short")?, crc)
+        read_head(bytes.get(PREFIX_BYTES..PREFIX_BYTES + len).ok_or("short")?, crc)
     }
 
     #[test]

@@ -21,15 +21,15 @@ use crate::consensus::types::{LogId, Reply, SnapshotMeta, StoredMembership, Type
 use crate::store::{Entry, Event, RestoreError, State, Store};
 
 /// Name and description of the background job that writes snapshots.
-const SNAPSHOTS: (&str, &str) = ("raft-snapshots", "writes the store to disk, so that the log can be cut");
+const SNAPSHOT_JOB: (&str, &str) = ("raft-snapshots", "writes the store to disk, so that the log can be cut");
 /// First and longest delay before a snapshot that could not be written is tried again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Snapshots kept on disk.
-const KEEP: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 /// Upper bound on the entries that are applied and published together.
-const BATCH: usize = 1024;
+const MAX_APPLY_ENTRIES: usize = 1024;
 /// Bytes of commands that justify a new snapshot before the interval ends: a start reads the log at about 100 MB a second.
-const WORTH: u64 = 64 << 20;
+const EARLY_SNAPSHOT_BYTES: u64 = 64 << 20;
 
 /// Receives the events of applied entries. The state machine calls it, so it must not block.
 pub type Hook = Arc<dyn Fn(Vec<Event>) + Send + Sync>;
@@ -121,7 +121,7 @@ impl Machine {
             move |source| SnapshotError::Io { what, path, source }
         };
         // Registered at the start, so that the job is listed before its first run.
-        let _ = jobs::job(SNAPSHOTS.0, SNAPSHOTS.1, 0);
+        let _ = jobs::job(SNAPSHOT_JOB.0, SNAPSHOT_JOB.1, 0);
         std::fs::create_dir_all(dir).map_err(fail("create"))?;
         let mut found = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(fail("list"))? {
@@ -206,7 +206,7 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let mut chunks = entries.ready_chunks(BATCH);
+        let mut chunks = entries.ready_chunks(MAX_APPLY_ENTRIES);
         while let Some(chunk) = chunks.next().await {
             let mut entries = Vec::with_capacity(chunk.len());
             let mut waiting = Vec::with_capacity(chunk.len());
@@ -286,7 +286,7 @@ impl RaftStateMachine<Types> for Machine {
         let early = self.begun.is_some_and(|at| at.elapsed() < self.interval);
         // A snapshot larger than the bytes written since the last one costs more than it saves.
         let size = self.current.lock().as_ref().map_or(0, |(_, snapshot)| snapshot.size);
-        if !force && early && self.bytes < size.max(WORTH) {
+        if !force && early && self.bytes < size.max(EARLY_SNAPSHOT_BYTES) {
             return None;
         }
         (self.begun, self.bytes) = (Some(Instant::now()), 0);
@@ -341,7 +341,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     /// Retries until the snapshot is written, since openraft ends the server at any error here. Meanwhile the log keeps every entry, and
     /// servers with equal disks would all run out of space at the same snapshot.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotFile>> {
-        let job = jobs::job(SNAPSHOTS.0, SNAPSHOTS.1, 0);
+        let job = jobs::job(SNAPSHOT_JOB.0, SNAPSHOT_JOB.1, 0);
         let mut delay = RETRY_DELAYS.0;
         let snapshot = loop {
             let (state, dir, meta) = (self.state.clone(), self.dir.clone(), self.meta.clone());
@@ -372,7 +372,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-/// Reads a snapshot in pieces to send it. No thread blocks on the network.
+/// Reads a snapshot in chunks to send it. No thread blocks on the network.
 pub struct Outgoing(Box<dyn Read + Send>);
 
 impl Outgoing {
@@ -381,8 +381,8 @@ impl Outgoing {
         blocking(move || Ok(Self(Box::new(file.open()?)))).await
     }
 
-    /// Reads the next piece, `size` bytes at most; empty at the end.
-    pub async fn piece(mut self, size: usize) -> io::Result<(Self, Vec<u8>)> {
+    /// Reads the next chunk, `size` bytes at most; empty at the end.
+    pub async fn read_chunk(mut self, size: usize) -> io::Result<(Self, Vec<u8>)> {
         blocking(move || {
             let mut bytes = Vec::with_capacity(size);
             self.0.by_ref().take(size as u64).read_to_end(&mut bytes)?;
@@ -392,7 +392,7 @@ impl Outgoing {
     }
 }
 
-/// Receives a snapshot in pieces into a file. No thread blocks on the network.
+/// Receives a snapshot in chunks into a file. No thread blocks on the network.
 pub struct Incoming {
     file: TemporaryFile,
     out: BufWriter<File>,
@@ -416,8 +416,8 @@ impl Incoming {
         .await
     }
 
-    /// Appends the next piece.
-    pub async fn piece(mut self, bytes: Vec<u8>) -> io::Result<Self> {
+    /// Appends the next chunk.
+    pub async fn write_chunk(mut self, bytes: Vec<u8>) -> io::Result<Self> {
         self.size += bytes.len() as u64;
         if self.size > self.expect {
             return Err(io::Error::other("more bytes came than the snapshot has"));
@@ -478,25 +478,25 @@ enum SnapshotFileError {
 /// Restores a snapshot file into the store, which stays unchanged if the file is not sound.
 fn restore(path: &Path, store: &Store) -> Result<(SnapshotMeta, SnapshotFile), SnapshotFileError> {
     let mut input = File::open(path)?;
-    let mut prefix = [0; file::PREFIX];
+    let mut prefix = [0; file::PREFIX_BYTES];
     input.read_exact(&mut prefix)?;
     let (len, crc) = file::read_prefix(&prefix)?;
     let mut head = vec![0; len];
     input.read_exact(&mut head)?;
     let meta = file::read_head(&head, crc)?;
-    let offset = (file::PREFIX + len) as u64;
+    let offset = (file::PREFIX_BYTES + len) as u64;
     let size = input.metadata()?.len() - offset;
     store.restore(&mut BufReader::with_capacity(256 << 10, input))?;
     Ok((meta, SnapshotFile { path: path.to_owned(), offset, size, _received: None }))
 }
 
-/// Deletes all but the newest [`KEEP`] snapshots.
+/// Deletes all but the newest [`RETAINED_SNAPSHOTS`] snapshots.
 fn prune(dir: &Path) {
     let Ok(entries) = std::fs::read_dir(dir) else { return };
     let mut found: Vec<_> =
         entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.extension().is_some_and(|e| e == "snap")).collect();
     found.sort();
-    for path in found.iter().rev().skip(KEEP) {
+    for path in found.iter().rev().skip(RETAINED_SNAPSHOTS) {
         if let Err(error) = std::fs::remove_file(path) {
             tracing::warn!(%error, file = %path.display(), "cannot delete an old snapshot");
         }
@@ -520,7 +520,7 @@ mod tests {
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         let meta = SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() };
         let incoming = Incoming::begin(Arc::new(dir.path().to_owned()), meta, 3).await.unwrap();
-        let snapshot = incoming.piece(b"abc".to_vec()).await.unwrap().finish().await.unwrap();
+        let snapshot = incoming.write_chunk(b"abc".to_vec()).await.unwrap().finish().await.unwrap();
         assert_eq!(files(), 1);
         drop(snapshot);
         assert_eq!(files(), 0);

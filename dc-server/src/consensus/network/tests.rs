@@ -94,21 +94,21 @@ async fn two(link: &mut Link, within: Duration) -> Result<Vec<StreamAppendResult
         let answers = link.stream_append(input, RPCOption::new(within)).await?;
         answers.take(2).collect::<Vec<_>>().await.into_iter().collect()
     };
-    tokio::time::timeout(crate::PATIENCE * 2, answers).await.expect("an end in time")
+    tokio::time::timeout(crate::TEST_TIMEOUT * 2, answers).await.expect("an end in time")
 }
 
 #[tokio::test]
 async fn a_message_does_not_wait_for_the_answer_to_the_one_before() {
     let (mut link, calls) = link(2).await;
-    assert_eq!(two(&mut link, crate::PATIENCE).await.unwrap(), [Ok(Some(id(4))), Ok(Some(id(5)))]);
+    assert_eq!(two(&mut link, crate::TEST_TIMEOUT).await.unwrap(), [Ok(Some(id(4))), Ok(Some(id(5)))]);
     assert_eq!(calls.load(Ordering::SeqCst), 0, "none was a call of its own");
 }
 
 #[tokio::test]
 async fn a_follower_of_an_older_version_is_called() {
     let (mut link, calls) = link(0).await;
-    assert!(two(&mut link, crate::PATIENCE).await.is_err(), "nobody knew");
-    assert_eq!(two(&mut link, crate::PATIENCE).await.unwrap(), [Ok(Some(id(4))), Ok(Some(id(5)))]);
+    assert!(two(&mut link, crate::TEST_TIMEOUT).await.is_err(), "nobody knew");
+    assert_eq!(two(&mut link, crate::TEST_TIMEOUT).await.unwrap(), [Ok(Some(id(4))), Ok(Some(id(5)))]);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
 }
 
@@ -123,13 +123,13 @@ async fn a_follower_that_says_nothing_ends_the_stream() {
 /// A large store on a slow disk takes long to install; after a timeout the leader would send all of it again.
 #[tokio::test]
 async fn a_follower_may_take_longer_to_install_a_snapshot_than_to_take_a_piece() {
-    let (piece, long) = (Duration::from_millis(20), Duration::from_secs(600));
+    let (chunk_timeout, long) = (Duration::from_millis(20), Duration::from_secs(600));
     let (moved, progress) = watch::channel(());
     moved.send(()).unwrap();
-    let mut installing = Box::pin(stalled(progress, piece, long));
+    let mut installing = Box::pin(stalled(progress, chunk_timeout, long));
     assert!(futures::poll!(&mut installing).is_pending());
     drop(moved);
-    assert!(tokio::time::timeout(piece * 10, installing).await.is_err(), "it has ten minutes");
+    assert!(tokio::time::timeout(chunk_timeout * 10, installing).await.is_err(), "it has ten minutes");
     let (_moved, progress) = watch::channel(());
-    tokio::time::timeout(crate::PATIENCE, stalled(progress, piece, long)).await.expect("it takes nothing");
+    tokio::time::timeout(crate::TEST_TIMEOUT, stalled(progress, chunk_timeout, long)).await.expect("it takes nothing");
 }

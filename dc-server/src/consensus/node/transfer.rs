@@ -39,8 +39,8 @@ pub enum TransferError {
 }
 
 impl Consensus {
-    /// Transfers leadership to another voter if this server leads, and waits up to `patience`.
-    pub async fn step_down(&self, patience: Duration) {
+    /// Transfers leadership to another voter if this server leads, and waits up to `timeout`.
+    pub async fn step_down(&self, timeout: Duration) {
         let _ = self.stopping.send_replace(true);
         let Leadership::Here(_) = self.leadership() else { return };
         let Some(successor) = self.successor() else { return };
@@ -56,14 +56,14 @@ impl Consensus {
                 }
             }
         };
-        if tokio::time::timeout(patience, gone).await.is_err() {
+        if tokio::time::timeout(timeout, gone).await.is_err() {
             tracing::warn!("transferring leadership timed out; the other servers will elect a leader");
         }
     }
 
     /// Transfers leadership to this voter, or to the most up-to-date one that responds, and waits until it leads. This server
     /// continues as a follower.
-    pub async fn transfer_leadership(&self, successor: Option<u64>, patience: Duration) -> Result<(), TransferError> {
+    pub async fn transfer_leadership(&self, successor: Option<u64>, timeout: Duration) -> Result<(), TransferError> {
         let Some(successor) = successor.or_else(|| self.successor()) else {
             return Err(TransferError::NoSuccessor);
         };
@@ -94,7 +94,7 @@ impl Consensus {
                 }
             }
         };
-        tokio::time::timeout(patience, there).await.unwrap_or(Err(TransferError::Timeout))
+        tokio::time::timeout(timeout, there).await.unwrap_or(Err(TransferError::Timeout))
     }
 
     /// The most up-to-date voter that responds.

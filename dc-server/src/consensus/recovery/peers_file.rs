@@ -9,7 +9,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderId as _;
 use openraft::{EntryPayload, RaftLogReader as _, StorageHelper};
 
-use super::{FILE, MAX_FILE, RecoveryError, parse, plan};
+use super::{FILE, MAX_FILE_BYTES, RecoveryError, parse, plan};
 use crate::consensus::OpenError;
 use crate::consensus::log::Log;
 use crate::consensus::log::writer::sync_dir;
@@ -67,6 +67,6 @@ fn read(path: &Path) -> std::io::Result<Option<String>> {
         Err(error) => return Err(error),
     };
     let mut text = String::new();
-    file.take(MAX_FILE).read_to_string(&mut text)?;
+    file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
     Ok(Some(text))
 }

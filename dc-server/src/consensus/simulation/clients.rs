@@ -23,21 +23,21 @@ pub(super) async fn run(client: usize, history: History) {
         let at = usize::try_from(between(0, members.len() as u64)).unwrap_or_default();
         if let Some(at) = leader(&members, at) {
             // From 4 ms to 2 s. If all clients waited for a leader that is cut off, its successor would have nothing to acknowledge.
-            let patience = Duration::from_millis(1 << between(2, 12));
-            let _ = tokio::time::timeout(patience, act(client, n, at, &members, &history)).await;
+            let timeout = Duration::from_millis(1 << between(2, 12));
+            let _ = tokio::time::timeout(timeout, act(client, n, at, &members, &history)).await;
         }
         history.judge();
         history.end();
     }
 }
 
-/// The leader according to the server `asked`.
-fn leader(members: &[Option<Member>], asked: usize) -> Option<usize> {
-    match members[asked].as_ref()?.consensus.leadership() {
+/// The leader according to the server `requested`.
+fn leader(members: &[Option<Member>], requested: usize) -> Option<usize> {
+    match members[requested].as_ref()?.consensus.leadership() {
         Leadership::There(leader) => {
             members.iter().position(|member| member.as_ref().is_some_and(|member| member.consensus.id() == leader))
         }
-        Leadership::Here(_) | Leadership::Unknown => Some(asked),
+        Leadership::Here(_) | Leadership::Unknown => Some(requested),
     }
 }
 
@@ -68,10 +68,10 @@ async fn write(member: Member, key: String, value: String, at: usize, history: &
 /// Reads as the router does at the leader: current by the lease, or confirmed by a quorum.
 async fn read(member: Member, key: String, quorum: bool, at: usize, history: &History) {
     let known = history.known(&key);
-    let (consensus, store, asked) = (member.consensus, member.store, key.clone());
+    let (consensus, store, requested) = (member.consensus, member.store, key.clone());
     let reading = async move {
         consensus.make_current(quorum).await.ok()?;
-        Some(store.state().kv_get(&asked).0.map_or(0, |entry| entry.modify_index))
+        Some(store.state().kv_get(&requested).0.map_or(0, |entry| entry.modify_index))
     };
     let Ok(Some(index)) = member.process.spawn(reading).await else { return };
     history.read(at, &key, if quorum { "consistent" } else { "default" }, index, known);

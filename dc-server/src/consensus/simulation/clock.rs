@@ -11,7 +11,7 @@ use tokio::time::Instant as True;
 use super::runtime::Process;
 
 /// Upper bound on timers.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_TIMER_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Time on the clock of the current machine; outside of all machines, true time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,7 +119,7 @@ impl Clock {
 pub(super) type Sleep = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 pub(super) fn sleep(time: Duration) -> Sleep {
-    sleep_until(<Instant as openraft::Instant>::now() + time.min(LONGEST))
+    sleep_until(<Instant as openraft::Instant>::now() + time.min(MAX_TIMER_DURATION))
 }
 
 pub(super) fn sleep_until(deadline: Instant) -> Sleep {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::disk::{self, Disk};
-use super::faults::{Fault, What, Whom};
+use super::faults::{Fault, Target, What};
 use super::history::History;
 use super::lan::{Lan, Listener};
 use super::membership::{self, Gossip};
@@ -211,14 +211,14 @@ impl Cluster {
     }
 
     /// The slot of the server to which a fault applies now.
-    fn find(&self, whom: Whom) -> usize {
+    fn find(&self, target: Target) -> usize {
         let leads = |i: &usize| {
             let member = self.members[*i].as_ref();
             member.is_some_and(|member| matches!(member.consensus.leadership(), Leadership::Here(_)))
         };
-        match whom {
-            Whom::Leader => (0..SLOTS).find(leads).unwrap_or_default(),
-            Whom::Server(i) => i,
+        match target {
+            Target::Leader => (0..SLOTS).find(leads).unwrap_or_default(),
+            Target::Server(i) => i,
         }
     }
 
@@ -290,7 +290,7 @@ impl Cluster {
             if self.history.violation().is_some() {
                 break;
             }
-            let i = self.find(fault.whom);
+            let i = self.find(fault.target);
             self.history.note(format_args!("server {i}: {:?} for {} ms", fault.what, fault.lasts.as_millis()));
             self.begin(i, fault.what).await;
             ends.insert((at + fault.lasts, n), (i, fault.what));

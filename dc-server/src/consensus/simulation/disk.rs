@@ -42,9 +42,9 @@ impl Disk {
     /// Simulates a power failure.
     pub(super) fn crash(&self) {
         let mut records = self.records.lock();
-        let kept = usize::try_from(between(0, records.written.len() as u64 + 1)).unwrap_or_default();
+        let surviving = usize::try_from(between(0, records.written.len() as u64 + 1)).unwrap_or_default();
         let written = std::mem::take(&mut records.written);
-        records.synced.extend(written.into_iter().take(kept));
+        records.synced.extend(written.into_iter().take(surviving));
     }
 
     fn write(&self, kind: Kind, payload: Vec<u8>) {
@@ -138,17 +138,17 @@ impl Log {
     /// What a crash could lose: how many entries, and whether a vote.
     pub(super) fn unsynced(&self) -> (u64, bool) {
         let records = self.disk.records.lock();
-        let count = |wanted: Kind| records.written.iter().filter(|(kind, _)| *kind == wanted).count() as u64;
+        let count = |expected: Kind| records.written.iter().filter(|(kind, _)| *kind == expected).count() as u64;
         (count(Kind::Entry), count(Kind::Vote) > 0)
     }
 
     pub(super) fn entries(&self, from: u64, to: u64) -> Vec<Entry> {
-        let held = self.memory.lock().range(from, to, usize::MAX);
-        let entry = |held| match held {
+        let stored = self.memory.lock().range(from, to, usize::MAX);
+        let entry = |stored| match stored {
             StoredEntry::Cached(entry) => entry,
             StoredEntry::OnDisk(place) => panic!("an entry was dropped from memory: {place:?}"),
         };
-        held.into_iter().map(entry).collect()
+        stored.into_iter().map(entry).collect()
     }
 }
 

@@ -13,9 +13,9 @@ use super::{KEYS, Operations, key};
 use crate::consensus::Leadership;
 
 /// Lines kept of the trace.
-const TRACE: usize = 60;
+const TRACE_LINES: usize = 60;
 /// Synchronised clocks differ by less than one part in this many.
-const DRIFT: u32 = 1_000;
+const DRIFT_DIVISOR: u32 = 1_000;
 
 /// Everything that happened in a run.
 #[derive(Clone)]
@@ -82,7 +82,7 @@ impl History {
     pub(super) fn note(&self, text: impl fmt::Display) {
         let mut events = self.events();
         let line = format!("{:>9.3} ms  {text}", self.began.elapsed().as_secs_f64() * 1e3);
-        if events.trace.len() == TRACE {
+        if events.trace.len() == TRACE_LINES {
             events.trace.pop_front();
         }
         events.trace.push_back(line);
@@ -200,7 +200,7 @@ impl History {
         let consensus = &member.consensus;
         let age = member.process.enter(|| consensus.age(consensus.leadership()));
         let has = member.store.state().index();
-        let then = Instant::now().checked_sub(age)?.checked_sub(age / DRIFT)?;
+        let then = Instant::now().checked_sub(age)?.checked_sub(age / DRIFT_DIVISOR)?;
         let events = self.events();
         let before = events.acknowledged.partition_point(|(at, _)| *at < then);
         let (_, newest) = *events.acknowledged.get(before.checked_sub(1)?)?;

@@ -19,12 +19,12 @@ use tonic::body::Body;
 use super::runtime::{Process, between};
 
 /// Messages of a stream that may be in flight.
-const IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 
 /// First retransmission timeout (Linux: `TCP_RTO_MIN`); it doubles each time.
-pub(super) const RETRANSMIT: Duration = Duration::from_millis(200);
+pub(super) const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout after which the servers close a connection that does not answer pings.
-const SILENCE: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A server that accepts calls.
 #[derive(Clone)]
@@ -78,26 +78,26 @@ impl Lan {
         };
     }
 
-    pub(super) fn cut(&self, ways: impl IntoIterator<Item = (usize, usize)>) {
-        self.state().cut.extend(ways);
+    pub(super) fn cut(&self, directions: impl IntoIterator<Item = (usize, usize)>) {
+        self.state().cut.extend(directions);
     }
 
-    pub(super) fn heal(&self, ways: impl IntoIterator<Item = (usize, usize)>) {
+    pub(super) fn heal(&self, directions: impl IntoIterator<Item = (usize, usize)>) {
         let mut state = self.state();
-        for way in ways {
-            state.cut.remove(&way);
+        for direction in directions {
+            state.cut.remove(&direction);
         }
     }
 
     /// Returns once a message has got through.
     async fn pass(&self, from: usize, to: usize) -> Result<(), Reset> {
-        let (began, mut pause) = (Instant::now(), RETRANSMIT);
+        let (began, mut delay) = (Instant::now(), RETRANSMIT_TIMEOUT);
         while self.state().cut.contains(&(from, to)) {
-            if began.elapsed() >= SILENCE {
+            if began.elapsed() >= PING_TIMEOUT {
                 return Err(Reset);
             }
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tokio::time::sleep(delay).await;
+            delay *= 2;
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Lan {
 
     /// Carries a stream's messages, in order. They are read in the sender's process.
     fn carry(self: &Arc<Self>, from: usize, to: usize, process: &Arc<Process>, mut body: Body) -> Body {
-        let (messages, arriving) = mpsc::channel(IN_FLIGHT);
+        let (messages, arriving) = mpsc::channel(MAX_IN_FLIGHT);
         process.spawn(async move {
             while let Some(Ok(frame)) = body.frame().await {
                 let due = Instant::now() + Duration::from_micros(between(100, 3_000));

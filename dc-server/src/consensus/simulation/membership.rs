@@ -16,7 +16,7 @@ use crate::leader::peers::membership::{change, configuration};
 use crate::leader::peers::{Candidate, Rules, Tracker};
 
 /// Timeout for a change of the configuration.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What gossip tells all servers about each other, by Raft ID.
 #[derive(Clone, Default)]
@@ -58,7 +58,7 @@ pub(super) async fn keep(consensus: Arc<Consensus>, gossip: Gossip) {
         let now = tokio::time::Instant::now().into_std();
         if let Some(next) = tracker.next(now, consensus.id(), &servers, &configuration(&consensus), &rules) {
             // If it fails, the next round retries.
-            let _ = tokio::time::timeout(PATIENCE, change(&consensus, next)).await;
+            let _ = tokio::time::timeout(CHANGE_TIMEOUT, change(&consensus, next)).await;
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::consensus::node::Consensus;
 use crate::consensus::types::{LogId, log_id_out, vote_out};
 
 /// More than any Raft ID in a simulation.
-const IDS: u64 = 1000;
+const RAFT_ID_LIMIT: u64 = 1000;
 
 /// Index and term of an entry; `(0, 0)`: none.
 pub(super) type Position = (u64, u64);
@@ -41,7 +41,7 @@ pub(super) struct State {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Known {
     pub(super) matched: u64,
-    pub(super) told: u64,
+    pub(super) sent_commit: u64,
 }
 
 /// A request to a server, and its response.
@@ -78,7 +78,7 @@ struct Recorded {
     granted: BTreeMap<u64, BTreeSet<u64>>,
     acknowledged: BTreeMap<u64, BTreeMap<u64, u64>>,
     /// By server, the highest commit index that it can know of.
-    told: BTreeMap<u64, u64>,
+    sent_commit: BTreeMap<u64, u64>,
     /// By term, the last commit index that was looked at.
     committed: BTreeMap<u64, u64>,
 }
@@ -88,7 +88,7 @@ struct Recorded {
 pub(super) struct Recorder(Arc<Mutex<Recorded>>);
 
 fn term(leader: Option<wire::LeaderId>) -> u64 {
-    leader.map_or(0, |leader| leader.term * IDS + leader.node)
+    leader.map_or(0, |leader| leader.term * RAFT_ID_LIMIT + leader.node)
 }
 
 fn position(id: Option<wire::LogId>) -> Position {
@@ -109,7 +109,7 @@ fn state(log: &Log) -> State {
     }
 }
 
-async fn whole(body: Body) -> Result<(Bytes, Option<http::HeaderMap>), TransportError> {
+async fn collect_body(body: Body) -> Result<(Bytes, Option<http::HeaderMap>), TransportError> {
     let all = body.collect().await.map_err(|status| TransportError::in_flight(status.message()))?;
     let trailers = all.trailers().cloned();
     Ok((all.to_bytes(), trailers))
@@ -137,15 +137,17 @@ impl Recorder {
                     return Ok(Status::unimplemented("one request at a time").into_http());
                 }
                 let (head, body) = request.into_parts();
-                let (asked, _) = whole(body).await?;
+                let (append_or_vote, _) = collect_body(body).await?;
                 let (recorder, log, channel) = &*server.lock().await;
                 let (path, before) = (head.uri.path().to_owned(), state(log));
-                let (head, body) =
-                    channel.call(Request::from_parts(head, Body::new(Full::new(asked.clone())))).await?.into_parts();
-                let (answer, trailers) = whole(body).await?;
+                let (head, body) = channel
+                    .call(Request::from_parts(head, Body::new(Full::new(append_or_vote.clone()))))
+                    .await?
+                    .into_parts();
+                let (answer, trailers) = collect_body(body).await?;
                 // Without a message, the server has refused the call.
                 if !answer.is_empty() {
-                    recorder.recorded().answered((id, log), before, &path, (&asked, &answer));
+                    recorder.recorded().answered((id, log), before, &path, (&append_or_vote, &answer));
                 }
                 let body = Full::new(answer).with_trailers(std::future::ready(trailers.map(Ok)));
                 Ok(Response::from_parts(head, Body::new(body)))
@@ -155,40 +157,55 @@ impl Recorder {
 }
 
 impl Recorded {
-    fn answered(&mut self, (id, log): (u64, &Log), before: State, path: &str, (asked, answer): (&Bytes, &Bytes)) {
+    fn answered(
+        &mut self,
+        (id, log): (u64, &Log),
+        before: State,
+        path: &str,
+        (append_or_vote, answer): (&Bytes, &Bytes),
+    ) {
         let matched = self.acknowledged.get(&before.term).and_then(|of| of.get(&id)).copied().unwrap_or_default();
-        let known = Known { matched, told: self.told.get(&id).copied().unwrap_or_default() };
+        let known = Known { matched, sent_commit: self.sent_commit.get(&id).copied().unwrap_or_default() };
         let (term, exchange) = if path.ends_with("/Append") {
-            let (asked, answer): (wire::AppendRequest, wire::AppendReply) =
-                (message(asked).unwrap(), message(answer).unwrap());
-            let (term, before) = (term(asked.vote.and_then(|vote| vote.leader)), position(asked.prev));
-            let terms: Vec<u64> = asked.entries.iter().map(|entry| position(entry.log_id).1).collect();
-            self.told.insert(id, known.told.max(position(asked.commit).0));
+            let (append_or_vote, answer): (wire::AppendRequest, wire::AppendReply) =
+                (message(append_or_vote).unwrap(), message(answer).unwrap());
+            let (term, before) =
+                (term(append_or_vote.vote.and_then(|vote| vote.leader)), position(append_or_vote.prev));
+            let terms: Vec<u64> = append_or_vote.entries.iter().map(|entry| position(entry.log_id).1).collect();
+            self.sent_commit.insert(id, known.sent_commit.max(position(append_or_vote.commit).0));
             // Before this response counts: the leader has not seen it.
             self.look_at_leader(term);
             if answer.outcome() == Outcome::Success {
                 let acknowledged = self.acknowledged.entry(term).or_default().entry(id).or_default();
                 *acknowledged = (before.0 + terms.len() as u64).max(*acknowledged);
                 // A leader may commit this just before it is deposed, and write that down only later.
-                let told = self.told.entry(term % IDS).or_default();
-                *told = (*acknowledged).max(*told);
+                let sent_commit = self.sent_commit.entry(term % RAFT_ID_LIMIT).or_default();
+                *sent_commit = (*acknowledged).max(*sent_commit);
             }
-            (term, Exchange::Append { before, terms, committed: position(asked.commit).0, outcome: answer.outcome() })
+            (
+                term,
+                Exchange::Append {
+                    before,
+                    terms,
+                    committed: position(append_or_vote.commit).0,
+                    outcome: answer.outcome(),
+                },
+            )
         } else if path.ends_with("/Vote") {
-            let (asked, answer): (wire::VoteRequest, wire::VoteReply) =
-                (message(asked).unwrap(), message(answer).unwrap());
-            if asked.pre_vote || !answer.granted {
+            let (append_or_vote, answer): (wire::VoteRequest, wire::VoteReply) =
+                (message(append_or_vote).unwrap(), message(answer).unwrap());
+            if append_or_vote.pre_vote || !answer.granted {
                 return;
             }
-            let term = term(asked.vote.and_then(|vote| vote.leader));
+            let term = term(append_or_vote.vote.and_then(|vote| vote.leader));
             self.granted.entry(term).or_default().insert(id);
-            (term, Exchange::Vote { last: position(asked.last_log) })
+            (term, Exchange::Vote { last: position(append_or_vote.last_log) })
         } else {
             return;
         };
         let after = state(log);
         // What the server did by itself meanwhile would mix with the step: it led, stood for election, or purged its log.
-        let is_own = |term: u64| term % IDS == id;
+        let is_own = |term: u64| term % RAFT_ID_LIMIT == id;
         let entries = |state: &State| state.terms.iter().filter(|term| **term == before.term).count();
         let led = is_own(before.term) && (entries(&after) > entries(&before) || after.committed > before.committed);
         if !led && (after.term == before.term || !is_own(after.term)) && after.base == before.base {
@@ -205,7 +222,7 @@ impl Recorded {
 
     /// Records the election of this term's leader and its last commit, if it still leads.
     fn look_at_leader(&mut self, term: u64) {
-        let id = term % IDS;
+        let id = term % RAFT_ID_LIMIT;
         let Some((log, consensus)) = self.servers.get(&id) else { return };
         let leader = state(log);
         let in_log = log.entries(0, u64::MAX).into_iter().rev().find_map(|entry| match entry.payload {

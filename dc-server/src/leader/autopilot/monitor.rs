@@ -25,15 +25,15 @@ use crate::consensus::{Consensus, Leadership};
 use crate::leader::peers::{self, Candidate};
 
 /// Interval at which the servers are polled.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a server's answer; a server that misses it is unhealthy.
-const ASK: Duration = Duration::from_millis(800);
+const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time for which a live server that an operator removed is not added again, as in Consul.
-const HELD_OUT: Duration = Duration::from_secs(60);
+const REJOIN_DELAY: Duration = Duration::from_secs(60);
 /// Timeout for changes of the membership or of the leader.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry interval while another membership change is in progress.
-const BETWEEN_CHANGES: Duration = Duration::from_millis(20);
+const CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct PilotState {
@@ -82,7 +82,7 @@ impl Pilot {
     pub async fn watch(&self, rules: impl Fn() -> Autopilot) {
         self.state().begin(Instant::now());
         let _turn = self.job.begin();
-        let mut beat = tokio::time::interval(EVERY);
+        let mut beat = tokio::time::interval(POLL_INTERVAL);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             beat.tick().await;
@@ -136,7 +136,7 @@ impl Pilot {
                 let report = if id == self.consensus.id() {
                     Some(own)
                 } else {
-                    timeout(ASK, self.ask(id, &peer)).await.ok().flatten()
+                    timeout(POLL_TIMEOUT, self.fetch_report(id, &peer)).await.ok().flatten()
                 };
                 ObservedServer { id, peer, status, version, feature_level, voter, report }
             }
@@ -144,7 +144,7 @@ impl Pilot {
         futures::future::join_all(all).await
     }
 
-    async fn ask(&self, id: u64, peer: &crate::consensus::types::Peer) -> Option<Report> {
+    async fn fetch_report(&self, id: u64, peer: &crate::consensus::types::Peer) -> Option<Report> {
         let channel = self.consensus.network().channel(id, Some(peer))?;
         let reply = StatusClient::new(channel).stats(StatsRequest {}).await.ok()?.into_inner();
         let number = |name: &str| reply.raft.get(name)?.parse().ok();
@@ -164,23 +164,23 @@ impl Pilot {
     pub fn eligibility(&self, rules: &Autopilot) -> (BTreeSet<u64>, BTreeSet<u64>) {
         let now = Instant::now();
         let mut state = self.state();
-        state.removed.retain(|_, at| now.saturating_duration_since(*at) < HELD_OUT);
+        state.removed.retain(|_, at| now.saturating_duration_since(*at) < REJOIN_DELAY);
         let led_for = state.leads.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         (state.history.stable(now, stabilization(rules, led_for)), state.removed.keys().copied().collect())
     }
 
     /// Removes a server from the Raft configuration. A leader that is to be removed transfers leadership first; its successor removes it.
     pub async fn remove(&self, request: &RemovePeerRequest) -> Result<(), Status> {
-        let (what, wanted) = if request.id.is_empty() { ("address", &request.address) } else { ("id", &request.id) };
+        let (what, requested) = if request.id.is_empty() { ("address", &request.address) } else { ("id", &request.id) };
         // One at a time: whether a live majority remains depends on earlier removals.
         let _turn = self.removal.lock().await;
         let membership = self.consensus.membership();
         let found = membership
             .nodes()
-            .find(|(_, peer)| if what == "id" { peer.uuid == *wanted } else { peer.address == *wanted })
+            .find(|(_, peer)| if what == "id" { peer.uuid == *requested } else { peer.address == *requested })
             .map(|(id, peer)| (*id, peer.clone()));
         let Some((id, peer)) = found else {
-            return Err(Reason::Refused.status(format!("{what} {wanted:?} was not found in the Raft configuration")));
+            return Err(Reason::Refused.status(format!("{what} {requested:?} was not found in the Raft configuration")));
         };
         // The target configuration, if a change is in progress.
         let mut left: BTreeSet<u64> = membership.get_joint_config().last().cloned().unwrap_or_default();
@@ -192,12 +192,12 @@ impl Pilot {
         };
         if votes && left.iter().filter(|id| lives(id)).count() * 2 <= left.len() {
             return Err(Reason::Refused.status(format!(
-                "{what} {wanted:?} cannot be removed: of the servers that remain, no majority is alive"
+                "{what} {requested:?} cannot be removed: of the servers that remain, no majority is alive"
             )));
         }
         if id == self.consensus.id() {
             self.consensus
-                .transfer_leadership(None, PATIENCE)
+                .transfer_leadership(None, CHANGE_TIMEOUT)
                 .await
                 .map_err(|error| Reason::Refused.status(error.to_string()))?;
             return Err(Reason::NoLeader.status(NO_LEADER));
@@ -212,13 +212,13 @@ impl Pilot {
                 match self.consensus.raft().change_membership(change.clone(), false).await {
                     // Raft makes one change at a time, and the previous one is not yet committed: retry.
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(InProgress(_)))) => {
-                        sleep(BETWEEN_CHANGES).await;
+                        sleep(CHANGE_RETRY_INTERVAL).await;
                     }
                     done => return done,
                 }
             }
         };
-        match timeout(PATIENCE, changed).await {
+        match timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Reason::Refused.status(error.to_string())),
             Err(_) => Err(Reason::Doubtful.status("the change was not confirmed in time; look at the list of peers")),
@@ -240,7 +240,7 @@ impl Pilot {
             }
         };
         self.consensus
-            .transfer_leadership(successor, PATIENCE)
+            .transfer_leadership(successor, CHANGE_TIMEOUT)
             .await
             .map_err(|error| Reason::Refused.status(error.to_string()))
     }

@@ -15,16 +15,16 @@ use tonic::Status;
 
 use super::{changes, local_entries};
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_pause};
+use crate::gateways::{Gateways, query_delay};
 use crate::replicate::NOT_WRITTEN;
 use crate::store::Store;
 
 /// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
-const HELD: Duration = Duration::from_secs(2);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(2);
 /// Additional time for the response to such a query.
-const GRACE: Duration = Duration::from_secs(5);
-/// Longest pause between retries.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest delay between retries.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// State of the replica of the primary's entries.
 #[derive(Debug)]
@@ -67,15 +67,15 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     copy.confirm(None);
     let (mut index, mut failures, mut first) = (0, 0_u32, true);
     loop {
-        let mut pause = Duration::ZERO;
+        let mut delay = Duration::ZERO;
         let meta = Meta {
             datacenter: Some(copy.primary.clone()),
             min_index: index,
-            wait: Some(HELD),
+            wait: Some(BLOCKING_QUERY_WAIT),
             hops: 1,
             ..Meta::default()
         };
-        match list(gateways, &meta, HELD + GRACE).await {
+        match list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT).await {
             Ok((reply, answer)) => {
                 let ours = store.state().configs("", "").0;
                 let commands = changes(&copy.primary, &ours, &reply.entries);
@@ -99,7 +99,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 } else {
                     job.failed(Instant::now(), NOT_WRITTEN);
                 }
-                pause = query_pause(index, answer.index);
+                delay = query_delay(index, answer.index);
                 index = if whole { answer.index } else { 0 };
                 failures = if whole { 0 } else { failures.saturating_add(1) };
             }
@@ -125,9 +125,10 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             metrics::gauge!("causeway_config_replication_age_seconds").set(source.age_ms as f64 / 1000.0);
         }
         if failures > 0 {
-            pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+            delay =
+                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Changes that make a replica equal to its source, and the pauses between attempts. Pure.
+//! Changes that make a replica equal to its source, and the delays between attempts. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use super::Job;
 use crate::store::{MAX_KEY, MAX_TXN_OPS};
 
 /// Bytes of values in one transaction, unless a single value is larger.
-const BATCH: usize = 256 << 10;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 /// Upper bound on the average bytes a second written for a source, since each goes through this datacenter's log.
-const RATE: u64 = 4 << 20;
+const MAX_BYTES_PER_SECOND: u64 = 4 << 20;
 /// Minimum cost of a key, in bytes.
-const KEY: u64 = 1 << 10;
-/// First pause after a failure.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Longest pause.
-const LONGEST: Duration = Duration::from_secs(10);
+const MIN_KEY_COST_BYTES: u64 = 1 << 10;
+/// First delay after a failure.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Longest delay.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Writes that make a replica equal to its source.
 #[derive(Debug, Default, PartialEq)]
@@ -38,9 +38,9 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Pause after these writes, which limits a source to its share of this datacenter's write capacity.
+    /// Delay after these writes, which limits a source to its share of this datacenter's write capacity.
     pub fn throttle(&self) -> Duration {
-        Duration::from_millis(self.cost * 1000 / RATE)
+        Duration::from_millis(self.cost * 1000 / MAX_BYTES_PER_SECOND)
     }
 }
 
@@ -54,8 +54,8 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
     let mut cost = 0;
     let mut push = |batches: &mut Vec<TxnRequest>, verb: &str, entry: Entry| {
         let more = entry.key.len() + entry.value.len();
-        cost += KEY.max(more as u64);
-        if batch.ops.len() >= MAX_TXN_OPS || (bytes + more > BATCH && !batch.ops.is_empty()) {
+        cost += MIN_KEY_COST_BYTES.max(more as u64);
+        if batch.ops.len() >= MAX_TXN_OPS || (bytes + more > MAX_BATCH_BYTES && !batch.ops.is_empty()) {
             batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
@@ -92,9 +92,9 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
     out
 }
 
-/// Pause after this many consecutive failures. `chance` (0 to 1): jitter.
-pub fn pause(failures: u32, chance: f64) -> Duration {
-    causeway_util::backoff::pause(PAUSE, LONGEST, failures, chance)
+/// The delay after this many consecutive failures. `jitter` is a random number from 0 to 1.
+pub fn retry_delay(failures: u32, jitter: f64) -> Duration {
+    causeway_util::backoff::pause(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, jitter)
 }
 
 #[cfg(test)]
@@ -188,9 +188,9 @@ mod tests {
 
     #[test]
     fn pauses_grow_are_spread_and_bounded() {
-        assert_eq!(pause(1, 1.0), PAUSE);
-        assert_eq!(pause(1, 0.0), PAUSE / 2);
-        assert!(pause(3, 0.5) > pause(1, 1.0));
-        assert_eq!(pause(u32::MAX, 1.0), LONGEST);
+        assert_eq!(retry_delay(1, 1.0), INITIAL_RETRY_DELAY);
+        assert_eq!(retry_delay(1, 0.0), INITIAL_RETRY_DELAY / 2);
+        assert!(retry_delay(3, 0.5) > retry_delay(1, 1.0));
+        assert_eq!(retry_delay(u32::MAX, 1.0), MAX_RETRY_DELAY);
     }
 }

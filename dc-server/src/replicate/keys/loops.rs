@@ -12,7 +12,7 @@ use super::Job;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trace {
     /// This datacenter's replications are needed first.
-    Ask(String),
+    Query(String),
     /// A loop: the datacenters on it, beginning and ending with this one.
     Loop(Vec<String>),
     /// No loop.
@@ -34,7 +34,7 @@ pub fn trace(own: &str, job: &Job, jobs: &[Job], known: &BTreeMap<String, Vec<Jo
         } else {
             match known.get(&dc) {
                 Some(jobs) => jobs,
-                None => return Trace::Ask(dc),
+                None => return Trace::Query(dc),
             }
         };
         for feeder in there.iter().filter(|feeder| overlap(&feeder.target, &prefix)) {
@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(of(&mine, &[("dc2", &[job("dc1", "q/", "q/")])]), Trace::Clear);
         assert_eq!(of(&mine, &[("dc2", &[job("dc1", "other/", "p/x/")])]), Trace::Clear, "from another prefix of ours");
         assert_eq!(of(&mine, &[("dc2", &[job("dc3", "p/", "p/")]), ("dc3", &[])]), Trace::Clear, "a chain");
-        assert_eq!(of(&mine, &[]), Trace::Ask("dc2".into()));
+        assert_eq!(of(&mine, &[]), Trace::Query("dc2".into()));
     }
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
         let mine = job("dc2", "a/", "b/");
         let others: &[(&str, &[Job])] = &[("dc2", &[job("dc3", "c/", "a/")]), ("dc3", &[job("dc1", "b/", "c/")])];
         assert!(matches!(of(&mine, others), Trace::Loop(path) if path.len() == 4));
-        assert_eq!(of(&mine, &others[..1]), Trace::Ask("dc3".into()));
+        assert_eq!(of(&mine, &others[..1]), Trace::Query("dc3".into()));
         // dc3 copies something else from us than we copy from it.
         assert_eq!(of(&mine, &[others[0], ("dc3", &[job("dc1", "x/", "c/")])]), Trace::Clear);
     }

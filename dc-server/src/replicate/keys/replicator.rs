@@ -24,20 +24,20 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::Job;
-use super::changes::{changes, pause};
+use super::changes::{changes, retry_delay};
 use super::loops::{Trace, overlap, trace};
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_pause};
+use crate::gateways::{Gateways, query_delay};
 use crate::store::Store;
 
 /// Timeout of a blocking query at the source. So the lag of an identical copy stays below this.
-const WAIT: Duration = Duration::from_secs(5);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// Additional time for the response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the search for replication loops.
-const LOOK: Duration = Duration::from_secs(5);
+const LOOP_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper bound on the datacenters asked in one search.
-const SITES: usize = 32;
+const MAX_SEARCHED_DATACENTERS: usize = 32;
 /// Advice for a replication without a token.
 const TOKEN_HINT: &str = "acl.tokens.replication is sent to the primary datacenter only: where the source has access control, set \
                           kv_replication.token to a token of it with key_prefix read and operator read";
@@ -184,7 +184,7 @@ impl Replicator {
             tracing::warn!(from = job.from, prefix = job.source, advice = TOKEN_HINT, "kv_replication has no token");
         }
         loop {
-            if looked.is_none_or(|at| at.elapsed() >= LOOK) {
+            if looked.is_none_or(|at| at.elapsed() >= LOOP_SEARCH_INTERVAL) {
                 if let Some(path) = self.find_loop(job, jobs).await {
                     let error = format!(
                         "replication loop for {} ({}): nothing is copied; remove one of the blocks from kv_replication",
@@ -198,9 +198,9 @@ impl Replicator {
                     self.note(job, |report| (report.state, report.error) = ("loop", error));
                     index = 0;
                     looked = Some(Instant::now());
-                    tokio::time::sleep(pause(6, rand::random())).await;
+                    tokio::time::sleep(retry_delay(6, rand::random())).await;
                     // Search again before anything is written.
-                    looked = looked.and_then(|at| at.checked_sub(LOOK));
+                    looked = looked.and_then(|at| at.checked_sub(LOOP_SEARCH_INTERVAL));
                     continue;
                 }
                 looked = Some(Instant::now());
@@ -209,7 +209,7 @@ impl Replicator {
                 Ok((at, written)) => {
                     duty.ran(Instant::now());
                     failures = 0;
-                    tokio::time::sleep(written.max(query_pause(index, at))).await;
+                    tokio::time::sleep(written.max(query_delay(index, at))).await;
                     index = at;
                 }
                 Err(status) => {
@@ -229,13 +229,13 @@ impl Replicator {
                     let error = format!("{}{hint}", status.message());
                     duty.failed(Instant::now(), &error);
                     self.note(job, |report| (report.state, report.error) = (state, error));
-                    tokio::time::sleep(pause(failures, rand::random())).await;
+                    tokio::time::sleep(retry_delay(failures, rand::random())).await;
                 }
             }
         }
     }
 
-    /// Waits for a change of the source and applies it. Returns the source's index, and how long to pause.
+    /// Waits for a change of the source and applies it. Returns the source's index, and the delay before the next round.
     async fn round<F>(&self, job: &Job, after: u64, propose: &impl Fn(Command) -> F) -> Result<(u64, Duration), Status>
     where
         F: Future<Output = Result<Outcome, Status>>,
@@ -244,16 +244,17 @@ impl Replicator {
             datacenter: Some(job.from.clone()),
             token: secret(job),
             min_index: after,
-            wait: Some(WAIT),
+            wait: Some(BLOCKING_QUERY_WAIT),
             ..Meta::default()
         };
         let list = ListRequest { prefix: job.source.clone() };
-        let answer = self.gateways.call(&meta, WAIT + PATIENCE, list, client!(KvClient::list)).await?;
+        let answer =
+            self.gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, list, client!(KvClient::list)).await?;
         let at = AnswerMeta::of(&answer).index;
         let mut source: Vec<Entry> = answer.into_inner().entries;
         // Servers of earlier releases list the federation's state, too.
         source.retain(|entry| !is_reserved_key(&entry.key));
-        let heard = Instant::now();
+        let received_at = Instant::now();
         let local = self.store.state().kv_list(&job.target).0;
         let changes = changes(job, &source, &local);
         let rest = changes.throttle();
@@ -263,7 +264,7 @@ impl Replicator {
         for batch in changes.batches {
             let proposal = Command { call: None, command: Some(command::Command::Txn(batch)) };
             let late = || Reason::Deadline.status("writing the replicated keys timed out");
-            let outcome = timeout(PATIENCE, propose(proposal)).await.map_err(|_| late())??;
+            let outcome = timeout(RESPONSE_TIMEOUT, propose(proposal)).await.map_err(|_| late())??;
             let refused = outcome.txn.as_ref().and_then(|txn| txn.errors.first()).map(|error| error.what.clone());
             let refused = refused.or_else(|| Some(outcome.error.clone()).filter(|e| !e.is_empty()));
             if let Some(what) = refused {
@@ -279,13 +280,13 @@ impl Replicator {
                 n => format!("skipped {n} keys that are too long or reserved under {:?}", job.target),
             };
             report.index = at;
-            report.synced = Some(heard);
+            report.synced = Some(received_at);
             report.keys = source.len() as u64 - changes.skipped;
             report.written += changes.set;
             report.deleted += changes.deleted;
         });
-        // The time spent on writing counts towards the pause.
-        Ok((at, rest.saturating_sub(heard.elapsed())))
+        // The time spent on writing counts towards the delay.
+        Ok((at, rest.saturating_sub(received_at.elapsed())))
     }
 
     /// The datacenters of the loop that this job would close.
@@ -295,11 +296,11 @@ impl Replicator {
             match trace(&self.datacenter, job, jobs, &known) {
                 Trace::Clear => return None,
                 Trace::Loop(path) => return Some(path),
-                Trace::Ask(dc) if known.len() < SITES => {
+                Trace::Query(dc) if known.len() < MAX_SEARCHED_DATACENTERS => {
                     let there = self.jobs_of(&dc, jobs).await;
                     known.insert(dc, there);
                 }
-                Trace::Ask(_) => return None,
+                Trace::Query(_) => return None,
             }
         }
     }

@@ -13,16 +13,16 @@ use tonic::Status;
 
 use super::{changes, derive, lend};
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_pause};
+use crate::gateways::{Gateways, query_delay};
 use crate::replicate::NOT_WRITTEN;
 use crate::store::{Store, Topic};
 
 /// Timeout of a blocking query at the primary.
-const HELD: Duration = Duration::from_secs(10);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// Additional time for the response to such a query.
-const GRACE: Duration = Duration::from_secs(5);
-/// Longest pause between retries.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest delay between retries.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Replicates until dropped; the copies stay while the primary is unreachable. `propose` writes a command to the log and returns
 /// once it is applied or has failed. Reports each try to `job`.
@@ -40,21 +40,21 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
         let meta = Meta {
             datacenter: Some(primary.to_owned()),
             min_index: index,
-            wait: Some(HELD),
+            wait: Some(BLOCKING_QUERY_WAIT),
             hops: 1,
             ..Meta::default()
         };
         // Servers of the previous release find tokens only by their secrets.
         let derived = take_derived(&gateways.members.borrow());
-        let asked = tokio::select! {
-            asked = list(gateways, &meta, HELD + GRACE, derived) => asked,
+        let response = tokio::select! {
+            response = list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, derived) => response,
             () = local.changed() => {
                 index = 0;
                 continue;
             }
         };
-        let mut pause = Duration::ZERO;
-        match asked {
+        let mut delay = Duration::ZERO;
+        match response {
             Ok((mut reply, answer)) => {
                 if derived {
                     // A primary of the previous release sends secrets.
@@ -84,7 +84,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 } else {
                     job.failed(Instant::now(), NOT_WRITTEN);
                 }
-                pause = query_pause(index, answer.index);
+                delay = query_delay(index, answer.index);
                 index = if whole { answer.index } else { 0 };
                 failures = if whole { 0 } else { failures.saturating_add(1) };
             }
@@ -95,9 +95,10 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             }
         }
         if failures > 0 {
-            pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+            delay =
+                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -171,7 +172,7 @@ mod tests {
         write(&command(Verb::Delete, query(2)));
         tokio::select! {
             () = &mut following => {}
-            done = tokio::time::timeout(crate::PATIENCE, copied.notified()) => done.expect("a copy"),
+            done = tokio::time::timeout(crate::TEST_TIMEOUT, copied.notified()) => done.expect("a copy"),
         }
         assert_eq!(store.state().resolve_query("a").map(|query| query.origin.clone()).as_deref(), Some("dc1"));
     }

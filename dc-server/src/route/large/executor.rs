@@ -118,10 +118,10 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn until(mut done: impl FnMut() -> bool) {
-        let end = Instant::now() + LONG;
+        let end = Instant::now() + TEST_TIMEOUT;
         while !done() {
             assert!(Instant::now() < end, "it never happened");
             std::thread::yield_now();
@@ -137,7 +137,7 @@ mod tests {
         let inner = reads.0.clone().unwrap();
         let run = |read: std::pin::Pin<Box<dyn Future<Output = Result<u8, Status>> + Send>>| {
             let reads = reads.clone();
-            own.spawn(async move { reads.run(LONG, read).await })
+            own.spawn(async move { reads.run(TEST_TIMEOUT, read).await })
         };
         let (go, wait) = mpsc::channel();
         let first = run(Box::pin(async move { wait.recv().map_err(|_| Status::unknown("nobody sent")) }));

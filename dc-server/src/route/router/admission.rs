@@ -61,7 +61,7 @@ impl Router {
     /// Receives a request's body and counts it to its sender.
     pub(super) async fn read_body(&self, body: Body, sender: &mut Sender) -> Result<Bytes, Status> {
         let mut body = Limited::new(body, self.limits.body);
-        let (mut pieces, mut size) = (Vec::new(), 0);
+        let (mut chunks, mut size) = (Vec::new(), 0);
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| match error.is::<http_body_util::LengthLimitError>() {
                 true => Reason::TooLarge.status(format!("the request is larger than {} bytes", self.limits.body)),
@@ -69,11 +69,11 @@ impl Router {
             })?;
             let Ok(data) = frame.into_data() else { continue };
             size += data.len();
-            pieces.push(data);
+            chunks.push(data);
             self.clients.grow(sender, size)?;
         }
-        // Most bodies are one piece, which is not copied.
-        Ok(<[Bytes; 1]>::try_from(pieces).map_or_else(|pieces| pieces.concat().into(), |[one]| one))
+        // Most bodies are one chunk, which is not copied.
+        Ok(<[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one))
     }
 
     /// Reserves the response's bytes for its receiver until they are read.
@@ -91,10 +91,10 @@ impl Router {
     pub(super) fn acquire_slots(&self, method: &Method, meta: &Meta, from: &Sender) -> Result<CallSlots, Status> {
         let long = is_long(method, meta);
         let to = meta.datacenter.as_deref().filter(|to| *to != self.datacenter);
-        let most = if long { self.limits.waits } else { self.limits.calls };
-        let most = if to.is_some() { most / REMOTE_SHARE } else { most };
+        let limit = if long { self.limits.waits } else { self.limits.calls };
+        let limit = if to.is_some() { limit / REMOTE_SHARE } else { limit };
         let class = client_limits::CallClass { long, remote: to.is_some() };
-        let own = self.clients.enter(from, class, most)?;
+        let own = self.clients.enter(from, class, limit)?;
 
         if let Some(to) = to {
             let slot = self.remote.enter(to, long).ok_or_else(|| {

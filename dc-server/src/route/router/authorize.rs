@@ -23,35 +23,35 @@ use crate::route::decide::{Proof, is_long};
 impl Router {
     /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the channel then resolves it.
     pub(crate) fn may_read_key(&self, meta: &Meta, key: &str) -> bool {
-        self.may(meta, |who| who.authorizer.key(key, Access::Read))
+        self.may(meta, |identity| identity.authorizer.key(key, Access::Read))
     }
 
     /// Whether a caller in this process may read the service. [`Self::filter_instances`] still filters its instances.
     pub(crate) fn may_see_service(&self, meta: &Meta, name: &str) -> bool {
-        self.may(meta, |who| who.authorizer.service(name, Access::Read))
+        self.may(meta, |identity| identity.authorizer.service(name, Access::Read))
     }
 
     /// Removes the instances that a caller in this process may not read, and returns whether there were any. `None`: this server
     /// no longer knows the token.
     pub(crate) fn filter_instances(&self, meta: &Meta, instances: &mut Vec<ServiceHealth>) -> Option<bool> {
         let Some(acls) = &self.acls else { return Some(false) };
-        let who = acls.local_identity(Credential::new(meta.token.as_deref(), false))?;
-        Some(acl::authorize::filter_instances(&who.authorizer, instances))
+        let identity = acls.local_identity(Credential::new(meta.token.as_deref(), false))?;
+        Some(acl::authorize::filter_instances(&identity.authorizer, instances))
     }
 
     /// Whether a caller in this process may write the key or tree.
     pub(crate) fn may_apply_kv(&self, meta: &Meta, request: &kv::ApplyRequest) -> bool {
-        self.may(meta, |who| acl::authorize::may_apply(&who.authorizer, request))
+        self.may(meta, |identity| acl::authorize::may_apply(&identity.authorizer, request))
     }
 
     /// Whether a caller in this process may make the registration.
     pub(crate) fn may_register(&self, meta: &Meta, request: &RegisterRequest) -> bool {
-        self.may(meta, |who| acl::authorize::register(&who.authorizer, request, &self.store.state()).is_ok())
+        self.may(meta, |identity| acl::authorize::register(&identity.authorizer, request, &self.store.state()).is_ok())
     }
 
     fn may(&self, meta: &Meta, allowed: impl FnOnce(&Identity) -> bool) -> bool {
         let Some(acls) = &self.acls else { return true };
-        acls.local_identity(Credential::new(meta.token.as_deref(), false)).is_some_and(|who| allowed(&who))
+        acls.local_identity(Credential::new(meta.token.as_deref(), false)).is_some_and(|identity| allowed(&identity))
     }
 
     /// Resolves a call's token, if need be by asking the primary datacenter. `None`: the call needs no token.
@@ -75,14 +75,14 @@ impl Router {
     /// Checks the token of a call that a gateway will answer.
     pub(super) async fn check_token(&self, call: &Call) -> Result<(), Status> {
         let need = acl::authorize::need_of(call.method.path, &call.body);
-        let (Some(who), Some(need)) = (self.identity(call).await, need) else {
+        let (Some(identity), Some(need)) = (self.identity(call).await, need) else {
             return Ok(());
         };
-        let who = who?;
-        if who.authorizer.is_everything() {
+        let identity = identity?;
+        if identity.authorizer.is_everything() {
             return Ok(());
         }
-        acl::authorize::authorize(need, &who.authorizer, &call.body, &self.store.state(), false).map(drop)
+        acl::authorize::authorize(need, &identity.authorizer, &call.body, &self.store.state(), false).map(drop)
     }
 
     /// Refuses another datacenter's call before its body is read, if `exports` allows the method for no body at all.
@@ -150,12 +150,12 @@ impl Router {
         loop {
             let (token, foreign) = self.token_of(call);
             let credential = Credential::new(token.as_deref(), foreign);
-            let who = match &call.identity {
+            let identity = match &call.identity {
                 Some(known) => known.clone()?,
                 None => resolve(acls, call, credential).await?,
             };
 
-            let rights = &who.authorizer;
+            let rights = &identity.authorizer;
             let entry = if rights.is_everything() {
                 AccessDecision::Whole
             } else {
@@ -165,7 +165,7 @@ impl Router {
                     path,
                     entry.inspect_err(|status| {
                         metrics::counter!("causeway_acl_refused_total").increment(1);
-                        tracing::debug!(accessor = who.accessor, path, why = status.message(), "refused");
+                        tracing::debug!(accessor = identity.accessor, path, why = status.message(), "refused");
                     })?,
                 )
             };
@@ -186,7 +186,7 @@ impl Router {
                 tokio::select! {
                     attempt = self.execute(call, proof) => attempt?,
                     // The token's rights changed: authorise the blocking query again.
-                    () = acls.until_changed(credential, &who) => continue,
+                    () = acls.until_changed(credential, &identity) => continue,
                 }
             } else {
                 self.execute(call, proof).await?
@@ -196,9 +196,15 @@ impl Router {
             return Ok(match (attempt, reply_filter) {
                 (attempt @ (Attempt::Retry | Attempt::InDoubt(_)), _) => attempt,
                 (Attempt::Answer(response), _) if refusal(&response).is_some() => Attempt::Answer(response),
-                (Attempt::Answer(response), reply_filter) if call.method.kind == Kind::Stream => Attempt::Answer(
-                    acl::resolver::filter::follow(response, reply_filter, who.clone(), (token, foreign), acls.clone()),
-                ),
+                (Attempt::Answer(response), reply_filter) if call.method.kind == Kind::Stream => {
+                    Attempt::Answer(acl::resolver::filter::follow(
+                        response,
+                        reply_filter,
+                        identity.clone(),
+                        (token, foreign),
+                        acls.clone(),
+                    ))
+                }
                 (Attempt::Answer(response), Some(reply_filter)) => {
                     Attempt::Answer(acl::resolver::filter::filtered(response, reply_filter, rights).await?)
                 }
@@ -238,9 +244,9 @@ impl Router {
 async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
     if let (Credential::Derived(derived), Some(from)) = (&credential, &call.meta.from)
         && acl::authorize::executes_copy(call.method.path)
-        && let Some(who) = acls.lent(neighbour(from), derived)
+        && let Some(identity) = acls.lent(neighbour(from), derived)
     {
-        return Ok(who);
+        return Ok(identity);
     }
     acls.resolve(credential).await
 }

@@ -26,9 +26,9 @@ pub(super) fn compact(body: Bytes) -> Bytes {
 }
 
 /// Ties a value, such as the call's slots, to a body: dropped once the body is sent or dropped.
-pub(super) fn hold_until_sent<T: Send + 'static>(body: Body, held: T) -> Body {
+pub(super) fn hold_until_sent<T: Send + 'static>(body: Body, guard: T) -> Body {
     Body::new(body.map_frame(move |frame| {
-        let _held = &held;
+        let _guard = &guard;
         frame
     }))
 }

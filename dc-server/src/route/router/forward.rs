@@ -14,7 +14,7 @@ use crate::access::frame::message;
 use crate::gateways::{may_try_another, priority};
 use crate::route::decide::may_repeat;
 
-fn asks_for_links(call: &Call) -> bool {
+fn requests_links(call: &Call) -> bool {
     call.method.path == SITES && message::<SitesRequest>(&call.body).is_ok_and(|request| request.links)
 }
 
@@ -40,7 +40,7 @@ impl Router {
         let channels = match (call.method.kind, call.meta.datacenter.as_deref()) {
             (Kind::Stream, Some(to)) => self.gateways.channels_for_view(to, &call.body),
             // Each gateway has its own links: a blocking query for them must return to the same one.
-            (_, to) if to.is_none_or(|to| to == self.datacenter) && asks_for_links(call) => {
+            (_, to) if to.is_none_or(|to| to == self.datacenter) && requests_links(call) => {
                 self.gateways.channels_for_view(&self.datacenter, &[])
             }
             _ => self.gateways.channels(),

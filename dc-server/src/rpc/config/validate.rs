@@ -7,7 +7,7 @@ use causeway_util::duration;
 /// Upper bound on the datacenters in an entry.
 const MAX_DATACENTERS: usize = 64;
 /// Longest name of an entry, bytes.
-const MAX_NAME: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 
 /// Why an entry is refused, with Consul's texts where it has them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +45,7 @@ pub fn check(entry: &Entry) -> Result<(), ConfigError> {
     check_kind(&entry.kind)?;
     match entry.name.len() {
         0 => return Err(ConfigError::NoName),
-        n if n > MAX_NAME => return Err(ConfigError::LongName),
+        n if n > MAX_NAME_BYTES => return Err(ConfigError::LongName),
         _ => {}
     }
     let Some(resolver) = &entry.resolver else { return Ok(()) };

@@ -5,9 +5,9 @@ use std::time::Duration;
 use causeway_proto::query::Failover;
 
 /// Longest timeout for one datacenter.
-const EACH: Duration = Duration::from_secs(2);
+const DATACENTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper bound on the datacenters that one execution asks.
-const MAX_ASKED: usize = 64;
+const MAX_FAILOVER_DATACENTERS: usize = 64;
 
 /// The datacenters to ask, in order and without duplicates: the nearest ones, then the listed ones. `known`: the others by
 /// distance; `None`: unknown, so all listed ones may exist.
@@ -21,7 +21,7 @@ pub(crate) fn candidates(failover: &Failover, known: Option<&[String]>, own: &st
     let exists = |dc: &&String| **dc != own && known.is_none_or(|known| known.contains(dc));
     let mut all: Vec<String> = Vec::new();
     for dc in nearest.chain(named.chain(targets).filter(exists)) {
-        if !all.contains(dc) && all.len() < MAX_ASKED {
+        if !all.contains(dc) && all.len() < MAX_FAILOVER_DATACENTERS {
             all.push(dc.clone());
         }
     }
@@ -30,5 +30,5 @@ pub(crate) fn candidates(failover: &Failover, known: Option<&[String]>, own: &st
 
 /// Timeout for the next datacenter: half of the remaining time, so that the following ones get a turn.
 pub(crate) fn time_for(left: Duration, is_last: bool) -> Duration {
-    EACH.min(if is_last { left } else { left / 2 })
+    DATACENTER_TIMEOUT.min(if is_last { left } else { left / 2 })
 }

@@ -14,30 +14,30 @@ pub(crate) fn select(
     mut instances: Vec<Arc<Instance>>,
     rng: &mut impl RngExt,
 ) -> Vec<Arc<Instance>> {
-    instances.retain(|instance| wanted(query, instance));
+    instances.retain(|instance| matches_query(query, instance));
     instances.shuffle(rng);
     instances
 }
 
 /// Positions searched for the node's own instance, which is never further down after sorting by distance.
-const DEEP: usize = 10;
+const OWN_INSTANCE_SEARCH_DEPTH: usize = 10;
 
 /// Moves an instance on the node itself to the front, as Consul does.
 pub(crate) fn prefer_local_instance(instances: &mut [Arc<Instance>], node: &str) {
     let own = |i: &Arc<Instance>| i.node.name.eq_ignore_ascii_case(node);
-    if let Some(at) = instances.iter().take(DEEP).position(own) {
+    if let Some(at) = instances.iter().take(OWN_INSTANCE_SEARCH_DEPTH).position(own) {
         instances.swap(0, at);
     }
 }
 
-/// Keeps at most `most` instances; 0 or less: all.
-pub(crate) fn limit(instances: &mut Vec<Arc<Instance>>, most: i64) {
-    if let Ok(most @ 1..) = usize::try_from(most) {
-        instances.truncate(most);
+/// Keeps at most `max` instances; 0 or less: all.
+pub(crate) fn limit(instances: &mut Vec<Arc<Instance>>, max: i64) {
+    if let Ok(max @ 1..) = usize::try_from(max) {
+        instances.truncate(max);
     }
 }
 
-fn wanted(query: &ServiceQuery, instance: &Instance) -> bool {
+fn matches_query(query: &ServiceQuery, instance: &Instance) -> bool {
     let Instance { node, service, .. } = instance;
     let ignored = |id: &str| query.ignore_check_ids.as_ref().is_some_and(|list| list.values.iter().any(|i| i == id));
     let healthy = |status: &str| status == "passing" || (!query.only_passing && status != "critical");

@@ -6,9 +6,9 @@ use regex::{Regex, RegexBuilder};
 use crate::store::query::is_template;
 
 /// Upper bound on the size of a compiled regular expression, bytes.
-const REGEX_SIZE: usize = 1 << 20;
+const MAX_REGEX_BYTES: usize = 1 << 20;
 /// Longest text after the replacement, bytes.
-const MAX_FILLED: usize = 64 << 10;
+const MAX_RENDERED_BYTES: usize = 64 << 10;
 
 /// Why a template is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +51,7 @@ fn compile(pattern: &str) -> Result<Option<Regex>, TemplateError> {
     if pattern.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(pattern).size_limit(REGEX_SIZE).build();
+    let built = RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
     // The last line has the reason; those before it mark the position.
     let reason = |e: regex::Error| e.to_string().lines().last().unwrap_or_default().trim().to_owned();
     built
@@ -158,8 +158,8 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
                 None => return Err(bad(format!("1:{column}: unknown variable accessed: {call}"))),
             },
         }
-        if out.len() > MAX_FILLED {
-            return Err(bad(format!("it is longer than {MAX_FILLED} bytes once filled in")));
+        if out.len() > MAX_RENDERED_BYTES {
+            return Err(bad(format!("it is longer than {MAX_RENDERED_BYTES} bytes once filled in")));
         }
         rest = tail;
     }

@@ -87,17 +87,17 @@ fn what_is_refused() {
 /// The results are those of Consul 1.8.7.
 #[test]
 fn templates_are_filled_in() {
-    let said = |query: &PreparedQuery, name: &str| template::render(query, name).unwrap().service.unwrap();
+    let rendered = |query: &PreparedQuery, name: &str| template::render(query, name).unwrap().service.unwrap();
     let all = templated("geo", "${name.full}|${ name.prefix }|${name.suffix}|${match(0)}|$${x}", "");
-    assert_eq!(said(&all, "geofoo").service, "geofoo|geo|foo||${x}");
+    assert_eq!(rendered(&all, "geofoo").service, "geofoo|geo|foo||${x}");
     let mut matching = templated("geo-", "${match(1)}", r"^geo-(.*?)-([^\-]+?)$");
     matching.service.as_mut().unwrap().tags = list(&["${match(2)}", "${match(9)}", "!${name.suffix}x"]);
-    let hit = said(&matching, "geo-web-b");
+    let hit = rendered(&matching, "geo-web-b");
     assert_eq!((hit.service.as_str(), hit.tags), ("web", list(&["b", "!web-bx"])));
-    let miss = said(&matching, "geo-web");
+    let miss = rendered(&matching, "geo-web");
     assert_eq!((miss.service.as_str(), miss.tags), ("", list(&["!webx"])));
     // Only templates are rendered.
-    assert_eq!(said(&query("q", "${name.full}"), "q").service, "${name.full}");
+    assert_eq!(rendered(&query("q", "${name.full}"), "q").service, "${name.full}");
 }
 
 fn instance(id: &str, tags: &[&str], status: &str) -> Arc<Instance> {
@@ -129,12 +129,12 @@ fn instances_that_answer() {
         (with(|s| s.service_meta = map("v", "1")), &["1"]),
         (with(|s| s.service_meta = map("v", "9")), &[]),
     ];
-    for (query, wanted) in table {
+    for (query, expected) in table {
         let mut rng = SmallRng::seed_from_u64(7);
         let found = select::select(&query.service.unwrap(), all(), &mut rng);
         let mut ids: Vec<_> = found.iter().map(|i| i.service.id.as_str()).collect();
         ids.sort_unstable();
-        assert_eq!(ids, wanted);
+        assert_eq!(ids, expected);
     }
     let limited = |limit| {
         let mut found = select::select(&ServiceQuery::default(), all(), &mut SmallRng::seed_from_u64(7));
@@ -147,14 +147,14 @@ fn instances_that_answer() {
 #[test]
 fn whom_to_ask_next() {
     let known = ["near", "far", "new", "cut"].map(str::to_owned);
-    let ask = |nearest_n, datacenters: &[&str], known: Option<&[String]>| {
+    let targets_of = |nearest_n, datacenters: &[&str], known: Option<&[String]>| {
         candidates(&Failover { nearest_n, datacenters: list(datacenters), targets: Vec::new() }, known, "dc1")
     };
     let known = Some(known.as_slice());
-    assert_eq!(ask(2, &[], known), ["near", "far"]);
-    assert_eq!(ask(1, &["cut", "near", "nowhere", "dc1", "far", "cut"], known), ["near", "cut", "far"]);
-    assert_eq!(ask(3, &["cut", "dc1"], None), ["cut"]);
-    assert!(ask(0, &[], known).is_empty());
+    assert_eq!(targets_of(2, &[], known), ["near", "far"]);
+    assert_eq!(targets_of(1, &["cut", "near", "nowhere", "dc1", "far", "cut"], known), ["near", "cut", "far"]);
+    assert_eq!(targets_of(3, &["cut", "dc1"], None), ["cut"]);
+    assert!(targets_of(0, &[], known).is_empty());
     let targets = ["far", "near"].map(|dc| Target { datacenter: dc.into(), peer: String::new() }).to_vec();
     assert_eq!(candidates(&Failover { targets, ..Failover::default() }, known, "dc1"), ["far", "near"]);
 

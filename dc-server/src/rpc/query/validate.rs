@@ -7,7 +7,7 @@ use super::template;
 use crate::store::query::is_template;
 
 /// Longest text in a query, bytes, since it is read at every execution.
-const MAX_TEXT: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 /// Upper bound on the entries of a list, such as datacenters, targets or tags.
 const MAX_ENTRIES: usize = 256;
 
@@ -55,8 +55,8 @@ pub(crate) fn check(query: &PreparedQuery) -> Result<(), QueryError> {
             return Err(field(format!("Couldn't load metadata pair ('{key}', '{value}'): Key cannot be blank")));
         }
     }
-    if let Some(regexp) = query.template.as_ref().map(|t| &t.regexp).filter(|text| text.len() > MAX_TEXT) {
-        return Err(field(format!("Template.Regexp may have {MAX_TEXT} bytes, not {}", regexp.len())));
+    if let Some(regexp) = query.template.as_ref().map(|t| &t.regexp).filter(|text| text.len() > MAX_TEXT_BYTES) {
+        return Err(field(format!("Template.Regexp may have {MAX_TEXT_BYTES} bytes, not {}", regexp.len())));
     }
     check_ttl(&query.dns_ttl)?;
     template::check(query)?;

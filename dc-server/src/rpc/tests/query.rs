@@ -37,7 +37,7 @@ async fn a_query_goes_to_other_datacenters() {
         apply(&bench, Verb::Create, query(name, datacenters, nearest)).await.unwrap();
     }
     // Name, datacenter of the result, number of failovers, whether a datacenter was unreachable.
-    for (name, datacenter, asked, open) in [
+    for (name, datacenter, queried, open) in [
         ("all", "dc4", 3, false),
         ("named", "dc4", 1, false),
         ("cut", "dc1", 1, true),
@@ -47,7 +47,7 @@ async fn a_query_goes_to_other_datacenters() {
         let reply = execute(&bench, name).await.unwrap();
         assert_eq!(
             (reply.datacenter.as_str(), reply.failovers, reply.unreachable),
-            (datacenter, asked, open),
+            (datacenter, queried, open),
             "{name}"
         );
         assert_eq!((reply.service.as_str(), reply.instances.is_empty()), ("web", datacenter == "dc1"));
@@ -93,7 +93,7 @@ async fn writes_are_checked() {
     let named = |id: &str| PreparedQuery { id: id.into(), ..query("x", &[], 0) };
     let absent = "11111111-1111-1111-1111-111111111111";
     let text = |status: Status| status.message().to_owned();
-    for (verb, id, wanted) in [
+    for (verb, id, expected) in [
         (Verb::Create, absent, "ID must be empty when creating a new prepared query"),
         (Verb::Update, absent, "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'"),
         (Verb::Delete, absent, "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'"),
@@ -103,7 +103,7 @@ async fn writes_are_checked() {
             "Prepared Query lookup failed: failed prepared query lookup: index error: UUID must be 36 characters",
         ),
     ] {
-        assert_eq!(text(apply(&bench, verb, named(id)).await.unwrap_err()), wanted);
+        assert_eq!(text(apply(&bench, verb, named(id)).await.unwrap_err()), expected);
     }
     apply(&bench, Verb::Update, named(&id)).await.unwrap();
     let mut client = QueriesClient::new(bench.channel.clone());

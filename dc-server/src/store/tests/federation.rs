@@ -108,7 +108,7 @@ fn a_gateway_that_read_before_the_migration_writes_after_it() {
     let read = log.state().federation_get(IDENTITY).0.unwrap().modify_index;
 
     raise(&mut log, FEDERATION_TABLE);
-    assert!(log.state().held.is_empty());
+    assert!(log.state().locks.is_empty());
     log.destroy(&uuid(1));
 
     let at = |verb, index| ApplyRequest { index, ..kv(verb, IDENTITY, "second") };

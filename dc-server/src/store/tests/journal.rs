@@ -138,5 +138,5 @@ async fn changes_wake_who_waits_for_them() {
     at(&mut log, 10, web("passing", ""));
     let mut watch = log.store.watch(&[crate::store::Topic::Journal]);
     at(&mut log, 20, web("critical", ""));
-    tokio::time::timeout(crate::PATIENCE, watch.changed()).await.unwrap();
+    tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed()).await.unwrap();
 }

@@ -27,7 +27,7 @@ fn names_and_templates_are_found() {
     for (n, name, template) in [(1, "web", false), (2, "we", true), (3, "web-", true), (4, "Geo", true)] {
         log.ok(apply(Verb::Create, query(n, name, template, "")));
     }
-    for (name, wanted) in [
+    for (name, expected) in [
         ("web", Some("web")),
         ("WEB", Some("web")),
         ("web-a", Some("web-")),
@@ -36,7 +36,7 @@ fn names_and_templates_are_found() {
         ("w", None),
         ("", None),
     ] {
-        assert_eq!(resolved(&log, name).as_deref(), wanted, "{name}");
+        assert_eq!(resolved(&log, name).as_deref(), expected, "{name}");
     }
     assert_eq!(resolved(&log, &uuid(1)).as_deref(), Some("web"));
     // A template without a name matches all remaining names.

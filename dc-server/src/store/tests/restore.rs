@@ -3,17 +3,17 @@ use causeway_proto::snapshot::RestoreRequest;
 use super::snapshot::full;
 use super::*;
 
-fn piece(id: &str, offset: usize, bytes: &[u8], last: bool) -> command::Command {
+fn chunk(id: &str, offset: usize, bytes: &[u8], last: bool) -> command::Command {
     command::Command::Restore(RestoreRequest { id: id.into(), offset: offset as u64, bytes: bytes.to_vec(), last })
 }
 
-/// Restores a state in pieces of this size, and returns the result of the last one.
+/// Restores a state in chunks of this size, and returns the result of the last one.
 fn restore(log: &mut Log, saved: &[u8], size: usize) -> Applied {
     let count = saved.len().div_ceil(size);
     let mut last = None;
     for (i, bytes) in saved.chunks(size).enumerate() {
         let before = log.state();
-        let applied = log.apply(piece("r", i * size, bytes, i + 1 == count));
+        let applied = log.apply(chunk("r", i * size, bytes, i + 1 == count));
         if i + 1 < count {
             assert!(applied.outcome.done && applied.events.is_empty());
             assert_eq!(log.state().kv_get("mine"), before.kv_get("mine"), "nothing changes before the last piece");
@@ -45,8 +45,8 @@ fn the_last_piece_swaps_all_of_it() {
         assert_eq!(applied.events.len(), 2);
         let woken = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         woken.block_on(async {
-            tokio::time::timeout(crate::PATIENCE, watch.changed()).await.expect("all watchers wake");
-            let restored = tokio::time::timeout(crate::PATIENCE, log.store.restored(0));
+            tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed()).await.expect("all watchers wake");
+            let restored = tokio::time::timeout(crate::TEST_TIMEOUT, log.store.restored(0));
             assert_eq!(restored.await.expect("agents can be told"), state.index());
         });
     }
@@ -108,18 +108,18 @@ fn what_is_not_sound_changes_nothing() {
     let short = refused(restore(&mut log, &saved[..saved.len() - 1], 64));
     assert!(short.contains("cut short"), "{short}");
     // Out of order, duplicated, and of another restore.
-    assert!(log.apply(piece("a", 0, &saved[..10], false)).outcome.done);
-    assert!(refused(log.apply(piece("a", 20, &saved[20..30], false))).contains("missing"));
-    assert!(log.apply(piece("a", 0, &saved[..10], false)).outcome.done);
-    assert!(refused(log.apply(piece("b", 10, &saved[10..20], false))).contains("another restore"));
-    assert!(log.apply(piece("a", 10, &saved[10..], true)).outcome.done, "which it did not harm");
-    // A piece that is too large, and an abandoned restore.
+    assert!(log.apply(chunk("a", 0, &saved[..10], false)).outcome.done);
+    assert!(refused(log.apply(chunk("a", 20, &saved[20..30], false))).contains("missing"));
+    assert!(log.apply(chunk("a", 0, &saved[..10], false)).outcome.done);
+    assert!(refused(log.apply(chunk("b", 10, &saved[10..20], false))).contains("another restore"));
+    assert!(log.apply(chunk("a", 10, &saved[10..], true)).outcome.done, "which it did not harm");
+    // A chunk that is too large, and an abandoned restore.
     let mut log = Log::new();
     log.kv(kv(Verb::Set, "mine", "v"));
-    refused(log.apply(piece("a", 0, &vec![0; super::super::MAX_PIECE + 1], false)));
-    assert!(log.apply(piece("a", 0, &saved[..10], false)).outcome.done);
+    refused(log.apply(chunk("a", 0, &vec![0; super::super::MAX_CHUNK_BYTES + 1], false)));
+    assert!(log.apply(chunk("a", 0, &saved[..10], false)).outcome.done);
     log.index += 20_000;
-    refused(log.apply(piece("a", 10, &saved[10..], true)));
+    refused(log.apply(chunk("a", 10, &saved[10..], true)));
     assert!(log.state().kv_get("mine").0.is_some());
 }
 
@@ -130,13 +130,13 @@ fn a_restore_under_way_is_part_of_a_snapshot() {
     let mut log = Log::new();
     log.kv(kv(Verb::Set, "mine", "v"));
     let half = saved.len() / 2;
-    assert!(log.apply(piece("a", 0, &saved[..10], false)).outcome.done);
-    assert!(log.apply(piece("a", 10, &saved[10..half], false)).outcome.done);
+    assert!(log.apply(chunk("a", 0, &saved[..10], false)).outcome.done);
+    assert!(log.apply(chunk("a", 10, &saved[10..half], false)).outcome.done);
     let other = Log { store: Store::new(), index: log.index };
     other.store.restore(&mut bytes(&log.state()).as_slice()).unwrap();
     let mut both = [log, other];
     for log in &mut both {
-        assert!(log.apply(piece("a", half, &saved[half..], true)).outcome.done);
+        assert!(log.apply(chunk("a", half, &saved[half..], true)).outcome.done);
     }
     assert_eq!(bytes(&both[0].state()), bytes(&both[1].state()));
 }

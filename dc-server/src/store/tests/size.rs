@@ -60,7 +60,7 @@ fn readers_never_wait_for_writers() {
             done.send(state.service_health("large", &[], &any()).0.len()).unwrap();
         })
     };
-    assert_eq!(answered.recv_timeout(crate::PATIENCE), Ok(20));
+    assert_eq!(answered.recv_timeout(crate::TEST_TIMEOUT), Ok(20));
     drop(writing);
     reader.join().unwrap();
 }

@@ -109,7 +109,7 @@ async fn ten_thousand_watchers_of_one_topic() {
     assert_eq!(store.watched(), 1);
     store.apply(1, &Command { call: None, command: Some(command::Command::Kv(kv(Verb::Set, "a/b", ""))) });
     let all = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(crate::PATIENCE, all).await.expect("all are woken");
+    tokio::time::timeout(crate::TEST_TIMEOUT, all).await.expect("all are woken");
     assert_eq!(store.watched(), 0);
 }
 
@@ -141,6 +141,6 @@ async fn nothing_is_lost_between_threads() {
         }
     });
     let all = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(crate::PATIENCE, all).await.expect("nobody waits for ever");
+    tokio::time::timeout(crate::TEST_TIMEOUT, all).await.expect("nobody waits for ever");
     writing.await.unwrap();
 }

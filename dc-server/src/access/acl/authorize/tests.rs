@@ -10,7 +10,7 @@ use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange};
 use super::*;
 use crate::store::Store;
 
-fn who(rules: &str) -> Authorizer {
+fn authorizer_of(rules: &str) -> Authorizer {
     Authorizer::new(&Ruleset::parse(rules).unwrap(), DefaultPolicy::Deny)
 }
 
@@ -39,7 +39,8 @@ fn state() -> std::sync::Arc<State> {
 }
 
 fn enter_with(need: Need, rules: &str, request: &impl Message) -> Result<AccessDecision, String> {
-    authorize(need, &who(rules), &body(request), &state(), false).map_err(|status| status.message().to_owned())
+    authorize(need, &authorizer_of(rules), &body(request), &state(), false)
+        .map_err(|status| status.message().to_owned())
 }
 
 /// The refusal for a missing permission.
@@ -87,7 +88,7 @@ fn few_methods_need_nothing() {
 /// A token without rules never gets more than a filtered response, whatever the method and request.
 #[test]
 fn without_rules_nothing_is_written_and_nothing_seen_whole() {
-    let nobody = who("");
+    let nobody = authorizer_of("");
     for (path, need) in TABLE {
         if *need == Need::Open {
             continue;
@@ -155,13 +156,13 @@ fn keys() {
     assert_eq!(enter_with(Need::KvApply, "key_prefix \"a\" { policy = \"write\" }", &tree), Ok(AccessDecision::Whole));
     // Listing needs no permission, unless the configuration requires `list`.
     let list = body(&kv::ListRequest { prefix: "a".into() });
-    let reads = who("key_prefix \"a\" { policy = \"read\" }");
+    let reads = authorizer_of("key_prefix \"a\" { policy = \"read\" }");
     assert_eq!(
         authorize(Need::KvList, &reads, &list, &state(), false).unwrap(),
         AccessDecision::Part(ReplyFilter::Entries)
     );
     assert!(authorize(Need::KvList, &reads, &list, &state(), true).is_err());
-    let lists = who("key_prefix \"a\" { policy = \"list\" }");
+    let lists = authorizer_of("key_prefix \"a\" { policy = \"list\" }");
     assert!(authorize(Need::KvList, &lists, &list, &state(), true).is_ok());
     let entry = |key: &str| KvEntry { key: key.into(), ..KvEntry::default() };
     let answer = ListReply { entries: vec![entry("a"), entry("b")] }.encode_to_vec();
@@ -185,7 +186,7 @@ fn instances_are_left_out_where_their_node_or_service_is_not_seen() {
         (r#"service "db" { policy = "read" } node_prefix "" { policy = "read" }"#, 0),
         ("", 0),
     ] {
-        let reads = who(rules);
+        let reads = authorizer_of(rules);
         let mut instances = all.clone();
         let less = filter_instances(&reads, &mut instances);
         assert_eq!((instances.len(), less), (seen, seen < 2), "{rules}");
@@ -269,7 +270,7 @@ fn who_may_write_a_node_may_say_that_a_check_on_it_fails() {
     let first = register(Some(service("w", "web")), check("passing"));
     store.apply(2, &Command { call: None, command: Some(command::Command::Register(first)) });
     let may = |rules: &str, check: Check| {
-        authorize(Need::Register, &who(rules), &body(&register(None, check)), &store.state(), false).is_ok()
+        authorize(Need::Register, &authorizer_of(rules), &body(&register(None, check)), &store.state(), false).is_ok()
     };
     let agent = "node \"n\" { policy = \"write\" }";
     assert!(may(agent, check("critical")));
@@ -341,7 +342,7 @@ fn queries_without_a_name_are_in_no_list_but_of_those_who_may_see_all() {
         (ReplyFilter::AllQueries, "acl = \"write\" query_prefix \"\" { policy = \"read\" }", 2),
         (ReplyFilter::Queries, "", 1),
     ] {
-        let (seen, _) = filter_reply(sees, &who(rules), all.clone().into()).unwrap();
+        let (seen, _) = filter_reply(sees, &authorizer_of(rules), all.clone().into()).unwrap();
         assert_eq!(QueriesReply::decode(seen).unwrap().queries.len(), count, "{sees:?} {rules}");
     }
     assert_eq!(need("/causeway.query.v1.Queries/List"), Some(Need::QueryList));
@@ -349,7 +350,7 @@ fn queries_without_a_name_are_in_no_list_but_of_those_who_may_see_all() {
 
 #[test]
 fn answers_lose_what_may_not_be_seen_and_say_so() {
-    let rules = who("node_prefix \"\" { policy = \"read\" } service \"web\" { policy = \"read\" }");
+    let rules = authorizer_of("node_prefix \"\" { policy = \"read\" } service \"web\" { policy = \"read\" }");
     let instance = |name: &str| ServiceNode { node: Some(node("n")), service: Some(service(name, name)) };
     let all = ServiceNodesReply { instances: vec![instance("web"), instance("db")] }.encode_to_vec();
     let (seen, less) = filter_reply(ReplyFilter::ServiceNodes, &rules, all.clone().into()).unwrap();
@@ -359,7 +360,8 @@ fn answers_lose_what_may_not_be_seen_and_say_so() {
     assert_eq!((same.as_ref(), less), (seen.encode_to_vec().as_slice(), false));
     // A readable service is not enough: its node must be readable, too.
     let (none, less) =
-        filter_reply(ReplyFilter::ServiceNodes, &who("service \"web\" { policy = \"read\" }"), all.into()).unwrap();
+        filter_reply(ReplyFilter::ServiceNodes, &authorizer_of("service \"web\" { policy = \"read\" }"), all.into())
+            .unwrap();
     assert_eq!((none.len(), less), (0, true));
     let event = |change| ViewEvent { change: Some(change), ..ViewEvent::default() };
     let names = NamesChange { upsert: vec!["web".into(), "db".into()], remove: vec!["db".into()] };
@@ -368,7 +370,7 @@ fn answers_lose_what_may_not_be_seen_and_say_so() {
     let Some(Change::Names(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
     assert_eq!((seen.upsert, seen.remove, less), (vec!["web".to_owned()], vec![], true));
     let of_node = event(Change::Node(NodeChange { node: Some(node("n")) })).encode_to_vec();
-    let (seen, _) = filter_reply(ReplyFilter::View, &who(""), of_node.into()).unwrap();
+    let (seen, _) = filter_reply(ReplyFilter::View, &authorizer_of(""), of_node.into()).unwrap();
     let Some(Change::Node(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
     assert_eq!(seen.node, None);
     let health = ServiceHealthChange {
@@ -405,12 +407,12 @@ fn journal_tells_of_what_may_be_read() {
     let hidden =
         vec![health("o", ""), health("n", "db"), health("o", "web"), registration("o", ""), key("b/1"), leader("o")];
     let all = reply([seen.clone(), hidden].concat()).encode_to_vec();
-    let rules = who(
+    let rules = authorizer_of(
         "node \"n\" { policy = \"read\" } service \"web\" { policy = \"read\" } key_prefix \"a/\" { policy = \"read\" }",
     );
     let (left, less) = filter_reply(ReplyFilter::Changes, &rules, all.clone().into()).unwrap();
     assert_eq!((ChangesReply::decode(left).unwrap(), less), (reply(seen), true));
-    let (left, _) = filter_reply(ReplyFilter::Changes, &who(""), all.into()).unwrap();
+    let (left, _) = filter_reply(ReplyFilter::Changes, &authorizer_of(""), all.into()).unwrap();
     assert_eq!(ChangesReply::decode(left).unwrap(), reply(vec![]));
 }
 
@@ -422,7 +424,8 @@ fn secrets_are_for_who_may_write() {
     let entry = enter_with(Need::Acl(Access::Read), "acl = \"read\"", &kv::GetRequest::default());
     assert_eq!(entry, Ok(AccessDecision::Part(ReplyFilter::Tokens)));
     assert_eq!(refine("/causeway.acl.v1.Acl/Get", entry.unwrap()), AccessDecision::Part(ReplyFilter::Token));
-    let (seen, _) = filter_reply(ReplyFilter::Tokens, &who("acl = \"read\""), all.encode_to_vec().into()).unwrap();
+    let (seen, _) =
+        filter_reply(ReplyFilter::Tokens, &authorizer_of("acl = \"read\""), all.encode_to_vec().into()).unwrap();
     let seen = ItemsReply::decode(seen).unwrap();
     assert!(seen.redacted && matches!(&seen.items[0].item, Some(Of::Token(t)) if t.secret_id == HIDDEN));
     assert!(enter_with(Need::Acl(Access::Write), "acl = \"read\"", &kv::GetRequest::default()).is_err());
@@ -432,7 +435,7 @@ fn secrets_are_for_who_may_write() {
 /// A reader of a view learns of removals only for instances that it was sent.
 #[test]
 fn the_going_of_what_was_not_seen_is_not_told() {
-    let rules = who("node_prefix \"\" { policy = \"read\" } service \"web\" { policy = \"read\" }");
+    let rules = authorizer_of("node_prefix \"\" { policy = \"read\" } service \"web\" { policy = \"read\" }");
     let event = |reset, change| {
         ViewEvent { reset, change: Some(Change::ServiceHealth(change)), ..ViewEvent::default() }.encode_to_vec().into()
     };
@@ -445,37 +448,37 @@ fn the_going_of_what_was_not_seen_is_not_told() {
         remove: ids.iter().map(|id| InstanceKey { node: "n".into(), service_id: (*id).into() }).collect(),
         upsert: vec![],
     };
-    let mut shown = VisibleInstances::default();
-    let mut told = |event: Bytes| {
-        let (seen, less) = shown.filter(&rules, event).unwrap();
+    let mut credential = VisibleInstances::default();
+    let mut next_event = |event: Bytes| {
+        let (seen, less) = credential.filter(&rules, event).unwrap();
         let Some(Change::ServiceHealth(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
         let ids: Vec<_> = seen.remove.into_iter().map(|key| key.service_id).collect();
         (seen.upsert.len(), ids, less)
     };
     let all = ServiceHealthChange { upsert: vec![of("w", "web"), of("d", "db")], remove: vec![] };
-    assert_eq!(told(event(true, all.clone())), (1, vec![], true));
-    assert_eq!(told(event(false, gone(&["w", "d"]))), (0, vec!["w".to_owned()], true));
-    assert_eq!(told(event(false, gone(&["w"]))), (0, vec![], true), "once");
-    assert_eq!(told(event(false, all)), (1, vec![], true));
-    assert_eq!(told(event(true, gone(&["w"]))), (0, vec![], true), "nor of what was before a new beginning");
+    assert_eq!(next_event(event(true, all.clone())), (1, vec![], true));
+    assert_eq!(next_event(event(false, gone(&["w", "d"]))), (0, vec!["w".to_owned()], true));
+    assert_eq!(next_event(event(false, gone(&["w"]))), (0, vec![], true), "once");
+    assert_eq!(next_event(event(false, all)), (1, vec![], true));
+    assert_eq!(next_event(event(true, gone(&["w"]))), (0, vec![], true), "nor of what was before a new beginning");
 }
 
 /// A replica without the permission to read captured tokens is told so; it must not take the placeholder for a token.
 #[test]
 fn a_hidden_token_counts_as_left_out() {
     let query = |token: &str| PreparedQuery { name: "q".into(), token: token.into(), ..PreparedQuery::default() };
-    let reader = who("query_prefix \"\" { policy = \"read\" }");
-    for (who, token, less) in [
+    let reader = authorizer_of("query_prefix \"\" { policy = \"read\" }");
+    for (authorizer_of, token, less) in [
         (&reader, "secret", true),
         (&reader, "", false),
-        (&who("acl = \"write\" query_prefix \"\" { policy = \"read\" }"), "secret", false),
+        (&authorizer_of("acl = \"write\" query_prefix \"\" { policy = \"read\" }"), "secret", false),
     ] {
         let all = QueriesReply { queries: vec![query(token)] }.encode_to_vec();
-        let (seen, left) = filter_reply(ReplyFilter::AllQueries, who, all.into()).unwrap();
+        let (seen, left) = filter_reply(ReplyFilter::AllQueries, authorizer_of, all.into()).unwrap();
         assert_eq!(left, less, "{token:?}");
         assert_eq!(QueriesReply::decode(seen).unwrap().queries[0].token == HIDDEN, less);
         let one = ExplainReply { query: Some(query(token)) }.encode_to_vec();
-        assert_eq!(filter_reply(ReplyFilter::Explain, who, one.into()).unwrap().1, less, "explained");
+        assert_eq!(filter_reply(ReplyFilter::Explain, authorizer_of, one.into()).unwrap().1, less, "explained");
     }
 }
 
@@ -490,8 +493,8 @@ async fn what_is_copied_is_whole_or_nothing() {
             }
             Ok(response)
         });
-        let asked = http::Request::new(tonic::body::Body::empty());
-        let answer = crate::access::acl::outbound::require_complete(source).call(asked).await.unwrap();
+        let http_request = http::Request::new(tonic::body::Body::empty());
+        let answer = crate::access::acl::outbound::require_complete(source).call(http_request).await.unwrap();
         assert_eq!(tonic::Status::from_header_map(answer.headers()).is_some(), hidden);
     }
 }

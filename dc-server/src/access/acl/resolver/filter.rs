@@ -30,7 +30,7 @@ pub(crate) fn answer(message: Bytes) -> Response {
 }
 
 /// Filters a complete response.
-pub(crate) async fn filtered(response: Response, sees: ReplyFilter, who: &Authorizer) -> Result<Response, Status> {
+pub(crate) async fn filtered(response: Response, sees: ReplyFilter, identity: &Authorizer) -> Result<Response, Status> {
     let (mut parts, body) = response.into_parts();
     let whole = body.collect().await?;
     let trailers = whole.trailers().cloned();
@@ -38,7 +38,7 @@ pub(crate) async fn filtered(response: Response, sees: ReplyFilter, who: &Author
     let mut out = BytesMut::with_capacity(buffer.len());
     let mut left_out = false;
     while let Some(message) = take(&mut buffer)? {
-        let (message, less) = authorize::filter_reply(sees, who, message)?;
+        let (message, less) = authorize::filter_reply(sees, identity, message)?;
         left_out |= less;
         put(&mut out, &message);
     }
@@ -53,8 +53,8 @@ struct FilteredStream {
     body: Body,
     buffer: BytesMut,
     sees: Option<ReplyFilter>,
-    shown: VisibleInstances,
-    who: Arc<Identity>,
+    credential: VisibleInstances,
+    identity: Arc<Identity>,
     lapse: Pin<Box<dyn Future<Output = ()> + Send>>,
     over: bool,
 }
@@ -64,19 +64,19 @@ struct FilteredStream {
 pub(crate) fn follow(
     response: Response,
     sees: Option<ReplyFilter>,
-    who: Arc<Identity>,
+    identity: Arc<Identity>,
     (token, foreign): (Option<String>, bool),
     acls: Acls,
 ) -> Response {
     response.map(|body| {
-        let was = who.clone();
+        let was = identity.clone();
         let lapse = Box::pin(async move { acls.until_changed(Credential::new(token.as_deref(), foreign), &was).await });
         let following = FilteredStream {
             body,
             buffer: BytesMut::new(),
             sees,
-            shown: VisibleInstances::default(),
-            who,
+            credential: VisibleInstances::default(),
+            identity,
             lapse,
             over: false,
         };
@@ -114,10 +114,10 @@ impl FilteredStream {
     fn messages(&mut self, sees: ReplyFilter) -> Result<Bytes, Status> {
         let mut out = BytesMut::new();
         while let Some(message) = take(&mut self.buffer)? {
-            let who = &self.who.authorizer;
+            let identity = &self.identity.authorizer;
             let (seen, _) = match sees {
-                ReplyFilter::View => self.shown.filter(who, message)?,
-                sees => authorize::filter_reply(sees, who, message)?,
+                ReplyFilter::View => self.credential.filter(identity, message)?,
+                sees => authorize::filter_reply(sees, identity, message)?,
             };
             put(&mut out, &seen);
         }

@@ -18,20 +18,20 @@ use super::super::copies::{TokenCopy, are_as_before, changes};
 use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
-use super::{Acls, KEEP_EVERY, ReplicationStatus, lock, now_ms, now_ns, term};
+use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, lock, now_ms, now_ns, term};
 use crate::feature;
 use crate::gateways::client::client;
-use crate::gateways::{Gateways, query_pause};
+use crate::gateways::{Gateways, query_delay};
 use crate::store::Topic;
 
 /// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
-const HELD: Duration = Duration::from_secs(2);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(2);
 /// Additional time for the response to such a query.
-const GRACE: Duration = Duration::from_secs(5);
-/// Longest pause between retries.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest delay between retries.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Items in one log entry.
-const BATCH: usize = 256;
+const MAX_BATCH_ITEMS: usize = 256;
 /// Number of refused single writes after which a round ends.
 const MAX_REFUSALS: usize = 16;
 
@@ -112,10 +112,10 @@ impl Acls {
                 changes.changed().await;
                 continue;
             };
-            let mut pause = Duration::ZERO;
+            let mut delay = Duration::ZERO;
             let (error, refused) = match self.copy_once(primary, gateways, &last, &propose).await {
                 Ok(comparison) => {
-                    pause = query_pause(last.index, comparison.index);
+                    delay = query_delay(last.index, comparison.index);
                     (last, failures) = (comparison, 0);
                     (last.lacks.clone(), false)
                 }
@@ -145,9 +145,14 @@ impl Acls {
                 metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
             }
             if failures > 0 {
-                pause = causeway_util::backoff::pause(Duration::from_millis(200), MAX_PAUSE, failures, rand::random());
+                delay = causeway_util::backoff::delay(
+                    Duration::from_millis(200),
+                    MAX_RETRY_DELAY,
+                    failures,
+                    rand::random(),
+                );
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -162,26 +167,26 @@ impl Acls {
         let meta = Meta {
             datacenter: Some(primary.to_owned()),
             min_index: last.index,
-            wait: Some(HELD),
+            wait: Some(BLOCKING_QUERY_WAIT),
             hops: 1,
             ..Meta::default()
         };
         // Servers of the previous release find tokens only by their secrets.
         let may_derive = take_derived(&self.0.gateways.members.borrow());
-        let ask = |derived| {
+        let list_items = |derived| {
             let unless_same = self.inputs(derived) == last.inputs;
-            let asked = ListRequest { copies: true, derived, unless_same, ..ListRequest::default() };
-            gateways.call(&meta, HELD + GRACE, asked, client!(AclClient::list))
+            let request = ListRequest { copies: true, derived, unless_same, ..ListRequest::default() };
+            gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, request, client!(AclClient::list))
         };
         let mut derived = may_derive && !are_as_before(&self.0.store.state());
-        let mut reply = ask(derived).await;
+        let mut reply = list_items(derived).await;
         let without_secrets = match &reply {
             Ok(reply) => reply.get_ref().redacted,
             Err(status) => Reason::of(status) == Reason::Denied,
         };
         if may_derive && !derived && without_secrets {
             derived = true;
-            reply = ask(derived).await;
+            reply = list_items(derived).await;
         }
         let reply = reply?;
         let at = AnswerMeta::of(&reply).index;
@@ -189,7 +194,7 @@ impl Acls {
         // While servers are being upgraded, the copies omit what earlier releases do not know, and so until an operator rules out
         // a downgrade; the use of such features elsewhere must not do that. Once the log may contain them, all servers know them:
         // a server of an earlier release that appears later cannot join, and no longer affects the copies.
-        let (may_go_back, seat) = {
+        let (may_go_back, primary_record) = {
             let state = self.0.store.state();
             (!derived && are_as_before(&state), state.acl_primary().cloned())
         };
@@ -200,21 +205,25 @@ impl Acls {
             reply.items.iter_mut().for_each(feature::as_first);
         }
         let own = &self.0.datacenter;
-        let heard = primary::next_step(own, seat.as_deref(), reply.seat.as_ref());
-        match &heard {
+        let step = primary::next_step(own, primary_record.as_deref(), reply.seat.as_ref());
+        match &step {
             PrimaryStep::Copy | PrimaryStep::Take(_) => {}
             PrimaryStep::NotYet => {
                 let text = format!("{primary} is to be the primary datacenter, and has not taken over yet");
                 return Err(Reason::Draining.status(text));
             }
-            PrimaryStep::Follow(seat) => {
-                tracing::info!(primary = seat.datacenter, term = seat.term, "another datacenter became the primary");
-                self.record_primary(seat, false, propose).await?;
+            PrimaryStep::Follow(primary_record) => {
+                tracing::info!(
+                    primary = primary_record.datacenter,
+                    term = primary_record.term,
+                    "another datacenter became the primary"
+                );
+                self.record_primary(primary_record, false, propose).await?;
                 return Ok(Comparison::default());
             }
         }
         if reply.same {
-            return match &heard {
+            return match &step {
                 // The new primary needs the complete items, with secrets.
                 PrimaryStep::Take(_) => Ok(Comparison::default()),
                 _ => Ok(Comparison { index: at, ..last.clone() }),
@@ -224,14 +233,14 @@ impl Acls {
             let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \"write\" in the primary datacenter";
             return Err(Reason::Denied.status(text));
         }
-        let keep = if derived && heard == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
+        let keep = if derived && step == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
         let plan = || {
             let state = self.0.store.state();
             let ours: Vec<Item> = state.acl_items().filter(is_copied).collect();
             let (delete, set) = changes(primary, keep, &ours, &reply.items);
             (state.acl_index(Kind::Unspecified), CopyPlan::new(&state, delete, set))
         };
-        let term = seat.as_ref().map_or(0, |seat| seat.term);
+        let term = primary_record.as_ref().map_or(0, |primary_record| primary_record.term);
         let (own_index, left) = self.write_copies(primary, term, plan, propose).await;
         inputs.own = own_index;
         if !left.is_empty() {
@@ -259,9 +268,9 @@ impl Acls {
             );
             return Ok(Comparison { index: at, lacks, inputs });
         }
-        if let PrimaryStep::Take(seat) = &heard {
-            self.record_primary(seat, true, propose).await?;
-            tracing::info!(before = primary, term = seat.term, "this datacenter became the primary");
+        if let PrimaryStep::Take(primary_record) = &step {
+            self.record_primary(primary_record, true, propose).await?;
+            tracing::info!(before = primary, term = primary_record.term, "this datacenter became the primary");
         }
         Ok(Comparison { index: at, lacks: String::new(), inputs })
     }
@@ -280,11 +289,11 @@ impl Acls {
         };
         let table_index = || self.0.store.state().acl_index(Kind::Unspecified);
 
-        let (index, wanted) = plan();
-        if wanted.is_empty() {
-            return (index, wanted);
+        let (index, desired) = plan();
+        if desired.is_empty() {
+            return (index, desired);
         }
-        for change in wanted.batches(BATCH) {
+        for change in desired.batches(MAX_BATCH_ITEMS) {
             write(change).await;
         }
 
@@ -303,7 +312,7 @@ impl Acls {
             (index, left) = plan();
         }
 
-        let count = wanted.len().saturating_sub(left.len());
+        let count = desired.len().saturating_sub(left.len());
         if count > 0 {
             tracing::info!(primary, count, "replicated tokens, policies and roles");
         }
@@ -320,13 +329,13 @@ impl Acls {
     /// Records the new primary in the log. `taken`: it is this datacenter.
     async fn record_primary<F: Future<Output = ()>>(
         &self,
-        seat: &PrimaryRecord,
+        primary_record: &PrimaryRecord,
         taken: bool,
         propose: &impl Fn(Command) -> F,
     ) -> Result<(), Status> {
-        let change = Change { seat: Some(seat.clone()), taken, ..Change::default() };
+        let change = Change { seat: Some(primary_record.clone()), taken, ..Change::default() };
         propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
-        let written = term(&self.0.store.state()) >= seat.term;
+        let written = term(&self.0.store.state()) >= primary_record.term;
         written.then_some(()).ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
     }
 
@@ -387,7 +396,7 @@ impl Acls {
             if !(change.delete.is_empty() && change.set.is_empty()) {
                 propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
             }
-            tokio::time::sleep(KEEP_EVERY).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
     }
 }

@@ -65,12 +65,12 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
         let gives = gives.load(Ordering::SeqCst);
         async move {
             let body = request.into_body().collect().await.unwrap().to_bytes();
-            let asked: ListRequest = frame::message(&body).unwrap();
-            if !asked.derived && !gives {
+            let list: ListRequest = frame::message(&body).unwrap();
+            if !list.derived && !gives {
                 return Ok(Reason::Denied.status("no secrets").into_http());
             }
             let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
-            let token = if asked.derived { given(token, "dc2", false) } else { token };
+            let token = if list.derived { given(token, "dc2", false) } else { token };
             let items = vec![Item { item: Some(Of::Token(token)) }];
             Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
         }
@@ -135,9 +135,9 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
         &level,
         Channel::from_fn(move |request: Request| async move {
             let body = request.into_body().collect().await.unwrap().to_bytes();
-            let asked: ListRequest = frame::message(&body).unwrap();
+            let list: ListRequest = frame::message(&body).unwrap();
             let token = Token { name: "deploy".into(), ..token() };
-            let token = if asked.derived { given(token, "dc2", false) } else { token };
+            let token = if list.derived { given(token, "dc2", false) } else { token };
             let items = vec![Item { item: Some(Of::Token(token)) }];
             Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
         }),
@@ -212,14 +212,14 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
             let count = Arc::clone(&count);
             async move {
                 let body = request.into_body().collect().await.unwrap().to_bytes();
-                let asked: ListRequest = frame::message(&body).unwrap();
-                if asked.unless_same {
+                let list: ListRequest = frame::message(&body).unwrap();
+                if list.unless_same {
                     return Ok(answer(frame::body(&ItemsReply { same: true, ..ItemsReply::default() })));
                 }
                 count.fetch_add(1, Ordering::SeqCst);
                 let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
                 let token = Token { name: "deploy".into(), ..token };
-                let token = if asked.derived { given(token, "dc2", false) } else { token };
+                let token = if list.derived { given(token, "dc2", false) } else { token };
                 let items = vec![Item { item: Some(Of::Token(token)) }];
                 Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
             }
@@ -267,11 +267,11 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
     let change = Change { set, copied: true, ..Change::default() };
     store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
     // As it arrives through a gateway, which derives a key from it.
-    let shown = DerivedToken::new(&derived.lent("dc2").text(), "dc3");
-    assert_eq!(acls.lent("dc2", &shown).unwrap().accessor, "a");
-    assert!(acls.lent("dc4", &shown).is_none(), "dc4 shows what was lent to dc2");
+    let credential = DerivedToken::new(&derived.lent("dc2").text(), "dc3");
+    assert_eq!(acls.lent("dc2", &credential).unwrap().accessor, "a");
+    assert!(acls.lent("dc4", &credential).is_none(), "dc4 shows what was lent to dc2");
     assert!(acls.lent("dc2", &derived).is_none());
-    assert!(acls.resolve(Credential::Derived(shown)).await.is_err(), "it is no token");
+    assert!(acls.resolve(Credential::Derived(credential)).await.is_err(), "it is no token");
 }
 
 /// The leader creates it at the first start. Nobody is told to bootstrap access control meanwhile.
@@ -289,12 +289,12 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
     });
-    let who = tokio::select! {
+    let identity = tokio::select! {
         biased;
-        who = acls.resolve(Credential::Secret(SECRET)) => who,
+        identity = acls.resolve(Credential::Secret(SECRET)) => identity,
         () = leading => return,
     };
-    assert!(who.is_ok(), "{who:?}");
+    assert!(identity.is_ok(), "{identity:?}");
     let unknown = acls.resolve(Credential::Secret("another")).await.unwrap_err();
     assert_eq!((Reason::of(&unknown), unknown.message()), (Reason::Denied, NOT_FOUND));
 }
@@ -334,7 +334,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
         let store = Arc::new(Store::of("dc2"));
         let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), store, gateways.clone());
         let job = jobs::job(reason.as_str(), "tested", 0);
-        let told = async {
+        let notified = async {
             while acls.replication().error.is_empty() {
                 tokio::task::yield_now().await;
             }
@@ -342,14 +342,14 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
         let copying = async {
             tokio::select! {
                 () = acls.copy(&gateways, &job, |_| std::future::ready(())) => {}
-                () = told => {}
+                () = notified => {}
             }
         };
         tokio::time::timeout(Duration::from_secs(60), copying).await.unwrap();
         let says = acls.replication();
         assert_eq!(says.refused, refused, "{says:?}");
-        let shown = jobs::list(Instant::now()).into_iter().find(|job| job.name == reason.as_str()).unwrap();
-        assert!(shown.failures > 0 && shown.runs == 0, "{shown:?}");
-        assert_eq!(shown.last_error.unwrap().1, says.error);
+        let credential = jobs::list(Instant::now()).into_iter().find(|job| job.name == reason.as_str()).unwrap();
+        assert!(credential.failures > 0 && credential.runs == 0, "{credential:?}");
+        assert_eq!(credential.last_error.unwrap().1, says.error);
     }
 }

@@ -21,7 +21,7 @@ impl Pair {
         let (primary, copy) = (Arc::new(Store::of("dc1")), Arc::new(Store::of("dc2")));
         let source = Arc::clone(&primary);
         let channel = Channel::from_fn(move |_: Request| {
-            let mut items = shown(&source);
+            let mut items = credential(&source);
             for item in &mut items {
                 if let Some(Of::Token(token)) = &mut item.item {
                     *token = given(std::mem::take(token), "dc2", false);
@@ -97,7 +97,7 @@ impl Pair {
     }
 }
 
-fn shown(store: &Store) -> Vec<Item> {
+fn credential(store: &Store) -> Vec<Item> {
     [Kind::Policy, Kind::Role, Kind::Token].map(|kind| store.state().acls(kind).0).concat()
 }
 
@@ -109,7 +109,7 @@ fn content(store: &Store) -> Vec<String> {
         Of::Token(token) => format!("token {} {:?}", token.accessor_id, token.policies),
         other => panic!("{other:?}"),
     };
-    shown(store).into_iter().map(describe).collect()
+    credential(store).into_iter().map(describe).collect()
 }
 
 fn policy(id: &str, name: &str, description: &str) -> Item {
