@@ -209,6 +209,7 @@ mod tests {
         assert_eq!(register(service(vec![]), check(false)), FIRST);
         assert_eq!(register(service(vec![ServicePort::default()]), check(false)), 3);
         assert_eq!(register(service(vec![]), check(true)), 3);
+
         let here = Some(Locality { region: "r".into(), zone: String::new() }.into());
         assert_eq!(register(Service { locality: here.clone(), ..service(vec![]) }, check(false)), 3);
         let node = Node { name: "n".into(), locality: here, ..Node::default() };
@@ -217,6 +218,7 @@ mod tests {
         let level = |request| needed(&Command { call: None, command: Some(Kind::Register(request)) });
         assert_eq!([registration::as_first(&request).map(level), Some(level(request))], [Some(FIRST), Some(3)]);
         assert_eq!([set(rule("service")), set(rule("policy"))], [FIRST, 3]);
+
         let token = Token { templated_policies: vec![TemplatedPolicy::default()], ..Token::default() };
         let mut token = Item { item: Some(item::Item::Token(token)) };
         assert_eq!(token.item.clone().map(set), Some(3));

@@ -97,7 +97,8 @@ impl Server {
     /// Boxed, so that it is compiled with this crate and not again with each program that uses it.
     pub fn start(config: ServerConfig, dependencies: Dependencies) -> BoxFuture<'static, Result<Self, StartError>> {
         let Dependencies { members, dialer, local_gateway, events, keyring, large_reads } = dependencies;
-        let (to_servers, to_gateways) = (dialer.clone(), dialer);
+        let to_servers = dialer.clone();
+        let to_gateways = dialer;
         let channels: Channels = Arc::new(move |address| to_servers.channel(address, Role::Server));
         let gateways = Gateways {
             members: members.clone(),
@@ -129,6 +130,7 @@ impl Server {
             trailing_logs: config.trailing_logs,
             log: config.log.clone(),
         };
+
         let hook = {
             let timers = timers.clone();
             Arc::new(move |events| timers.note(events))
@@ -142,13 +144,15 @@ impl Server {
         let (gateways, copying) = match &acls {
             None => (gateways.clone(), gateways),
             Some(acls) => {
-                let (out, own) = (acls.clone(), acls.clone());
+                let out = acls.clone();
+                let own = acls.clone();
                 (
                     gateways.with(move |channel| out.for_clients(channel)),
                     gateways.with(move |channel| own.for_replication(channel)),
                 )
             }
         };
+
         let copying = copying.with(acl::outbound::require_complete);
         let pilot = Arc::new(Pilot::new(consensus.clone(), members.clone(), config.datacenter.clone()));
         let coordinates = Arc::new(PendingCoordinates::default());
@@ -162,6 +166,7 @@ impl Server {
             coordinates: coordinates.clone(),
             last_listed: Default::default(),
         });
+
         let stop = CancellationToken::new();
         let mut handlers = Handlers::new(store.clone(), node.clone(), config.datacenter.clone(), stop.child_token());
         handlers.limits = config.write_limits;
@@ -170,6 +175,7 @@ impl Server {
         let queries = primary.clone().filter(|_| config.replicate_prepared_queries);
         let copy = primary.map(|primary| Arc::new(ConfigReplica::of(primary)));
         handlers.copy = copy.clone();
+
         let exports = Exports::new(config.exports);
         exports.set_imports(config.imports);
         let copies = ReplicatedPrefixes::new(config.replicate);
@@ -191,6 +197,7 @@ impl Server {
                 exports.clone(),
                 copies.clone(),
             )));
+
         let draining = watch::Sender::new(false);
         let router = Router::new(
             consensus.clone(),
@@ -208,6 +215,7 @@ impl Server {
             acls.clone(),
             agent.large_reads,
         );
+
         let router = Arc::new(router);
         let in_process = Arc::new(InProcessCalls::new(node.clone(), handlers, router.clone()));
         let replicator = Replicator {
@@ -217,6 +225,7 @@ impl Server {
             datacenter: config.datacenter.clone(),
             has_token_for: acls.clone().map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
         };
+
         let signs = config.sign_agents.map(|lifetime| (config.datacenter.clone(), config.domain.clone(), lifetime));
         let leader = Leader {
             replicator,
@@ -241,6 +250,7 @@ impl Server {
             signs: signs.is_some(),
             duties: Duties::default(),
         };
+
         let mut tasks = JoinSet::new();
         tasks.spawn(leader.run(stop.child_token()));
         let channel = router.clone().channel();
@@ -337,7 +347,8 @@ impl Server {
     /// Whether the other servers still list this one. Also true if they do not respond.
     async fn is_voter_elsewhere(&self) -> bool {
         let consensus = &self.node.consensus;
-        let (own, membership) = (consensus.id(), consensus.membership());
+        let own = consensus.id();
+        let membership = consensus.membership();
         if membership.get_node(&own).is_none() || membership.nodes().count() < 2 {
             return false;
         }

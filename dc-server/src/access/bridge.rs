@@ -57,7 +57,8 @@ impl Bridge {
         let bridge =
             Arc::new(Self { datacenter, tokens: Tokens::new(settings), exports, store: Arc::new(Store::new()) });
         Channel::from_fn(move |request: Request| {
-            let (bridge, consul) = (Arc::clone(&bridge), consul.clone());
+            let bridge = Arc::clone(&bridge);
+            let consul = consul.clone();
             async move {
                 let meta = Meta::read(request.headers());
                 let Some(from) = meta.from.clone() else { return consul.call(request).await };
@@ -147,7 +148,8 @@ impl Bridge {
             }
         };
 
-        let (mut buffer, mut visible) = (BytesMut::new(), VisibleInstances::default());
+        let mut buffer = BytesMut::new();
+        let mut visible = VisibleInstances::default();
         let filter = move |frame: Result<Frame<Bytes>, Status>| -> Result<Frame<Bytes>, Status> {
             match frame?.into_data() {
                 Ok(data) => buffer.extend_from_slice(&data),

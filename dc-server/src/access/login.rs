@@ -90,10 +90,12 @@ pub fn token(
         let items = names.iter().filter_map(|name| state.acl(kind, "", name).0);
         items.map(|item| Link { id: crate::store::acl_reference(&item).id, name: String::new() }).collect()
     };
-    let (roles, policies) = (links(Kind::Role, &roles), links(Kind::Policy, &policies));
+    let roles = links(Kind::Role, &roles);
+    let policies = links(Kind::Policy, &policies);
     if services.is_empty() && nodes.is_empty() && roles.is_empty() && policies.is_empty() && templated.is_empty() {
         return Err(LoginError::Nothing);
     }
+
     Ok(Token {
         name: bind::token_name(method, config, claims).map_err(BindError::Template)?,
         description: description(meta)?,

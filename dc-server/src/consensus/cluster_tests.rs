@@ -242,6 +242,7 @@ async fn an_answer_vouches_for_its_own_message_alone() {
         a.gate.let_all_go();
         b.gate.let_all_go();
     };
+
     let (written, ()) = futures::join!(write, waited);
     written.unwrap();
     soon("a proof once all answers come", async { while leader.consensus.make_current(true).await.is_err() {} }).await;
@@ -356,7 +357,8 @@ async fn half_a_removal_of_the_leader_is_taken_back() {
 
 /// Gives up the removal of a voter while `stays` holds it up, and lets the leader's rules mend that.
 async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u64) -> BTreeSet<u64> {
-    let (consensus, mut metrics) = (&leader.consensus, leader.consensus.metrics());
+    let consensus = &leader.consensus;
+    let mut metrics = leader.consensus.metrics();
     stays.gate.hold(false);
     let mut joint = async |expected: bool| {
         while configuration(consensus).is_joint != expected {
@@ -370,7 +372,8 @@ async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u6
     stays.gate.let_all_go();
     soon("a write", async { while leader.write("after it").await.is_err() {} }).await;
 
-    let (mut tracker, now) = (Tracker::default(), std::time::Instant::now());
+    let mut tracker = Tracker::default();
+    let now = std::time::Instant::now();
     let mut next = |now| tracker.next(now, consensus.id(), &[], &configuration(consensus), &Rules::default());
     assert_eq!(next(now), None, "it may still be in progress");
     assert_eq!(next(now + TEST_TIMEOUT), Some(Change::Finish));
@@ -430,6 +433,7 @@ async fn raft_ticks_only_while_there_are_other_servers() {
         assert!(alone.consensus.is_current());
         alone.consensus.make_current(true).await.unwrap();
         alone.write("second").await.unwrap();
+
         let other = lan.open(1, TempDir::new().unwrap(), 1).await;
         let id = other.consensus.id();
         alone.consensus.levels().store(Arc::new(HashMap::from([(id, feature::KNOWN)])));
@@ -442,6 +446,7 @@ async fn raft_ticks_only_while_there_are_other_servers() {
         };
         soon("ticks", ticks).await;
     };
+
     tokio::select! {
         () = alone.consensus.extend_election_timeout() => {}
         () = grows => {}

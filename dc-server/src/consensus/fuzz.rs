@@ -21,8 +21,11 @@ fn records(mut data: &[u8]) -> Vec<(Kind, &[u8])> {
 
 /// Reads a segment as a starting log does, and returns the payloads of its sound records.
 fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
-    let (mut at, mut batch, mut out) = (HEADER_BYTES, 0, Vec::new());
+    let mut at = HEADER_BYTES;
+    let mut batch = 0;
+    let mut out = Vec::new();
     let mut memory = Memory::new(1 << 16);
+
     loop {
         match format::read(segment, at, SEQUENCE) {
             RecordScan::Record(record) => {
@@ -44,6 +47,7 @@ fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
             }
         }
     }
+
     if memory.check_complete().is_ok() {
         let first = memory.first().unwrap_or_default();
         let last = memory.last().map_or(0, |id| id.index);

@@ -254,6 +254,7 @@ impl RaftNetworkV2<Types> for Link {
             }
             Ok::<_, std::io::Error>(())
         };
+
         let reading = reading.map_err(|error| StreamingError::from(NetworkError::new(&error)));
         let mut client = self.client()?;
         let sending = client.snapshot(ReceiverStream::new(stream));
@@ -265,6 +266,7 @@ impl RaftNetworkV2<Types> for Link {
                 return Err(NetworkError::from_string(format!("{} stopped taking the snapshot", self.peer.node)).into());
             }
         };
+
         let reply = reply.into_inner();
         let vote = vote_in(reply.vote.as_ref()).map_err(|e| StreamingError::from(malformed(e)))?;
         Ok(SnapshotResponse::new(vote))

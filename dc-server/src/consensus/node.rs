@@ -243,8 +243,10 @@ impl Consensus {
         hook: Hook,
     ) -> Result<Self, OpenError> {
         let dir = settings.dir.clone();
-        let (uuid, log_options) = (settings.uuid.clone(), settings.log.clone());
-        let (interval, filled) = (settings.snapshot_interval, store.clone());
+        let uuid = settings.uuid.clone();
+        let log_options = settings.log.clone();
+        let interval = settings.snapshot_interval;
+        let filled = store.clone();
         let open_machine = move |dir: &Path, purged| Machine::open(dir, purged, filled, hook, interval);
         let files = tokio::task::spawn_blocking(move || open_files(&dir, &uuid, log_options, open_machine));
         let (lock, id, mut log, mut machine) =
@@ -271,9 +273,12 @@ impl Consensus {
         let lease = Duration::from_millis(config.election_timeout_max);
         let contact = Arc::new(LeaderContact::new(suspended_ms));
         let clock = Arc::new(SuspendedClock::new(suspended_ms));
-        let (now, acks) = (Arc::clone(&contact), Arc::clone(&clock));
+        let now = Arc::clone(&contact);
+        let acks = Arc::clone(&clock);
         let own = Arc::new(OnceLock::<WatchReceiverOf<Types, RaftMetrics<Types>>>::new());
-        let (leader, acknowledged) = (Arc::clone(&own), Arc::clone(&applied));
+        let leader = Arc::clone(&own);
+        let acknowledged = Arc::clone(&applied);
+
         // A leader dates its messages at the time a quorum last heard it. So a follower that is cut off together with it does not
         // take them for current.
         let sent = move || {
@@ -283,6 +288,7 @@ impl Consensus {
             let ms = now.now().saturating_sub(as_ms(silence)) + 1;
             Moment { ms, applied: acknowledged.index() }
         };
+
         let network = Network::new(channels, addresses, Arc::new(sent));
         let raft = Raft::new(id, Arc::new(config), network.clone(), log, machine)
             .await
@@ -291,12 +297,14 @@ impl Consensus {
         let (proof_waiters, proof_requests) = mpsc::channel(MAX_PROOF_WAITERS);
         let rounds =
             AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(raft.clone(), proof_requests)));
+
         // A server that promised a leader its vote for the length of a lease forgets that when it restarts. So a server with a
         // history neither votes nor stands for election until every promise it can have made has expired: its candidacy is a
         // vote, too. An only voter has promised nothing.
         let (quiet, _) = watch::channel(raft.is_initialized().await.unwrap_or(true));
         let alone = raft.metrics().borrow_watched().membership_config.voter_ids().all(|voter| voter == id);
         raft.runtime_config().elect(alone || !*quiet.borrow());
+
         let consensus = Self {
             id,
             transferring: AtomicU64::new(0),
@@ -342,6 +350,7 @@ impl Consensus {
             AsyncRuntimeOf::<Types>::sleep(LATENESS_PROBE_INTERVAL).await;
             let now = self.started.elapsed();
             timeout.record(now, now.saturating_sub(slept + LATENESS_PROBE_INTERVAL));
+
             let silence = match self.leadership() {
                 Leadership::Here(_) => {
                     led = Some(now);

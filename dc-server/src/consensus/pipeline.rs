@@ -92,6 +92,7 @@ where
                 return None;
             }
             let has_room = self.requests.is_some() && self.in_flight.len() < MAX_IN_FLIGHT;
+
             tokio::select! {
                 biased;
                 reply = self.replies.next() => match reply? {

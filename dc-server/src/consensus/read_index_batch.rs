@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn a_crowd_gathers_until_all_are_there_or_the_time_is_up() {
-        let (mut rounds, began) = (ReadIndexBatch::default(), Instant::now());
+        let mut rounds = ReadIndexBatch::default();
+        let began = Instant::now();
         rounds.ended(began, 40, 24);
         for waiting in [1, 24, 63] {
             assert_eq!(rounds.gather(waiting), Some(began + MIN_ROUND_INTERVAL), "{waiting}");

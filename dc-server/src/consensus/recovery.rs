@@ -96,6 +96,7 @@ pub fn parse(text: &str) -> Result<Vec<PeerEntry>, Refusal> {
     let value: Value = serde_json::from_str(text).map_err(|e| bad(format!("it is not JSON ({e})")))?;
     let entries = value.as_array().ok_or_else(|| bad("it is not a list".to_owned()))?;
     let mut all: Vec<PeerEntry> = Vec::new();
+
     for (at, entry) in entries.iter().enumerate() {
         let address = |value: &Value| {
             let text = value.as_str().ok_or_else(|| bad(format!("entry {at} has no address")))?;
@@ -132,6 +133,7 @@ pub fn plan(named: &[PeerEntry], known: &Membership, own: (u64, &str)) -> Result
     if everyone.is_empty() {
         return Err(Refusal::NoData);
     }
+
     let voters: BTreeSet<u64> = known.voter_ids().collect();
     let mut peers = BTreeMap::new();
     let mut votes = BTreeSet::new();
@@ -155,6 +157,7 @@ pub fn plan(named: &[PeerEntry], known: &Membership, own: (u64, &str)) -> Result
             votes.insert(id);
         }
     }
+
     if !peers.contains_key(&own.0) {
         let address = everyone.get(&own.0).map_or("unknown", |peer| peer.address.as_str());
         return Err(Refusal::NotOurs { own: format!("{} at {address}", own.1) });
@@ -228,6 +231,7 @@ mod tests {
             let reason = planned(text).unwrap_err().to_string();
             assert!(reason.contains(expected), "{text}: {reason}");
         }
+
         let nobody = format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": true}}]"#);
         assert_eq!(planned(&nobody), Err(Refusal::NoVoter));
         let here = parse(r#"["10.1.0.1:8300"]"#).unwrap();

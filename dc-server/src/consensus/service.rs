@@ -124,6 +124,7 @@ impl Follower {
                 }
             }
         });
+
         let answers = self.raft.stream_append(input).boxed();
         let replies = futures::stream::unfold(Some((answers, taken, error)), move |state| {
             let follower = Arc::clone(&self);

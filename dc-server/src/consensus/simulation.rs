@@ -80,9 +80,11 @@ fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Opera
                 }
             }
         }
+
         clients.iter().for_each(tokio::task::JoinHandle::abort);
         let late = last.map(|reason| format!("{RECOVERY_TIMEOUT:?} after the last fault {reason}"));
-        let (shown, trace) = (history.shown(), history.trace());
+        let shown = history.shown();
+        let trace = history.trace();
         for i in 0..SLOTS {
             cluster.kill(i);
         }
@@ -122,7 +124,8 @@ fn seeds() -> std::ops::Range<u64> {
 fn no_fault_makes_a_read_stale_or_loses_a_write() {
     let time = Duration::from_secs(number("SECONDS").unwrap_or(2));
     let seeds = seeds();
-    let (mut writes, mut reads) = (0, 0);
+    let mut writes = 0;
+    let mut reads = 0;
     for seed in seeds.clone() {
         let faults = plan(seed, time);
         match run(seed, &faults, None) {

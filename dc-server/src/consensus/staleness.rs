@@ -70,6 +70,7 @@ impl Staleness {
         if self.leader != call.leader {
             *self = Self { ahead: self.ahead, at: self.at, leader: call.leader, since: call.came, ..Self::default() };
         }
+
         let difference = i128::from(call.came) - i128::from(call.sent);
         // A much faster call shows that all before it were late or backdated: they measured nothing.
         if self.calls <= CALIBRATION_CALLS
@@ -77,6 +78,7 @@ impl Staleness {
         {
             self.calls = 0;
         }
+
         let apart = call.came.saturating_sub(self.counted.0).min(call.sent.saturating_sub(self.counted.1));
         if self.calls == 0 || apart >= MIN_CALL_SPACING_MS {
             (self.calls, self.counted) = (self.calls.saturating_add(1), (call.came, call.sent));
@@ -84,6 +86,7 @@ impl Staleness {
                 (self.fastest, self.since) = ([None, self.fastest[0]], call.came);
             }
         }
+
         let own = self.fastest[0].map_or(difference, |fastest| fastest.min(difference));
         self.fastest[0] = Some(own);
         let fastest = self.fastest[1].map_or(own, |before| before.min(own));
@@ -182,7 +185,8 @@ mod tests {
     /// It lost its quorum at 100, and the others may have another leader since. The follower started before or after that.
     #[test]
     fn a_leader_without_a_quorum_makes_nobody_fresh() {
-        let (mut early, mut late) = (known(), Staleness::default());
+        let mut early = known();
+        let mut late = Staleness::default();
         assert_eq!(early.heard(call(100, 1, 5), 5), Some(100));
         let end = 10 * LATENCY_WINDOW_MS;
         for came in (1000..end).step_by(100) {

@@ -103,6 +103,7 @@ async fn a_torn_tail_is_cut_and_written_over() {
         let path = segments(dir.path()).pop().unwrap();
         let whole = std::fs::read(&path).unwrap();
         let end = whole.iter().rposition(|b| *b != 0).unwrap() + 1;
+
         // The next write began and was interrupted.
         let mut log = Log::open(dir.path(), Options::default_small()).unwrap();
         append(&mut log, [entry(2, 250)]).await;
@@ -110,6 +111,7 @@ async fn a_torn_tail_is_cut_and_written_over() {
         let mut torn = std::fs::read(&path).unwrap();
         torn[end + cut..].fill(0);
         std::fs::write(&path, &torn).unwrap();
+
         let mut log = Log::open(dir.path(), Options::default_small()).unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1], "cut {cut}");
         append(&mut log, [entry(2, 20), entry(3, 20)]).await;
@@ -128,6 +130,7 @@ async fn damage_is_named_and_nothing_is_touched() {
         append(&mut log, [entry(i, 300)]).await;
     }
     log.close().await;
+
     let files = segments(dir.path());
     for (n, path) in files.iter().enumerate() {
         let good = std::fs::read(path).unwrap();
@@ -150,6 +153,7 @@ async fn damage_is_named_and_nothing_is_touched() {
         assert!(matches!(Log::open(dir.path(), SMALL), Err(LogError::Damaged { .. })), "half of segment {n}");
         std::fs::write(path, &good).unwrap();
     }
+
     // A missing segment: one in the middle, the first and the newest.
     for lost in [1, 0, files.len() - 1] {
         let content = std::fs::read(&files[lost]).unwrap();
@@ -157,6 +161,7 @@ async fn damage_is_named_and_nothing_is_touched() {
         assert!(matches!(Log::open(dir.path(), SMALL), Err(LogError::Damaged { .. })), "without segment {lost}");
         std::fs::write(&files[lost], content).unwrap();
     }
+
     let mut log = Log::open(dir.path(), SMALL).unwrap();
     assert_eq!(indexes(&mut log).await, (0..30).collect::<Vec<_>>());
     log.close().await;
@@ -164,7 +169,8 @@ async fn damage_is_named_and_nothing_is_touched() {
 
 /// Kinds and offsets of a segment's records.
 fn records(bytes: &[u8], sequence: u64) -> Vec<(Kind, usize)> {
-    let (mut at, mut all) = (format::HEADER_BYTES, Vec::new());
+    let mut at = format::HEADER_BYTES;
+    let mut all = Vec::new();
     while let RecordScan::Record(record) = format::read(bytes, at, sequence) {
         all.push((record.kind, at));
         at = record.next;
@@ -188,7 +194,8 @@ async fn a_crash_between_two_segments_is_no_damage() {
         log.close().await;
         // The newest segment has only its first record.
         let files = segments(dir.path());
-        let (mut full, mut newest) = (std::fs::read(&files[1]).unwrap(), std::fs::read(&files[2]).unwrap());
+        let mut full = std::fs::read(&files[1]).unwrap();
+        let mut newest = std::fs::read(&files[2]).unwrap();
         let made = records(&newest, 3)[1].1;
         newest[made..].fill(0);
         std::fs::write(&files[2], &newest).unwrap();

@@ -52,7 +52,8 @@ impl Gateways {
     /// These gateways with each channel wrapped in another.
     #[must_use]
     pub fn with(&self, wrap: impl Fn(Channel) -> Channel + Clone + Send + Sync + 'static) -> Self {
-        let (dial, outer) = (self.dial.clone(), wrap.clone());
+        let dial = self.dial.clone();
+        let outer = wrap.clone();
         Self {
             members: self.members.clone(),
             dial: Arc::new(move |address| outer(dial(address))),

@@ -23,6 +23,7 @@ pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known:
         };
         names.insert(record.datacenter.clone(), record.servers.iter().map(|s| s.name.clone()).collect());
     }
+
     let at = |dc: &str| names.keys().position(|name| name == dc);
     let mut rtts = BTreeMap::<(usize, usize), u64>::new();
     // Both ends of a link report its round-trip time; the lower one contains less queueing.
@@ -34,6 +35,7 @@ pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known:
             *shortest = (*shortest).min(us);
         }
     };
+
     for status in known {
         let Some(record) = &status.site else { continue };
         note(at(own), at(&record.datacenter), status.rtt_us);
@@ -41,6 +43,7 @@ pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known:
             note(at(&record.datacenter), at(neighbour), u64::from(*us));
         }
     }
+
     let rtts: Vec<_> = rtts.into_iter().map(|((a, b), us)| (a, b, us as f64 / 1e6)).collect();
     let coords = vivaldi::embed(names.len(), &rtts);
     let datacenters = names.into_iter().zip(coords).map(|((datacenter, mut servers), coord)| {
@@ -66,7 +69,8 @@ mod tests {
             local,
             ..SiteStatus::default()
         };
-        let (linked, cut) = (SiteState::Linked, SiteState::Unreachable);
+        let linked = SiteState::Linked;
+        let cut = SiteState::Unreachable;
         let datacenters = vec![
             record("dc1", 0, linked, true),
             record("far", 90_000, linked, false),

@@ -105,6 +105,7 @@ impl HealthHistory {
                 }
             })
             .collect();
+
         let voters = servers.iter().filter(|s| s.voter).count();
         let well = servers.iter().filter(|s| s.voter && s.healthy).count();
         HealthReply {

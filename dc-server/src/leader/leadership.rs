@@ -192,6 +192,7 @@ impl Leader {
                 }
                 peers::bootstrap(self.consensus.id(), self.expect, &servers, &probes)
             };
+
             if let Bootstrap::Begin(voters) = begin {
                 let names: Vec<_> = voters.values().map(|p| p.node.as_str()).collect();
                 tracing::info!(servers = ?names, "bootstrapping the cluster");
@@ -241,6 +242,7 @@ impl Leader {
                 continue;
             };
             tracing::info!(term, "gained leadership");
+
             let mut watching = changes.clone();
             let deposed = async {
                 while leadership(&watching.borrow_watched(), own) == Leadership::Here(term) {
@@ -249,6 +251,7 @@ impl Leader {
                 tracing::info!(term, "lost leadership");
                 Some(())
             };
+
             // After a fatal error, Raft's last report still names this server as the leader.
             let has_raft_stopped = tokio::select! {
                 () = self.lead() => false,
@@ -272,6 +275,7 @@ impl Leader {
             let sessions = self.store.state().sessions(None).0;
             expiry.lead(Instant::now(), sessions.iter().map(|s| (s.id.clone(), s.ttl_ms)));
         }
+
         let d = &self.duties;
         let own = futures::future::join5(
             d.members.during(self.follow_members()),
@@ -280,6 +284,7 @@ impl Leader {
             d.tombstones.during(self.reap()),
             d.configs.during(self.keep_configs()),
         );
+
         let health = self.pilot.watch(|| self.autopilot());
         let duties = futures::future::join4(
             self.keep_autopilot(),
@@ -333,6 +338,7 @@ impl Leader {
         let mut passes = 0_u32;
         let mut full = tokio::time::interval(RECONCILE_INTERVAL);
         let mut before: Members = Members::default();
+
         loop {
             tokio::select! {
                 _ = full.tick() => passes = passes.saturating_add(1),
@@ -345,6 +351,7 @@ impl Leader {
             let commands =
                 list.iter().map(|m| reconcile::member(m, &list, catalog_node(&state, &m.name).as_ref(), own));
             let mut commands: Vec<_> = commands.filter(|commands| !commands.is_empty()).collect();
+
             // Members that gossip has just dropped were pruned, or have been gone for longer than the reconnect timeout. If it
             // dropped all others at once, this server itself was cut off.
             if list.len() > 1 || before.len() == 2 {
@@ -353,6 +360,7 @@ impl Leader {
                 let gone: Vec<_> = gone.filter_map(|m| catalog_node(&state, &m.name)).collect();
                 commands.extend(reconcile::vanished(&list, &gone, own).into_iter().map(|command| vec![command]));
             }
+
             // A server that has just started may not know all members yet, so others are not removed before the second full pass;
             // nor while gossip lacks any voter, which Raft still reaches by address.
             let servers: HashSet<u64> = self.servers().iter().map(|server| server.id).collect();
@@ -361,6 +369,7 @@ impl Leader {
                 let all: Vec<_> = nodes.iter().filter_map(|n| catalog_node(&state, &n.name)).collect();
                 commands.extend(reconcile::vanished(&list, &all, own).into_iter().map(|command| vec![command]));
             }
+
             drop(state);
             // The commands for one member are written in order.
             let writes = futures::stream::iter(commands).map(|commands| async move {
@@ -370,6 +379,7 @@ impl Leader {
                 }
                 all
             });
+
             let all = writes
                 .buffer_unordered(MAX_CONCURRENT_WRITES)
                 .fold(true, |all, taken| async move { all && taken })
@@ -402,6 +412,7 @@ impl Leader {
                     );
                 }
             }
+
             while let Some(change) = tracker.next(
                 Instant::now(),
                 self.consensus.id(),
@@ -558,10 +569,12 @@ impl Leader {
         let mut step = tokio::time::interval(TOMBSTONE_GRANULARITY);
         loop {
             step.tick().await;
-            let (now, index) = (Instant::now(), self.store.state().index());
+            let now = Instant::now();
+            let index = self.store.state().index();
             if marks.back().is_none_or(|(_, last)| *last < index) {
                 marks.push_back((now, index));
             }
+
             let mut through = None;
             while let Some((at, index)) = marks.front()
                 && now.saturating_duration_since(*at) >= TOMBSTONE_TTL
@@ -569,6 +582,7 @@ impl Leader {
                 through = Some(*index);
                 marks.pop_front();
             }
+
             if let Some(through_index) = through {
                 self.propose(Command {
                     call: None,

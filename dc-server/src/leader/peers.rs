@@ -153,10 +153,12 @@ impl Tracker {
         for id in now_is.peers.keys().filter(|id| !alive(id)) {
             self.gone.entry(*id).or_insert(now);
         }
+
         self.joint = now_is.is_joint.then(|| self.joint.unwrap_or(now));
         if self.joint.is_some_and(|since| now.saturating_duration_since(since) >= JOINT_CONFIGURATION_TIMEOUT) {
             return Some(Change::Finish);
         }
+
         let moved = servers
             .iter()
             .filter(|s| s.status == MemberStatus::Alive)
@@ -167,6 +169,7 @@ impl Tracker {
         if let Some(id) = self.removable(now, own, &by_id, now_is, &alive, rules) {
             return Some(Change::Remove(id));
         }
+
         let caught_up = now_is.peers.keys().find(|id| {
             !now_is.voters.contains(id)
                 && alive(id)
@@ -176,6 +179,7 @@ impl Tracker {
         if let Some(id) = caught_up {
             return Some(Change::Promote(*id));
         }
+
         let missing = |s: &&Candidate| {
             !now_is.peers.contains_key(&s.id)
                 && !rules.held_out.contains(&s.id)
@@ -251,6 +255,7 @@ mod tests {
         assert_eq!(bootstrap(2, 3, &three, &fresh), Bootstrap::Wait);
         assert_eq!(bootstrap(1, 3, &three[..2], &fresh), Bootstrap::Wait);
         assert_eq!(bootstrap(1, 0, &three, &fresh), Bootstrap::Wait);
+
         let mut probes = fresh.clone();
         for known in [Probe::Initialised, Probe::Newer(9)] {
             probes.insert(3, known);
@@ -258,6 +263,7 @@ mod tests {
         }
         probes.remove(&3);
         assert_eq!(bootstrap(1, 3, &three, &probes), Bootstrap::Wait);
+
         // A fourth server with another `expect` must have no configuration either, and does not count.
         let mut other = server(4, Alive);
         other.expect = 0;

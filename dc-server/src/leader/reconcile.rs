@@ -85,6 +85,7 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
     {
         return None;
     }
+
     // Keep what the node's own agent registered; only a new node gets values from gossip.
     let (tagged_addresses, meta) = match known {
         Some(known) if known.node.address == address => (known.node.tagged_addresses.clone(), known.node.meta.clone()),
@@ -94,6 +95,7 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
             BTreeMap::from([("consul-network-segment".to_owned(), String::new())]).into_iter().collect(),
         ),
     };
+
     let node = Node {
         id: member.id().to_owned(),
         name: member.name.clone(),
@@ -103,6 +105,7 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
         locality: known.and_then(|known| known.node.locality.clone()),
         ..Node::default()
     };
+
     // The agent may register itself before this write is applied. Overwrite its data only if gossip has a newer address or ID;
     // otherwise the agent would not notice until its next sync, a minute later.
     let moved = known.is_some_and(|k| k.node.address != node.address || k.node.id != node.id);

@@ -88,6 +88,7 @@ mod tests {
                     })
                     .collect()
             };
+
             let mut index = 0;
             for _ in 0..4 {
                 let theirs = some();
@@ -111,12 +112,14 @@ mod tests {
         {
             store.apply(index as u64 + 1, &command(Verb::Set, own.clone()));
         }
+
         let names = |all: Vec<&Entry>| all.iter().map(|e| e.name.clone()).collect::<Vec<_>>();
         let ours = || store.state().configs("", "").0;
         let theirs = [entry("web", &["dc2"], false), entry("api", &[], true), entry("Same", &[], true)];
         let before = ours();
         let (replaced, stay) = local_entries(&before, &theirs);
         assert_eq!((names(replaced), names(stay)), (vec!["same".into(), "web".into()], vec!["db".into()]));
+
         let mut index = 9;
         let mut follow = |theirs: &[Entry]| {
             for command in changes("dc1", &ours(), theirs) {
@@ -126,6 +129,7 @@ mod tests {
             assert_eq!(changes("dc1", &ours(), theirs), []);
             ours().iter().map(|e| (e.name.clone(), e.origin.clone())).collect::<Vec<_>>()
         };
+
         let pair = |name: &str, origin: &str| (name.to_owned(), origin.to_owned());
         assert_eq!(follow(&theirs), [pair("api", "dc1"), pair("db", ""), pair("Same", "dc1"), pair("web", "dc1")]);
         // A copy is deleted with its original.

@@ -75,6 +75,7 @@ pub(crate) fn changes(primary: &str, ours: &[Arc<PreparedQuery>], theirs: &[Prep
             ..their.clone()
         })
         .collect();
+
     let same = |our: &PreparedQuery, want: &PreparedQuery| {
         *want == PreparedQuery { create_index: 0, modify_index: 0, ..our.clone() }
     };
@@ -106,14 +107,17 @@ mod tests {
     fn copies_become_the_same_and_own_ones_win() {
         for seed in 0..200_u64 {
             let mut rng = SmallRng::seed_from_u64(seed);
-            let (here, there) = (Store::new(), Store::new());
+            let here = Store::new();
+            let there = Store::new();
             let mut index = 0;
+
             for _ in 0..30 {
                 let name = ["a", "A", "b", "c", "", "d"][rng.random_range(0..6)];
                 let (store, id) = if rng.random_bool(0.3) { (&here, 100) } else { (&there, 0) };
                 let query = query(id + rng.random_range(0..6), name, ["1s", "2s"][rng.random_range(0..2)]);
                 let verb = if rng.random_bool(0.3) { Verb::Delete } else { Verb::Create };
                 index += 1;
+
                 // Some writes are refused.
                 let refused = !store.apply(index, &command(verb, query.clone())).outcome.error.is_empty();
                 let own = |q: &PreparedQuery| !is_copy(q);
@@ -123,6 +127,7 @@ mod tests {
                 if rng.random_bool(0.6) {
                     continue;
                 }
+
                 let theirs: Vec<_> = there.state().queries().0.iter().map(|q| PreparedQuery::clone(q)).collect();
                 let before: Vec<_> = here.state().queries().0.into_iter().filter(|q| own(q)).collect();
                 for command in changes("dc1", &here.state().queries().0, &theirs) {
@@ -130,6 +135,7 @@ mod tests {
                     let outcome = here.apply(index, &command).outcome;
                     assert_eq!(outcome.error, "", "seed {seed}: {command:?}");
                 }
+
                 let all = here.state().queries().0;
                 assert_eq!(changes("dc1", &all, &theirs), [], "seed {seed}");
                 let after: Vec<_> = all.iter().filter(|q| own(q)).cloned().collect();

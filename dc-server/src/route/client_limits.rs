@@ -95,7 +95,8 @@ fn overloaded(what: &str) -> Status {
 impl ClientLimits {
     /// Takes a call slot. `max_calls`: slots for all senders in this class.
     pub(super) fn enter(&self, from: &Sender, class: CallClass, max_calls: usize) -> Result<CallSlot, Status> {
-        let (what, part) = ("too many calls in flight on this server", (max_calls / SENDER_SHARE).max(1));
+        let what = "too many calls in flight on this server";
+        let part = (max_calls / SENDER_SHARE).max(1);
         match from {
             Sender::Own => Ok(CallSlot::Own),
             Sender::Address(from, _) => {
@@ -147,8 +148,10 @@ mod tests {
 
     #[test]
     fn an_address_has_its_part_of_calls_and_bytes() {
-        let (limits, class) = (ClientLimits::default(), CallClass { long: false, remote: false });
-        let (a, b) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let limits = ClientLimits::default();
+        let class = CallClass { long: false, remote: false };
+        let a = IpAddr::from([10, 0, 0, 1]);
+        let b = IpAddr::from([10, 0, 0, 2]);
         let of = |from| Sender::Address(from, None);
         let datacenter = |name: &str| Sender::Datacenter(name.to_owned(), None);
         for (one, other) in [(of(a), of(b)), (datacenter("dc3"), datacenter("dc2"))] {
@@ -160,7 +163,8 @@ mod tests {
             assert!(limits.enter(&one, class, 8).is_ok());
         }
 
-        let (mut one, mut two) = (of(a), of(a));
+        let mut one = of(a);
+        let mut two = of(a);
         for size in [MAX_SENDER_REQUEST_BYTES / 4, MAX_SENDER_REQUEST_BYTES / 2, MAX_SENDER_REQUEST_BYTES / 2] {
             limits.grow(&mut one, size).unwrap();
         }

@@ -236,12 +236,14 @@ mod tests {
             (PUT, Consistency::Default, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
             (PUT, Consistency::Stale, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
         ];
+
         for (path, consistency, leading, following, leaderless) in table {
             let meta = with(consistency);
             assert_eq!(route_of(path, &meta, Caller::Other, &HERE), leading, "{path} {consistency:?}");
             assert_eq!(route_of(path, &meta, Caller::Other, &there), following, "{path} {consistency:?}");
             assert_eq!(route_of(path, &meta, Caller::Other, &nobody), leaderless, "{path} {consistency:?}");
         }
+
         for (path, consistency) in [
             (GET, Consistency::Stale),
             (WATCH, Consistency::Default),

@@ -35,7 +35,8 @@ impl RemoteLimits {
         let mut slots = self.slots.lock();
         if !slots.contains_key(datacenter) {
             if slots.len() >= MAX_DATACENTERS {
-                let (calls, waits) = (self.calls, self.waits);
+                let calls = self.calls;
+                let waits = self.waits;
                 slots.retain(|_, r| r.calls.available_permits() < calls || r.waits.available_permits() < waits);
                 if slots.len() >= MAX_DATACENTERS {
                     return None;

@@ -110,7 +110,8 @@ impl Router {
         acls: Option<Acls>,
         large_reads: Option<Handle>,
     ) -> Self {
-        let (calls, waits) = (Arc::new(Semaphore::new(limits.calls)), Arc::new(Semaphore::new(limits.waits)));
+        let calls = Arc::new(Semaphore::new(limits.calls));
+        let waits = Arc::new(Semaphore::new(limits.waits));
         let remote = RemoteLimits::new(limits.calls / REMOTE_SHARE, limits.waits / REMOTE_SHARE);
         Self {
             consensus,
@@ -140,7 +141,8 @@ impl Router {
     pub(crate) fn retry_channel(self: Arc<Self>, doubt: Option<Status>) -> Channel {
         let router = self;
         Channel::from_fn(move |request| {
-            let (router, doubt) = (router.clone(), doubt.clone());
+            let router = router.clone();
+            let doubt = doubt.clone();
             async move {
                 match Box::pin(router.handle_traced(request, doubt)).await {
                     Ok(response) => Ok::<_, TransportError>(response),
@@ -189,7 +191,8 @@ impl Router {
         }
 
         let _slot = self.calls.try_acquire().ok()?;
-        let (start, call) = (Instant::now(), IdempotencyKey::new(rand::random()));
+        let start = Instant::now();
+        let call = IdempotencyKey::new(rand::random());
         // The digest of the encoded request, since a retry with this key may come through the channel.
         let digest = RequestDigest::of(method.path, &frame::body(request));
         match write(KeyedWrite::new(call, digest)).await {

@@ -203,6 +203,7 @@ impl<L: Log> Acl for Service<L> {
         if let Some(primary) = acls.primary() {
             return Err(Reason::Refused.status(format!("the bootstrap is done in the primary datacenter {primary:?}")));
         }
+
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
         if meta.from.is_some() {
@@ -212,6 +213,7 @@ impl<L: Log> Acl for Service<L> {
             // The leader is about to create the configured token.
             return Err(Reason::Denied.status("Permission denied: ACL bootstrap no longer allowed (reset index: 0)"));
         }
+
         let reset_file = acls.settings().reset_file.as_deref();
         let reset_index = read_reset_index(reset_file).await;
         let accessor = uuid_v4(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
@@ -223,6 +225,7 @@ impl<L: Log> Acl for Service<L> {
                 provided
             }
         };
+
         let token = write::management(accessor, secret, "Bootstrap Token (Global Management)", now_ns());
         let change =
             Change { bootstrap: Some(Bootstrap { reset_index }), set: vec![token.clone()], ..Change::default() };
@@ -257,6 +260,7 @@ impl<L: Log> Acl for Service<L> {
             let acls = self.acls()?;
             return acls.forward_set(&meta, SetRequest { handed_on: true, ..request }).await.map(Response::new);
         }
+
         let state = self.store.state();
         let id = uuid_v4(call.map_or_else(|| (self.random)(), |call| call.id));
         let drawn = ItemSeed { id, secret: uuid_v4((self.random)()), now_ns: now_ns() };
@@ -266,6 +270,7 @@ impl<L: Log> Acl for Service<L> {
         if let Some(Of::AuthMethod(method)) = &item.item {
             self.check_method(method).await?;
         }
+
         let change = Change { set: vec![item.clone()], ..Change::default() };
         self.write(call, Command::Acl(change)).await?;
         self.read_back(&item)
@@ -301,6 +306,7 @@ impl<L: Log> Acl for Service<L> {
             let text = format!("failed acl {what} lookup: index error: UUID must be 36 characters");
             return Err(Reason::Refused.status(text));
         }
+
         let mut reply = self
             .read(&request, &[Topic::Acls], |state| {
                 let (item, index) = state.acl(kind, id, name);
@@ -320,6 +326,7 @@ impl<L: Log> Acl for Service<L> {
         if meta.token.is_none() {
             return Err(not_found());
         }
+
         let state = self.store.state();
         let from_elsewhere = meta.from.is_some();
         if let Some(token) = crate::access::acl::find(&state, credential, now_ms()) {
@@ -329,6 +336,7 @@ impl<L: Log> Acl for Service<L> {
             let (item, index) = state.acl(Kind::Token, &token.accessor_id, "");
             return Ok(self.answer(index).response(ItemReply { item: item.map(|item| for_holder(item, credential)) }));
         }
+
         match acls.primary().filter(|_| !from_elsewhere) {
             Some(primary) if credential.find(&state).is_none() => {
                 let forwarded = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
@@ -350,6 +358,7 @@ impl<L: Log> Acl for Service<L> {
         if let (true, false, Some(remote_caller)) = (*copies, *derived, remote_caller) {
             may_have_secrets(remote_caller, &self.store.state(), &self.datacenter)?;
         }
+
         self.read(&request, &[Topic::Acls], |state| {
             if *copies {
                 let index = state.acl_index(Kind::Unspecified);
@@ -438,6 +447,7 @@ impl<L: Log> Acl for Service<L> {
             );
             return Err(Reason::Refused.status(text));
         }
+
         let claims = acls.keys().login(&config, &bearer_token, seconds).await.map_err(|e| no_login(&e))?;
         let state = self.store.state();
         let token =
@@ -461,6 +471,7 @@ impl<L: Log> Acl for Service<L> {
         if meta.token.is_none() {
             return Err(not_found());
         }
+
         let from_elsewhere = meta.from.is_some();
         let state = self.store.state();
         let Some(token) =
@@ -482,6 +493,7 @@ impl<L: Log> Acl for Service<L> {
         if let Some(meta) = self.meta_for_primary(token.local, from_elsewhere, &meta)? {
             return acls.forward_logout(&meta, request).await.map(Response::new);
         }
+
         let of = Ref { kind: Kind::Token.into(), id: token.accessor_id.clone() };
         drop(state);
         self.write(call, Command::Acl(Change { delete: vec![of], ..Change::default() })).await?;
@@ -496,12 +508,14 @@ impl<L: Log> Acl for Service<L> {
         if to.is_empty() {
             return Err(Reason::Invalid.status(MoveError::Nowhere.to_string()));
         }
+
         let own = &self.datacenter;
         let state = self.store.state();
         let term = state.acl_primary().map_or(0, |primary_record| primary_record.term);
         let primary = acls.primary_of(&state);
         let next = PrimaryRecord { term: term + 1, datacenter: to.clone() };
         drop(state);
+
         // For the loss of the primary: sets it in this datacenter only, so the others need the same command.
         if force {
             let taken = to.eq_ignore_ascii_case(own);
@@ -510,6 +524,7 @@ impl<L: Log> Acl for Service<L> {
             tracing::warn!(primary = to, term = next.term, "primary datacenter moved by force");
             return Ok(Response::new(MoveReply { seat: Some(next), done: true }));
         }
+
         let now = primary.clone().unwrap_or_else(|| own.clone());
         let primary_record = PrimaryRecord { term, datacenter: now.clone() };
         if now.eq_ignore_ascii_case(&to) {
@@ -524,6 +539,7 @@ impl<L: Log> Acl for Service<L> {
             let error = MoveError::NoToken { to, own: own.clone() };
             return Err(Reason::Refused.status(error.to_string()));
         }
+
         let says = acls.replication_of(&to, &meta).await.map_err(|status| {
             Reason::of(&status).status(format!("{to} cannot be asked how its copy stands: {}", status.message()))
         })?;

@@ -75,7 +75,8 @@ pub async fn block<T>(
     let mut watch = store.watch(topics);
     let timeout = tokio::time::sleep(wait);
     tokio::pin!(timeout);
-    let (mut first, mut catch_up) = (None, None);
+    let mut first = None;
+    let mut catch_up = None;
     loop {
         let mut neighbour = beside(&store.state()).map(|topic| store.watch(&[topic]));
         let (value, index, restored) = {
@@ -135,7 +136,8 @@ mod tests {
 
     /// Restores a state whose key `k` has index 3, with the log entry `index`.
     fn restore(store: &Store, index: u64) {
-        let (source, mut bytes) = (Store::new(), Vec::new());
+        let source = Store::new();
+        let mut bytes = Vec::new();
         set(&source, 3, "k");
         Store::write_snapshot(&source.state(), &mut bytes).unwrap();
         let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
@@ -188,8 +190,8 @@ mod tests {
     async fn clients_that_are_ahead_of_rebuilt_servers_get_later_changes() {
         let store = Store::new();
         restore(&store, 9);
-        let (mut ahead, mut lagging) =
-            (Box::pin(query_index(&store, meta(500))), Box::pin(query_index(&store, meta(11))));
+        let mut ahead = Box::pin(query_index(&store, meta(500)));
+        let mut lagging = Box::pin(query_index(&store, meta(11)));
         assert!(futures::poll!(&mut ahead).is_pending() && futures::poll!(&mut lagging).is_pending());
         set(&store, 10, "k");
         assert!(futures::poll!(&mut lagging).is_pending(), "it has newer data than this");
@@ -249,6 +251,7 @@ mod tests {
             (&["config/shop/a"], "config/shop/", "config/other", false),
             (&["config/shop/a"], "config/shop", "config/shop/a", true),
         ];
+
         for (there, awaited, written, answers) in cases {
             for list in [true, false] {
                 let store = Store::new();

@@ -41,12 +41,15 @@ impl<L: Log> Config for Service<L> {
         for dc in entry.resolver.iter_mut().filter_map(|r| r.failover.as_mut()).flat_map(|f| &mut f.datacenters) {
             *dc = dc.to_lowercase();
         }
+
         entry.origin.clear();
         let deletes = matches!(verb, Verb::Delete | Verb::DeleteCas);
         if !deletes && kinds::WITHOUT_EFFECT.contains(&entry.kind.as_str()) {
             tracing::info!(kind = entry.kind, name = entry.name, "stored a config entry of a kind that has no effect");
         }
-        let (kind, name) = (entry.kind.clone(), entry.name.clone());
+
+        let kind = entry.kind.clone();
+        let name = entry.name.clone();
         if let Some(copy) = &self.copy {
             let primary = copy.primary();
             if request.handed_on {
@@ -55,6 +58,7 @@ impl<L: Log> Config for Service<L> {
                     self.datacenter
                 )));
             }
+
             let meta = Meta { datacenter: Some(primary.to_owned()), hops: meta.hops + 1, ..meta };
             let own = ApplyRequest { verb: Verb::Delete.into(), cas_index: 0, ..request.clone() };
             request.handed_on = true;
@@ -66,6 +70,7 @@ impl<L: Log> Config for Service<L> {
                     )),
                     _ => status,
                 })?;
+
             // Also delete an entry that was written here before there was a primary.
             let state = self.store.state();
             if deletes
@@ -76,6 +81,7 @@ impl<L: Log> Config for Service<L> {
             }
             return Ok(Response::new(reply));
         }
+
         let _turn = self.config_write.lock().await;
         if verb == Verb::DeleteCas {
             // Servers of version 0.1.0 do not know this command, and all must apply the log alike. So the leader checks the
@@ -125,6 +131,7 @@ impl<L: Log> Service<L> {
         if !kind.is_empty() {
             check_kind(kind).map_err(|e| refused(&e))?;
         }
+
         let mut response = self
             .read(request, &[Topic::Configs], |state| {
                 let (entries, index) = state.configs(kind, name);
@@ -137,10 +144,12 @@ impl<L: Log> Service<L> {
                 )
             })
             .await?;
+
         if request.get_ref().known.is_some() {
             response.get_mut().entries.retain(|entry| entry.kind == "service-resolver");
             response.get_mut().entries.iter_mut().for_each(|entry| entry.other.clear());
         }
+
         // Only the leader replicates from the primary.
         let copy = self.copy.as_ref().filter(|_| self.log.contact().is_leader);
         response.get_mut().source = copy.map(|copy| copy.source());

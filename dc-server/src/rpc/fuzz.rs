@@ -73,7 +73,8 @@ pub fn call(data: &[u8]) {
 }
 
 async fn calls(mut data: &[u8]) {
-    let (store, stop) = (Arc::new(Store::new()), CancellationToken::new());
+    let store = Arc::new(Store::new());
+    let stop = CancellationToken::new();
     let log = Arc::new(AtOnce { store: Arc::clone(&store), index: AtomicU64::new(0) });
     let mut handlers = Handlers::new(Arc::clone(&store), log, "dc1".to_owned(), stop.clone());
     let random = AtomicU64::new(1);
@@ -110,6 +111,7 @@ async fn one(channel: &Channel, path: &str, message: &[u8]) {
         let trailers = frame.and_then(Result::ok).and_then(|frame| frame.into_trailers().ok());
         status.or_else(|| Status::from_header_map(&trailers?))
     };
+
     let status = tokio::time::timeout(Duration::from_secs(20), answer).await.expect("an answer in time");
     if let Some(status) = status {
         assert_ne!(status.code(), Code::Unknown, "{path}: {status:?}");

@@ -75,7 +75,8 @@ impl<L: Log> Operator for Service<L> {
     async fn usage(&self, _: Request<UsageRequest>) -> Result<Response<UsageReply>, Status> {
         let state = self.store.state();
         let nodes = state.nodes(&Default::default()).0;
-        let (mut instances, mut servers) = (0, 0);
+        let mut instances = 0;
+        let mut servers = 0;
         for row in nodes.iter().filter_map(|node| state.node(&node.name)) {
             for service in row.services() {
                 instances += 1;

@@ -161,6 +161,7 @@ impl ViewPublishers {
                 channel
             }
         };
+
         drop(channels);
         let (state, deltas) = channel.join();
         let now = Instant::now();
@@ -246,6 +247,7 @@ impl Subscriber {
             if std::mem::take(&mut self.begins) && last_contact() > HEARTBEAT_INTERVAL {
                 return Some(Ok(heartbeat(self.index, last_contact())));
             }
+
             tokio::select! {
                 biased;
                 () = self.channel.stop.cancelled() => {

@@ -95,6 +95,7 @@ impl<L: Log> Service<L> {
         if failover == Default::default() {
             return empty;
         }
+
         let clock = publishers::deadline(left);
         // Unresponsive gateways must not use up the datacenters' time.
         let response = tokio::time::timeout(time_for(left, false), self.log.others());
@@ -103,6 +104,7 @@ impl<L: Log> Service<L> {
         let service = query.service.as_ref().map_or("", |of| of.service.as_str());
         let imports = self.exports.imports().borrow().clone();
         order.retain(|dc| takes(imports.as_ref(), dc, service));
+
         // Without the gateways' list the nearest datacenters are unknown.
         let mut failed = known.is_none();
         let mut failovers = 0;
@@ -114,6 +116,7 @@ impl<L: Log> Service<L> {
             DerivedToken::from_bytes(lent).map(|lent| lent.text())
         };
         let sent = PreparedQuery { token: String::new(), lent: BTreeMap::new(), ..query.clone() };
+
         for (at, dc) in order.iter().enumerate() {
             let time = time_for(clock.left(), at + 1 == order.len());
             if time.is_zero() {
@@ -121,6 +124,7 @@ impl<L: Log> Service<L> {
                 break;
             }
             failovers += 1;
+
             let execute_remotely = |token: Option<String>, time: Duration| {
                 let meta = Meta {
                     datacenter: Some(dc.clone()),
@@ -135,12 +139,14 @@ impl<L: Log> Service<L> {
                 let request = ExecuteRemoteRequest { query: Some(sent.clone()), limit };
                 async move { self.log.execute_remote(&meta, request, time).await }
             };
+
             let lent = lent(dc);
             let mut reply = execute_remotely(lent.clone().or_else(|| own.or(meta.token.as_ref()).cloned()), time).await;
             if lent.is_some() && reply.as_ref().is_err_and(|status| Reason::of(status) == Reason::Denied) {
                 // It has no copies of tokens, or runs an older release. Try the caller's own token.
                 reply = execute_remotely(meta.token.clone(), time_for(clock.left(), at + 1 == order.len())).await;
             }
+
             match reply {
                 Ok(reply) if !reply.instances.is_empty() => return ExecuteReply { failovers, ..reply },
                 Ok(_) => {}
@@ -169,6 +175,7 @@ impl<L: Log> Queries for Service<L> {
         let state = self.store.state();
         query.origin.clear();
         query.lent.clear();
+
         let copied = state.query(&query.id).0.filter(|old| !old.origin.is_empty());
         if let (Verb::Update | Verb::Delete, Some(old)) = (verb, copied) {
             return Err(Reason::Refused.status(format!(
@@ -176,6 +183,7 @@ impl<L: Log> Queries for Service<L> {
                 old.name, old.origin, old.origin
             )));
         }
+
         match verb {
             Verb::Create if !query.id.is_empty() => {
                 return Err(Reason::Refused.status("ID must be empty when creating a new prepared query"));
@@ -199,6 +207,7 @@ impl<L: Log> Queries for Service<L> {
             Verb::Update | Verb::Delete => {}
             Verb::Unspecified => return Err(Reason::Invalid.status("Unknown prepared query operation")),
         }
+
         if DerivedToken::parse(&query.token).is_some() {
             let text = "the Token of a copied query holds in this datacenter alone: give the query a token of its own";
             return Err(Reason::Refused.status(text));
@@ -206,6 +215,7 @@ impl<L: Log> Queries for Service<L> {
         if verb != Verb::Delete {
             validate::check(&query).map_err(|error| Reason::Refused.status(error.to_string()))?;
         }
+
         let id = query.id.clone();
         request.query = Some(query);
         self.write(call, Command::Query(request)).await?;

@@ -40,7 +40,9 @@ impl<L: Log> Service<L> {
         let least = self.limits.session_ttl_min_ms;
         if session.ttl_ms != 0 && !(least..=MAX_TTL_MS).contains(&session.ttl_ms) {
             let shown = |ms| duration::format(Duration::from_millis(ms));
-            let (ns, least, max) = (u128::from(session.ttl_ms) * 1_000_000, shown(least), shown(MAX_TTL_MS));
+            let ns = u128::from(session.ttl_ms) * 1_000_000;
+            let least = shown(least);
+            let max = shown(MAX_TTL_MS);
             return Err(Reason::Refused.status(format!("Invalid Session TTL '{ns}', must be between [{least}={max}]")));
         }
         let checks = session.node_checks.len() + session.service_checks.len();

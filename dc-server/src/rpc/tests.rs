@@ -204,12 +204,14 @@ async fn catalog_and_health() {
         AnswerMeta { index: 1, known_leader: true, last_contact: Duration::from_millis(3), filtered: false }
     );
     assert_eq!(nodes.into_inner().nodes.len(), 1);
+
     let services = catalog.list_services(ListServicesRequest::default()).await.unwrap().into_inner().services;
     assert!(services.contains_key("web"));
     let instances = catalog.service_nodes(ServiceNodesRequest { service: "WEB".into(), ..Default::default() }).await;
     assert_eq!(instances.unwrap().into_inner().instances.len(), 1);
     let node = catalog.node_services(NodeServicesRequest { node: "a".into() }).await.unwrap().into_inner();
     assert_eq!((node.node.is_some(), node.services.len()), (true, 1));
+
     let node = catalog.node_services(NodeServicesRequest { node: "none".into() }).await.unwrap().into_inner();
     assert_eq!(node, causeway_proto::catalog::NodeServicesReply::default());
     for (name, found) in [("", 1), ("A", 1), ("none", 0)] {
@@ -219,12 +221,14 @@ async fn catalog_and_health() {
         assert_eq!((nodes.len(), index), (found, 1), "{name:?}");
         assert!(nodes.iter().all(|node| (node.services.len(), node.checks.len()) == (1, 1)), "{nodes:?}");
     }
+
     let datacenters = catalog.datacenters(DatacentersRequest {}).await.unwrap().into_inner().datacenters;
     assert_eq!(datacenters, ["dc1", "dc2"]);
     let joined = health.service_health(ServiceHealthRequest { service: "web".into(), ..Default::default() }).await;
     assert_eq!(joined.unwrap().into_inner().instances[0].checks.len(), 1);
     let checks = health.node_checks(NodeChecksRequest { node: "a".into() }).await.unwrap().into_inner();
     assert_eq!(checks.checks.len(), 1);
+
     let checks = health.service_checks(ServiceChecksRequest { service: "web".into(), ..Default::default() }).await;
     assert_eq!(checks.unwrap().into_inner().checks.len(), 0);
     let request = ChecksInStateRequest { state: "passing".into(), ..Default::default() };
@@ -250,6 +254,7 @@ async fn registrations_are_checked_before_they_are_written() {
         let status = catalog.register(RegisterRequest { node, ..Default::default() }).await.unwrap_err();
         assert_eq!(refusal(&status), (Reason::Refused, text));
     }
+
     let status = catalog.deregister(DeregisterRequest::default()).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide node"));
     assert_eq!(bench.log.index.load(Ordering::SeqCst), 0, "nothing was written");
@@ -271,6 +276,7 @@ async fn keys_and_values() {
     assert_eq!((AnswerMeta::of(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
     assert_eq!(kv.get(GetRequest { key: "none".into() }).await.unwrap().into_inner().entry, None);
     assert_eq!(kv.list(ListRequest { prefix: "a/".into() }).await.unwrap().into_inner().entries.len(), 2);
+
     let keys = kv.keys(KeysRequest { prefix: String::new(), separator: "/".into() }).await.unwrap().into_inner();
     assert_eq!(keys.keys, ["a/"]);
     let apply = |verb: Verb, key: &str, value: usize| ApplyRequest {
@@ -280,12 +286,14 @@ async fn keys_and_values() {
         session: "0".repeat(36),
         ..ApplyRequest::default()
     };
+
     let text = "Value for key \"big\" is too large (524289 > 524288 bytes)";
     let status = kv.apply(apply(Verb::Set, "big", (512 << 10) + 1)).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::TooLarge, text));
     kv.apply(apply(Verb::Set, "big", 512 << 10)).await.unwrap();
     let status = kv.apply(apply(Verb::Set, &"k".repeat(4097), 0)).await.unwrap_err();
     assert_eq!(Reason::of(&status), Reason::TooLarge);
+
     let status = kv.apply(apply(Verb::Set, "", 0)).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide key"));
     bench.log.delayed.lock().insert("l".into());
@@ -311,6 +319,7 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
     assert_eq!(within(get(0, 600_000)).await.unwrap(), 1, "not blocking");
     assert_eq!(within(get(9, 600_000)).await.unwrap(), 1, "an index of another history");
     assert_eq!(within(get(1, 30)).await.unwrap(), 1, "the wait time is over");
+
     let read = tokio::spawn(get(1, 600_000));
     while bench.log.store.watched() == 0 {
         tokio::task::yield_now().await;
@@ -319,12 +328,14 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
     bench.set("k", "2").await;
     assert_eq!(within(read).await.unwrap().unwrap(), 3);
     assert_eq!(bench.log.store.watched(), 0);
+
     // Dropping the call ends the wait.
     let read = tokio::spawn(get(3, 600_000));
     while bench.log.store.watched() == 0 {
         tokio::task::yield_now().await;
     }
     read.abort();
+
     let _ = read.await;
     assert_eq!(bench.log.store.watched(), 0);
     // So does stopping the server.
@@ -359,6 +370,7 @@ async fn sessions() {
         || Session { node: "a".into(), node_checks: vec!["serfHealth".into()], ttl_ms: 10_000, ..Session::default() };
     let id = sessions.create(create(on_a())).await.unwrap().into_inner().id;
     assert_eq!((id.len(), id.as_bytes()[14]), (36, b'4'));
+
     let renewed = sessions.renew(RenewRequest { id: id.clone() }).await.unwrap().into_inner().sessions;
     assert_eq!((renewed.len(), renewed[0].behavior.as_str()), (1, "release"));
     assert_eq!(*bench.log.renewed.lock(), [id.as_str()]);
@@ -367,12 +379,14 @@ async fn sessions() {
     let brief = sessions.create(create(on_a())).await.unwrap().into_inner().id;
     bench.log.ends.store(true, Ordering::SeqCst);
     assert!(sessions.renew(RenewRequest { id: brief }).await.unwrap().into_inner().sessions.is_empty());
+
     let get = |id: &str| session::GetRequest { id: id.into() };
     assert_eq!(sessions.get(get(&id)).await.unwrap().into_inner().sessions.len(), 1);
     assert!(sessions.get(get(&unknown)).await.unwrap().into_inner().sessions.is_empty());
     let list = |node: &str| session::ListRequest { node: node.into() };
     assert_eq!(sessions.list(list("")).await.unwrap().into_inner().sessions.len(), 1);
     assert_eq!(sessions.list(list("b")).await.unwrap().into_inner().sessions.len(), 0);
+
     for (session, text) in [
         (Session { ttl_ms: 5000, ..on_a() }, "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]"),
         (
@@ -386,6 +400,7 @@ async fn sessions() {
         let status = sessions.create(create(session)).await.unwrap_err();
         assert_eq!(refusal(&status), (Reason::Refused, text));
     }
+
     let status = sessions.get(get("nosuch")).await.unwrap_err();
     let text = "failed session lookup: index error: UUID must be 36 characters";
     assert_eq!(refusal(&status), (Reason::Refused, text));
@@ -404,18 +419,21 @@ async fn transactions() {
     let reply =
         client.apply(TxnRequest { ops: vec![op("set", "k", 1), op("get", "k", 0)] }).await.unwrap().into_inner();
     assert_eq!((reply.results.len(), reply.errors.len(), reply.index), (2, 0, 1));
+
     let reply = client.apply(TxnRequest { ops: vec![op("get", "none", 0)] }).await.unwrap().into_inner();
     assert_eq!(reply.errors[0].what, "key \"none\" doesn't exist");
     let read = client.read(TxnRequest { ops: vec![op("get", "k", 0)] }).await.unwrap();
     assert!(AnswerMeta::of(&read).known_leader);
     assert_eq!(read.into_inner().results.len(), 1);
     bench.log.delayed.lock().insert("l".into());
+
     let reply =
         client.apply(TxnRequest { ops: vec![op("set", "k", 0), op("lock", "l", 0)] }).await.unwrap().into_inner();
     assert_eq!(
         (reply.errors[0].op_index, reply.errors[0].what.as_str()),
         (1, "failed to lock key \"l\" due to lock delay")
     );
+
     let status = client.apply(TxnRequest { ops: vec![op("set", "k", 0); 129] }).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::TooLarge, "Transaction contains too many operations (129 > 128)"));
     let status = client.apply(TxnRequest { ops: vec![op("set", "k", 600_000)] }).await.unwrap_err();
@@ -479,8 +497,10 @@ async fn a_large_snapshot_comes_in_pieces() {
         })
         .collect();
     bench.log.store.apply_batch(&commands);
+
     let mut stream = bench.view(TopicKind::ServiceHealth, "web").await;
-    let (mut chunks, mut instances) = (0, 0);
+    let mut chunks = 0;
+    let mut instances = 0;
     loop {
         let event = next(&mut stream).await.unwrap();
         assert_eq!(event.reset, chunks == 0);
@@ -492,6 +512,7 @@ async fn a_large_snapshot_comes_in_pieces() {
             break;
         }
     }
+
     assert_eq!(instances, 2000);
     assert!(chunks >= 3, "{chunks}");
     // One of two thousand instances changes: the delta contains only that one.
@@ -614,8 +635,10 @@ async fn many_names_come_in_pieces() {
         })
         .collect();
     bench.log.store.apply_batch(&commands);
+
     let mut stream = bench.view(TopicKind::ServiceNames, "").await;
-    let (mut names, mut chunks) = (BTreeSet::new(), 0);
+    let mut names = BTreeSet::new();
+    let mut chunks = 0;
     loop {
         let event = next(&mut stream).await.unwrap();
         assert!(prost::Message::encoded_len(&event) < 520 << 10);
@@ -699,12 +722,14 @@ async fn a_summary_changes_with_what_it_counts() {
             reply.into_inner()
         }
     };
+
     let empty = query_at(0).await;
     bench.register("a", "web", &[("c", "passing")]).await;
     bench.register("b", "web", &[("c", "critical")]).await;
     let two = query_at(0).await;
     assert_eq!((two.services, two.instances, two.passing, two.warning, two.critical), (1, 2, 1, 0, 1));
     assert!(two.digest != empty.digest && two.index > empty.index);
+
     let (waited, ()) = tokio::join!(query_at(two.index), bench.register("b", "web", &[("c", "warning")]));
     assert_eq!((waited.passing, waited.warning, waited.critical), (1, 1, 0));
     assert_ne!(waited.digest, two.digest);

@@ -18,6 +18,7 @@ impl<L: Log> Service<L> {
             let text = format!("Transaction contains too many operations ({ops} > {MAX_TXN_OPS})");
             return Err(Reason::TooLarge.status(text));
         }
+
         for op in &request.ops {
             match &op.op {
                 Some(Op::Kv(op)) => {

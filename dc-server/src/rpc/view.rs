@@ -103,7 +103,8 @@ impl SubjectState {
     pub fn since(&self, before: &Self) -> Vec<ViewEvent> {
         let changes = match (&before.content, &self.content) {
             (Content::Service(old), Content::Service(new)) => {
-                let (mut upsert, mut remove) = (Vec::new(), Vec::new());
+                let mut upsert = Vec::new();
+                let mut remove = Vec::new();
                 for item in old.diff(new) {
                     match item {
                         DiffItem::Add(_, value) | DiffItem::Update { new: (_, value), .. } => {
@@ -119,7 +120,8 @@ impl SubjectState {
                 if upsert.is_empty() && remove.is_empty() { Vec::new() } else { health_chunks(upsert, remove) }
             }
             (Content::Names(old), Content::Names(new)) => {
-                let (mut upsert, mut remove) = (Vec::new(), Vec::new());
+                let mut upsert = Vec::new();
+                let mut remove = Vec::new();
                 for item in old.diff(new) {
                     match item {
                         DiffItem::Add(_, name) => upsert.push(name.to_string()),
@@ -174,7 +176,8 @@ impl Iterator for Snapshot {
                     Cursor::Instance(key) => Bound::Excluded(key.clone()),
                     _ => Bound::Unbounded,
                 };
-                let (mut upsert, mut bytes) = (Vec::new(), 0);
+                let mut upsert = Vec::new();
+                let mut bytes = 0;
                 let mut last = None;
                 for (key, instance) in instances.range::<_, (Arc<str>, Arc<str>)>((from, Bound::Unbounded)) {
                     let instance = instance.to_message();
@@ -193,7 +196,8 @@ impl Iterator for Snapshot {
                     Cursor::Name(key) => Bound::Excluded(key.clone()),
                     _ => Bound::Unbounded,
                 };
-                let (mut upsert, mut bytes) = (Vec::new(), 0);
+                let mut upsert = Vec::new();
+                let mut bytes = 0;
                 let mut last = None;
                 for (key, name) in names.range::<_, Arc<str>>((from, Bound::Unbounded)) {
                     bytes += name.len() + 8;
@@ -208,6 +212,7 @@ impl Iterator for Snapshot {
             }
             Content::Node(node) => Change::Node(NodeChange { node: node.as_deref().cloned() }),
         };
+
         self.after = place;
         let complete = matches!(self.after, Cursor::End);
         Some(ViewEvent { index: self.state.index, reset, complete, change: Some(change) })

@@ -101,6 +101,7 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
             contact => format!("{:?}", Duration::from_millis(u64::try_from(contact.as_millis()).unwrap_or(u64::MAX))),
         },
     };
+
     let metrics = consensus.metrics();
     let metrics = metrics.borrow_watched();
     let index = |id: &Option<crate::consensus::types::LogId>| id.as_ref().map_or(0, |id| id.index).to_string();
@@ -113,6 +114,7 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
         ServerState::Learner => "Nonvoter",
         ServerState::Shutdown => "Shutdown",
     };
+
     [
         ("state", state.to_owned()),
         ("term", metrics.current_term.to_string()),

@@ -86,6 +86,7 @@ impl Datacenter {
         let mut config = ServerConfig::new(&format!("s{i}"), &uuid(i), "dc1", self.dirs[i].path().to_owned(), addr);
         config.bootstrap_expect = expect;
         config.log.segment_bytes = 256 << 10;
+
         // Elections on a busy machine take long: wait as long as a call may take.
         config.limits.hold = TEST_TIMEOUT;
         (self.tune)(&mut config);
@@ -97,14 +98,17 @@ impl Datacenter {
             keyring: None,
             large_reads: None,
         };
+
         self.wait_unlocked(i).await;
         let server = Server::start(config, world).await.unwrap();
         let (stop, stopped) = oneshot::channel();
-        let (channel, raft_id) = (server.channel(), server.raft_id());
+        let channel = server.channel();
+        let raft_id = server.raft_id();
         let listener = tokio::spawn(serve(listener, None, channel, serve::Limits::default(), async {
             let _ = stopped.await;
         }));
         self.running.insert(i, Running { server, addr, stop, listener });
+
         let tags = [
             (tag::ROLE, "consul".to_owned()),
             (tag::PORT, addr.port().to_string()),
@@ -260,12 +264,14 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
     for i in 0..2 {
         datacenter.start(i, 2).await;
     }
+
     let leader = datacenter.wait_leader().await;
     let in_catalog = |datacenter: &Datacenter, name: &str| {
         let state = datacenter.running[&leader].server.store().state();
         state.node(name).is_some_and(|n| n.checks().any(|c| c.status == "passing")).then_some(())
     };
     until("both in the catalog", || in_catalog(&datacenter, "s0").and(in_catalog(&datacenter, "s1"))).await;
+
     let other = 1 - leader;
     let addr = datacenter.running[&other].addr;
     datacenter.kill(other).await;
@@ -274,10 +280,13 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
         (consensus.age(consensus.leadership()) >= consensus.lease()).then_some(())
     })
     .await;
-    let (addr_of_newcomer, status) = ("127.0.0.1:1".parse().unwrap(), MemberStatus::Alive);
+
+    let addr_of_newcomer = "127.0.0.1:1".parse().unwrap();
+    let status = MemberStatus::Alive;
     let newcomer = Member { name: "newcomer".to_owned(), addr: addr_of_newcomer, tags: BTreeMap::default(), status };
     datacenter.list.lock().insert(2, newcomer);
     datacenter.publish();
+
     // This comes after the leader's own write, and is refused like that.
     let refused = datacenter.put(leader, "alone", "1").await.unwrap_err();
     assert_eq!(Reason::of(&refused), Reason::NoLeader, "{refused:?}");
@@ -299,6 +308,7 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
     for i in 0..300 {
         datacenter.put(0, &format!("k{i}"), "v").await.unwrap();
     }
+
     datacenter.start(1, 0).await;
     until("the newcomer to have everything", || {
         datacenter.running[&1].server.store().state().kv_get("k299").0.map(|_| ())
@@ -308,6 +318,7 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
         (datacenter.running[&0].server.consensus().membership().voter_ids().count() == 2).then_some(())
     })
     .await;
+
     let snapshots = std::fs::read_dir(datacenter.dirs[1].path().join("raft/snapshots")).unwrap().count();
     assert!(snapshots >= 1, "it came by the log alone");
     assert_eq!(datacenter.get(1, "k7", Consistency::Consistent).await.unwrap().as_deref(), Some("v"));
@@ -378,8 +389,8 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
             service: Some(service),
             ..RegisterRequest::default()
         };
-        let (mut client, store) =
-            (CatalogClient::new(channel(datacenter)), Arc::clone(datacenter.running[&0].server.store()));
+        let mut client = CatalogClient::new(channel(datacenter));
+        let store = Arc::clone(datacenter.running[&0].server.store());
         async move {
             client.register(request).await?;
             let retained = store.state().node("ext").cloned().unwrap();
@@ -434,16 +445,21 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
     for i in 0..3 {
         datacenter.start(i, 3).await;
     }
+
     let leader = datacenter.wait_leader().await;
     until("all to be voters", || {
         let voters = datacenter.running[&leader].server.consensus().membership().voter_ids().count();
         (voters == 3).then_some(())
     })
     .await;
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..16)
         .map(|w| {
-            let (mut client, stop, written) = (datacenter.client(datacenter.follower()), stop.clone(), written.clone());
+            let mut client = datacenter.client(datacenter.follower());
+            let stop = stop.clone();
+            let written = written.clone();
             tokio::spawn(async move {
                 for n in 0.. {
                     if stop.load(Ordering::SeqCst) {
@@ -459,6 +475,7 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
             })
         })
         .collect();
+
     until("writes", || (written.load(Ordering::SeqCst) > 200).then_some(())).await;
     datacenter.kill(leader).await;
     let new = datacenter.wait_leader().await;
@@ -494,6 +511,7 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
     for i in 0..3 {
         datacenter.start(i, 3).await;
     }
+
     let leader = datacenter.wait_leader().await;
     datacenter.put(leader, "a", "1").await.unwrap();
     let node = format!("s{leader}");
@@ -509,6 +527,7 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
             datacenter.kill(i).await;
         }
     }
+
     assert_eq!(datacenter.get(leader, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
     let killed = Instant::now();
     loop {
@@ -522,6 +541,7 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
             }
         }
     }
+
     let refused = datacenter.get(leader, "a", Consistency::Consistent).await.unwrap_err();
     assert_eq!((Reason::of(&refused), refused.message()), (Reason::NoLeader, "No cluster leader"));
     // Another server may lead by now, and end the session.
@@ -536,6 +556,7 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     for i in 0..4 {
         datacenter.start(i, 4).await;
     }
+
     let leader = datacenter.wait_leader().await;
     datacenter.put(leader, "a", "1").await.unwrap();
     let follower = datacenter.follower();
@@ -550,6 +571,7 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     for i in (0..4).filter(|i| ![leader, follower].contains(i)) {
         datacenter.kill(i).await;
     }
+
     let killed = Instant::now();
     // By then the lease has expired several times over.
     while killed.elapsed() < LEASE_EXPIRY {
@@ -595,7 +617,8 @@ async fn memory_vouches_only_for_what_is_proven() {
     }
     let request_for =
         |service: &str| ServiceHealthRequest { service: service.to_owned(), ..ServiceHealthRequest::default() };
-    let (web, none) = (request_for("web"), request_for(""));
+    let web = request_for("web");
+    let none = request_for("");
     let (found, answer) = memory.service_health(&meta(Consistency::Default), &web).await.expect("it leads");
     assert!(found.instances.is_empty() && answer.known_leader && answer.index > 0);
     assert!(memory.service_health(&meta(Consistency::Default), &none).await.is_none(), "refusals are the channel's");
@@ -678,6 +701,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
             }
         }
     });
+
     let members = watch::Sender::new(Members::default());
     let world = Dependencies {
         members: members.subscribe(),
@@ -687,6 +711,7 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
         keyring: None,
         large_reads: None,
     };
+
     let server = Server::start(config, world).await.unwrap();
     let meta = Meta { datacenter: Some("dc9".into()), ..Meta::default() };
     // The second call finds that it is gone.
@@ -801,6 +826,7 @@ async fn whoever_waits_does_not_wake_for_what_others_write() {
     let mut client = KvClient::new(datacenter.running[&0].server.channel());
     let woken = Arc::new(AtomicUsize::new(0));
     let count = woken.clone();
+
     // A separate task, which nothing else wakes.
     let waiting = tokio::spawn(async move {
         let mut answer = Box::pin(client.get(meta.request(GetRequest { key: "mine".into() })));
@@ -810,10 +836,12 @@ async fn whoever_waits_does_not_wake_for_what_others_write() {
         })
         .await
     });
+
     until("the read to wait", || (woken.load(Ordering::SeqCst) > 0).then_some(())).await;
     for n in 0..100 {
         datacenter.put(0, &format!("other-{n}"), "1").await.unwrap();
     }
+
     let idle = woken.load(Ordering::SeqCst);
     datacenter.put(0, "mine", "2").await.unwrap();
     assert_eq!(waiting.await.unwrap().unwrap().into_inner().entry.unwrap().value, b"2");

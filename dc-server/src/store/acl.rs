@@ -345,12 +345,14 @@ impl Writer<'_> {
                 self.acl_delete_of_method(&of.id);
             }
         }
+
         for item in &change.set {
             self.acl_set(item.clone(), change.copied)?;
         }
         if change.bootstrap.is_some() {
             self.state.indexes.acl_bootstrap = self.index;
         }
+
         if let Some(primary_record) = &change.seat {
             if change.taken {
                 self.adopt_copies();
@@ -402,6 +404,7 @@ impl Writer<'_> {
         let known = |link: &Link| tables.policies.contains_key(link.id.as_str());
         // A copy may arrive before the items that it refers to.
         let missing = |links: &[Link]| links.iter().find(|link| !copied && !known(link)).cloned();
+
         match &mut item.item {
             Some(Of::Token(token)) => {
                 let owner = tables.key(token).and_then(|key| tables.derived.get(&key));
@@ -455,6 +458,7 @@ impl Writer<'_> {
             }
             None => return refused("an item is missing"),
         }
+
         self.state.link_acl(item);
         self.acl_touch(kind);
         Ok(())

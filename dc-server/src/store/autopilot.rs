@@ -53,6 +53,7 @@ mod tests {
         assert!(!set(6, 2, Some(0)), "a leader's own never replaces what is there");
         assert!(set(7, 3, Some(5)));
         assert!(set(8, 4, None));
+
         let found = store.state().autopilot().cloned().unwrap();
         assert_eq!((found.min_quorum, found.create_index, found.modify_index), (4, 5, 8));
         let mut bytes = Vec::new();

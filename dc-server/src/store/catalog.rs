@@ -62,6 +62,7 @@ impl State {
         let mut eat = |bytes: &[u8]| {
             digest = bytes.iter().fold(digest, |hash, b| (hash ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
         };
+
         for (name, row) in &self.services {
             let [mut passing, mut warning, mut critical] = [0_u32; 3];
             for instance in row.instances.values() {
@@ -76,6 +77,7 @@ impl State {
                     _ => critical += 1,
                 }
             }
+
             eat(name.as_bytes());
             eat(&[0]);
             for count in [passing, warning, critical] {
@@ -203,6 +205,7 @@ impl Writer<'_> {
         }
         let key = fold(&node.name);
         let mut renamed = None;
+
         if !node.id.is_empty() {
             match self.state.node_ids.get(node.id.as_str()).cloned() {
                 Some(owner) if owner == key => {}
@@ -215,6 +218,7 @@ impl Writer<'_> {
                 None => self.name_is_free(node, &key, true)?,
             }
         }
+
         let existing = self.state.nodes.get(&key);
         let action = if existing.is_some() { Action::Changed } else { Action::Added };
         let mut new = node.clone();
@@ -232,11 +236,13 @@ impl Writer<'_> {
                 self.state.node_ids.remove(old_id.as_str());
             }
         }
+
         if !new.id.is_empty() {
             self.state.node_ids.insert(new.id.as_str().into(), Arc::clone(&key));
         }
         self.note_registration(action, &new.name, None);
         let new = Arc::new(new);
+
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).node = new;
         } else {
@@ -249,6 +255,7 @@ impl Writer<'_> {
             };
             self.state.nodes.insert(Arc::clone(&key), Arc::new(row));
         }
+
         self.node_changed(&key);
         self.mark_services_dirty(&key);
         Ok(())
@@ -291,6 +298,7 @@ impl Writer<'_> {
         } else {
             new.create_index = self.index;
         }
+
         (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
         let action = if existing.is_some() { Action::Changed } else { Action::Added };
         let node = row.node.name.clone();
@@ -301,6 +309,7 @@ impl Writer<'_> {
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).services.insert(Arc::clone(&id), Arc::new(new));
         }
+
         self.state.indexes.services = self.index;
         self.touched.service_table = true;
         self.touched.nodes.insert(Arc::clone(&key));
@@ -406,16 +415,19 @@ impl Writer<'_> {
             if !self.state.services.contains_key(&name) {
                 let spelled: Name = service.name.as_str().into();
                 self.state.names.insert(Arc::clone(&name), Arc::clone(&spelled));
-                let (instances, tags) = (OrdMap::new(), OrdMap::new());
+                let instances = OrdMap::new();
+                let tags = OrdMap::new();
                 let row = ServiceRow { name: spelled, index: 0, instances, tags, counts: OnceLock::new() };
                 self.state.services.insert(Arc::clone(&name), Arc::new(row));
                 self.state.indexes.names = self.index;
                 self.touched.names = true;
             }
+
             let Some(row) = self.state.services.get_mut(&name) else { continue };
             if row.instances.get(&place).is_some_and(|old| **old == joined) {
                 continue;
             }
+
             let row = Arc::make_mut(row);
             row.counts.take();
             let joined = Arc::new(joined);

@@ -58,6 +58,7 @@ impl Writer<'_> {
                 self.state.configs.remove(&key);
             }
         }
+
         self.state.indexes.configs = self.index;
         self.touched.configs = true;
         Ok(true)

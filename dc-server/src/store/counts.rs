@@ -94,9 +94,11 @@ mod tests {
     #[test]
     fn kept_counts_follow_the_catalog() {
         for seed in 0..40 {
-            let (store, mut rng) = (Store::new(), StdRng::seed_from_u64(seed));
+            let store = Store::new();
+            let mut rng = StdRng::seed_from_u64(seed);
             for index in 1..60 {
-                let (node, id) = (pick(&mut rng, &["a", "b", "c"]), pick(&mut rng, &["1", "2", "3"]));
+                let node = pick(&mut rng, &["a", "b", "c"]);
+                let id = pick(&mut rng, &["1", "2", "3"]);
                 let command = if rng.random_bool(0.25) {
                     let service_id = if rng.random_bool(0.8) { id.to_owned() } else { String::new() };
                     command::Command::Deregister(DeregisterRequest {
@@ -125,6 +127,7 @@ mod tests {
                     })
                 };
                 store.apply(index, &Command { call: None, command: Some(command) });
+
                 let state = store.state();
                 let mut anew = State::clone(&state);
                 let names: Vec<_> = anew.services.keys().cloned().collect();

@@ -332,8 +332,12 @@ mod tests {
     fn nothing_is_done_twice() {
         for seed in 0..4 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut calls, mut recorded) = (DedupTable::default(), BTreeMap::new());
-            let (mut clock_ms, mut seen, mut refused) = (0_u64, Vec::<(u128, u64)>::new(), 0);
+            let mut calls = DedupTable::default();
+            let mut recorded = BTreeMap::new();
+            let mut clock_ms = 0_u64;
+            let mut seen = Vec::<(u128, u64)>::new();
+            let mut refused = 0;
+
             // No log takes more than [`MAX_RECORDS`] writes a millisecond, so that time always passes.
             let gap = [1, 2, 40, 400][seed as usize];
             // Twice as many as the table holds.
@@ -348,6 +352,7 @@ mod tests {
                     }
                     _ => (rng.random(), clock_ms),
                 };
+
                 // The client measures the key's age by its own clock.
                 match calls.look_up(Some(&call(id, clock_ms - created_ms, elapsed))) {
                     Lookup::New(key) => {
@@ -362,6 +367,7 @@ mod tests {
                     }
                     Lookup::NoKey | Lookup::KeyReused => panic!("it has a key, and no digest"),
                 }
+
                 assert!(calls.order.len() <= MAX_RECORDS && calls.order.len() == calls.by_id.len(), "seed {seed}");
                 // The table is too large for the whole check after every step.
                 if index % 1000 == 0 {

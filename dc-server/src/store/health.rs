@@ -85,6 +85,7 @@ impl Writer<'_> {
         if check.id.is_empty() {
             return Err(Refusal::CheckWithoutId);
         }
+
         let id: Name = check.id.as_str().into();
         let existing = row.checks.get(&id).cloned();
         let mut new = check.clone();
@@ -100,6 +101,7 @@ impl Writer<'_> {
         } else {
             (new.create_index, new.status_time_ms) = (self.index, self.time_ms);
         }
+
         let critical = new.status == CRITICAL;
         if existing.as_ref().is_none_or(|old| **old != new) {
             (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
@@ -110,6 +112,7 @@ impl Writer<'_> {
             }
             self.put_check(&key, &id, existing.as_deref(), new);
         }
+
         if critical {
             self.end_sessions_of(&key, &id);
         }

@@ -131,6 +131,7 @@ impl Writer<'_> {
             session: request.session.clone(),
             ..Entry::default()
         };
+
         match verb {
             Verb::Set => {
                 self.kv_set(entry);
@@ -170,6 +171,7 @@ impl Writer<'_> {
         } else {
             entry.create_index = self.index;
         }
+
         (entry.modify_index, entry.modify_time_ms) = (self.index, self.time_ms);
         self.note_key(if old.is_some() { Action::Changed } else { Action::Added }, &key);
         let holder = old.as_ref().map_or("", |old| old.session.as_str());
@@ -181,6 +183,7 @@ impl Writer<'_> {
                 self.state.locks.insert(entry.session.as_str().into(), keys);
             }
         }
+
         self.state.kv.insert(Arc::clone(&key), Arc::new(entry));
         self.state.indexes.kv = self.index;
         self.touched.keys.insert(key);

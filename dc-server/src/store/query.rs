@@ -62,6 +62,7 @@ impl Writer<'_> {
         if verb == Verb::Update && existing.is_none() {
             return Err(Refusal::NoQuery(query.id.clone()));
         }
+
         let name = fold(&query.name);
         let named = !query.name.is_empty() || is_template(query);
         let owner = self.state.query_names.get(&name).filter(|id| named && ***id != *query.id).cloned();
@@ -80,6 +81,7 @@ impl Writer<'_> {
         if is_uuid(&query.name) && self.state.queries.contains_key(&*query.name.to_ascii_lowercase()) {
             return Err(Refusal::QueryNameIsId(query.name.clone()));
         }
+
         if !query.session.is_empty() {
             if query.session.len() != 36 {
                 return Err(Refusal::QuerySession);
@@ -88,6 +90,7 @@ impl Writer<'_> {
                 return Err(Refusal::InvalidSession(query.session.clone()));
             }
         }
+
         if let Some(copy) = owner {
             self.state.unlink_query(&copy);
         }
@@ -97,6 +100,7 @@ impl Writer<'_> {
         if let Some(old) = existing {
             self.state.unlink_query(&old);
         }
+
         self.state.link_query(new);
         self.state.indexes.queries = self.index;
         self.touched.queries = true;

@@ -62,6 +62,7 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
             return Err(Refusal::Restore("another restore has started; start again".to_owned()));
         }
     };
+
     if staged.bytes != chunk.offset {
         let reason =
             format!("a chunk is missing: {} bytes arrived, the next one starts at {}", staged.bytes, chunk.offset);
@@ -71,12 +72,14 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
     if chunk.bytes.len() > MAX_CHUNK_BYTES || staged.bytes > MAX_STATE_BYTES {
         return Err(Refusal::Restore(format!("it is too large: {} MiB are allowed", MAX_STATE_BYTES >> 20)));
     }
+
     staged.chunks.push(chunk.bytes.as_slice().into());
     staged.index = index;
     if !chunk.last {
         state.staged = Some(Arc::new(staged));
         return Ok(None);
     }
+
     let mut new = snapshot::read(&mut ChunkReader { chunks: &staged.chunks, at: 0 }, &state.acls.datacenter)
         .map_err(|error| Refusal::Restore(error.to_string()))?;
     // The first chunk raised the level, unless the leader is of a release without levels, which refuses this state as well.
@@ -87,22 +90,26 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
             state.feature_level()
         )));
     }
+
     new.feature_level = state.feature_level;
     if new.index > MAX_INDEX {
         return Err(Refusal::Restore(format!("its index {} is one that no log gets to", new.index)));
     }
+
     // Indexes never decrease: the saved state may come from a log that was far ahead of this one.
     let ahead = (new.index + 1).saturating_sub(index);
     (new.index, new.shift, new.staged) = (index + ahead, state.shift + ahead, None);
     new.restored = new.index;
     // Keep this log's records of writes: a late duplicate must not be applied again.
     new.calls = std::mem::take(&mut state.calls);
+
     // Keep this log's journal.
     new.journal = std::mem::take(&mut state.journal);
     // Keep the record of the primary: a datacenter that handed this role over must not get it back.
     new.acls.primary = state.acls.primary.take().or(new.acls.primary);
     // Keep the authority: running agents have its certificates.
     new.authority = state.authority.take().or(new.authority);
+
     let restored_at = new.index;
     Writer::new(&mut new, restored_at, 0).federation_migrate();
     // Keep the federation's table if the state is another datacenter's: with that one's identity, others would refuse this one.
@@ -110,6 +117,7 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
     if origin.is_some_and(|origin| origin != state.datacenter()) {
         new.federation = std::mem::take(&mut state.federation);
     }
+
     let gone = state.sessions.keys().filter(|id| !new.sessions.contains_key(*id));
     let mut events: Vec<Event> = gone.map(|id| Event::SessionDestroyed { id: id.as_ref().to_owned() }).collect();
     events.extend(new.sessions.values().map(|s| Event::SessionCreated { id: s.id.clone(), ttl_ms: s.ttl_ms }));

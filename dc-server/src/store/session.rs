@@ -34,12 +34,14 @@ impl Writer<'_> {
         if self.state.sessions.contains_key(session.id.as_str()) {
             return Err(Refusal::SessionExists(session.id.clone()));
         }
+
         let mut new = session.clone();
         match new.behavior.as_str() {
             "" => "release".clone_into(&mut new.behavior),
             "release" | "delete" => {}
             _ => return Err(Refusal::Behavior(new.behavior)),
         }
+
         let key = fold(&new.node);
         let row = self.state.nodes.get(&key).ok_or(Refusal::MissingNode)?;
         for check in new.node_checks.iter().chain(&new.service_checks) {
@@ -51,12 +53,14 @@ impl Writer<'_> {
                 Some(_) => {}
             }
         }
+
         (new.create_index, new.modify_index) = (self.index, self.index);
         let id: Name = new.id.as_str().into();
         self.events.push(Event::SessionCreated { id: new.id.clone(), ttl_ms: new.ttl_ms });
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).sessions.insert(Arc::clone(&id));
         }
+
         self.state.sessions.insert(Arc::clone(&id), Arc::new(new));
         self.state.indexes.sessions = self.index;
         self.touched.sessions.insert(id);

@@ -27,7 +27,8 @@ mod tests {
     use super::*;
 
     fn set(store: &Store, index: u64, certificate: &str, replaces: u64) -> bool {
-        let (certificate, key) = (certificate.to_owned(), "a secret".to_owned());
+        let certificate = certificate.to_owned();
+        let key = "a secret".to_owned();
         let authority = Some(Authority { certificate, key, index: 0 });
         let request = SetAuthority { authority, replaces };
         let command = Command { call: None, command: Some(command::Command::Authority(request)) };
@@ -57,7 +58,8 @@ mod tests {
     /// Agents have certificates of the current authority, whichever one a restored state contains.
     #[test]
     fn a_state_put_back_does_not_replace_it() {
-        let (store, old) = (Store::new(), Store::new());
+        let store = Store::new();
+        let old = Store::new();
         assert!(set(&store, 4, "now", 0) && set(&old, 4, "then", 0));
         let restore = |store: &Store, index, bytes: Vec<u8>| {
             let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };

@@ -89,6 +89,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         restored: state.restored,
         datacenter: state.datacenter().to_string(),
     }))?;
+
     let i = &state.indexes;
     let tables = [
         ("nodes", i.nodes),
@@ -112,6 +113,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for (name, index) in tables {
         out.put(Record::Index(IndexRecord { name: format!("table/{name}"), index }))?;
     }
+
     for row in state.nodes.values() {
         out.put(Record::Node(Node::clone(&row.node)))?;
         for service in row.services.values() {
@@ -122,6 +124,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
             out.put(Record::Check(Check::clone(check)))?;
         }
     }
+
     for row in state.services.values() {
         out.put(Record::Index(IndexRecord { name: format!("service/{}", row.name), index: row.index }))?;
     }
@@ -152,6 +155,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for entry in state.kv.values() {
         out.put(Record::Kv(Entry::clone(entry)))?;
     }
+
     // Earlier releases refuse an index of a table that they do not know.
     if state.has_federation_table() {
         out.put(Record::Index(IndexRecord { name: "table/federation".to_owned(), index: i.federation }))?;
@@ -165,6 +169,7 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for (key, index) in &state.trees {
         out.put(Record::Tombstone(Tombstone { key: key.as_ref().to_owned(), index: *index, tree: true }))?;
     }
+
     if let Some(staged) = &state.staged {
         let mut offset = 0;
         for chunk in &staged.chunks {
@@ -175,12 +180,14 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         }
         out.put(Record::Index(IndexRecord { name: STAGED.to_owned(), index: staged.index }))?;
     }
+
     if let Some(time) = state.calls.time() {
         out.put(Record::CallTime(time))?;
     }
     for call in state.calls.records() {
         out.put(Record::Call(call))?;
     }
+
     let records = out.records + 1;
     out.put(Record::End(SnapshotEnd { records, journal: Some(state.journal.record()) }))?;
     let RecordWriter { out, crc, bytes, .. } = out;
@@ -254,6 +261,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
     if header.last_index > MAX_INDEX || header.shift > MAX_INDEX {
         return Err(input.damaged("its index is one that no log gets to"));
     }
+
     let mut state = State {
         index: header.last_index,
         shift: header.shift,
@@ -261,6 +269,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
         feature_level: header.version,
         ..State::of(datacenter.clone())
     };
+
     let mut indexes = Vec::new();
     loop {
         match input.record()? {
@@ -273,7 +282,8 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
             Record::Check(check) => {
                 let row =
                     state.nodes.get_mut(&*fold(&check.node)).ok_or_else(|| input.damaged("its node is missing"))?;
-                let (row, id) = (Arc::make_mut(row), Name::from(check.id.as_str()));
+                let row = Arc::make_mut(row);
+                let id = Name::from(check.id.as_str());
                 row.link_check(&check.service_id, &id);
                 row.checks.insert(id, Arc::new(check));
             }
@@ -324,6 +334,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
             }
         }
     }
+
     let mut crc = [0; 4];
     let records = input.records;
     input.input.read_exact(&mut crc).map_err(|e| input.short(e))?;
@@ -333,6 +344,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
     if input.input.read(&mut [0])? != 0 {
         return Err(RestoreError::Record { record: records, reason: "there is more behind the end".to_owned() });
     }
+
     join_all(&mut state);
     for record in &indexes {
         if !set_index(&mut state, record) {
@@ -363,11 +375,13 @@ fn set_index(state: &mut State, record: &IndexRecord) -> bool {
         state.names.insert(fold(service), service.into());
         return true;
     }
+
     if record.name == STAGED {
         let Some(staged) = &mut state.staged else { return false };
         Arc::make_mut(staged).index = record.index;
         return true;
     }
+
     let i = &mut state.indexes;
     let place = match record.name.as_str() {
         "table/nodes" => &mut i.nodes,

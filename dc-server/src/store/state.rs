@@ -519,7 +519,9 @@ pub(super) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(super) fn new(state: &'a mut State, index: u64, time_ms: u64) -> Self {
-        let (touched, events, dirty) = (ChangeSet::default(), Vec::new(), BTreeSet::new());
+        let touched = ChangeSet::default();
+        let events = Vec::new();
+        let dirty = BTreeSet::new();
         Self { state, index, time_ms, touched, events, dirty, noted: 0 }
     }
 

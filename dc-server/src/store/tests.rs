@@ -98,7 +98,8 @@ impl Log {
         let before = bytes(&self.state());
         let applied = self.apply(command);
         assert!(!applied.outcome.done && applied.events.is_empty(), "{applied:?}");
-        let (mut after, mut expected) = (self.state().as_ref().clone(), before);
+        let mut after = self.state().as_ref().clone();
+        let mut expected = before;
         after.index -= 1;
         let after = bytes(&after);
         assert_eq!(after, expected, "a refused command changed something");

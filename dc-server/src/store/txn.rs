@@ -92,11 +92,13 @@ impl Writer<'_> {
         if key.is_empty() && op.verb != "delete-tree" {
             return Err(Refusal::Op("Must provide key".to_owned()));
         }
+
         let index = provided.modify_index;
         // Lock and modify indexes in a request are conditions at most, never content.
         let entry = Entry { lock_index: 0, create_index: 0, modify_index: 0, ..provided };
         let stale = |what: &str| Refusal::Op(format!("failed to {what} key {key:?}, index is stale"));
         let found = self.state.kv.get(key.as_str()).cloned();
+
         match op.verb.as_str() {
             "set" => self.kv_set(entry),
             "cas" if self.kv_cas(entry.clone(), index) => {}
@@ -137,7 +139,8 @@ impl Writer<'_> {
             "check-session" => match found {
                 None => return Err(Refusal::Op(format!("failed to check session, key {key:?} doesn't exist"))),
                 Some(found) if found.session != entry.session => {
-                    let (current, expected) = (&found.session, &entry.session);
+                    let current = &found.session;
+                    let expected = &entry.session;
                     let text =
                         format!("failed session check for key {key:?}, current session {current:?} != {expected:?}");
                     return Err(Refusal::Op(text));
@@ -158,6 +161,7 @@ impl Writer<'_> {
             }
             _ => return Err(unknown("KV", &op.verb)),
         }
+
         // Writes and checks return the entry without its value.
         let after = self.state.kv.get(key.as_str()).map(|entry| Entry { value: Vec::new(), ..Entry::clone(entry) });
         Ok(after.map(result::Result::Kv).into_iter().collect())
@@ -168,6 +172,7 @@ impl Writer<'_> {
         let name = node.name.clone();
         let stale = |what: &str| Refusal::Op(format!("failed to {what} node {name:?}, index is stale"));
         let current = self.state.node(&name).map(|row| row.node.modify_index);
+
         match op.verb.as_str() {
             "get" => {
                 let row = if node.id.is_empty() { self.state.node(&name) } else { self.state.node_or_id(&node.id) };
@@ -193,11 +198,13 @@ impl Writer<'_> {
 
     fn txn_service(&mut self, op: &ServiceOp) -> Result<Results, Refusal> {
         let service = op.service.clone().unwrap_or_default();
-        let (node, id) = (&op.node, if service.id.is_empty() { &service.name } else { &service.id }.clone());
+        let node = &op.node;
+        let id = if service.id.is_empty() { &service.name } else { &service.id }.clone();
         let find = |state: &State| state.node(node).and_then(|row| row.services.get(id.as_str())).cloned();
         let stale =
             |what: &str| Refusal::Op(format!("failed to {what} service {id:?} on node {node:?}, index is stale"));
         let current = find(self.state).map(|service| service.modify_index);
+
         match op.verb.as_str() {
             "get" if current.is_none() => {
                 return Err(Refusal::Op(format!("service {id:?} on node {node:?} doesn't exist")));
@@ -222,10 +229,12 @@ impl Writer<'_> {
 
     fn txn_check(&mut self, op: &CheckOp) -> Result<Results, Refusal> {
         let check = op.check.clone().unwrap_or_default();
-        let (node, id) = (&check.node, &check.id);
+        let node = &check.node;
+        let id = &check.id;
         let find = |state: &State| state.node(node).and_then(|row| row.checks.get(id.as_str())).cloned();
         let stale = |what: &str| Refusal::Op(format!("failed to {what} check {id:?} on node {node:?}, index is stale"));
         let current = find(self.state).map(|check| check.modify_index);
+
         match op.verb.as_str() {
             "get" if current.is_none() => {
                 return Err(Refusal::Op(format!("check {id:?} on node {node:?} doesn't exist")));

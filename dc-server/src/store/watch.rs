@@ -175,6 +175,7 @@ impl Watches {
         names(&touched.services, Topic::Service);
         names(&touched.keys, Topic::Key);
         names(&touched.sessions, Topic::Session);
+
         let tables = [
             (touched.node_table, Topic::Nodes),
             (touched.service_table, Topic::Services),
@@ -190,6 +191,7 @@ impl Watches {
         for (_, topic) in tables.iter().filter(|(changed, _)| *changed) {
             self.wake_topic(topic);
         }
+
         if !touched.keys.is_empty() {
             let prefixes = self.prefixes.lock();
             for key in &touched.keys {

@@ -438,12 +438,14 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
                 && old.locality == node.locality
                 && (node.id.is_empty() || node.id == old.id)
     });
+
     let of_node = Permission::Of(Kind::Node, &node.name, Write);
     if !same {
         must(authorizer, of_node)?;
     }
     must_write_replaced(authorizer, &node, state)?;
     let registered = |id: &str| known.as_ref().and_then(|row| row.services().find(|s| s.id == id).cloned());
+
     // A token that may deregister a check may also set it to critical: so the agent can do so after the service's token was deleted.
     let known_check =
         |check: &Check| known.as_ref().is_some_and(|row| row.checks().any(|old| is_of_same(check, old, &node.name)));
@@ -455,6 +457,7 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
     {
         return Ok(AccessDecision::Whole);
     }
+
     let mut own = None;
     if let Some(service) = &decoded.service {
         let id = if service.id.is_empty() { service.name.as_str() } else { service.id.as_str() };
@@ -464,6 +467,7 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
             must_write(authorizer, Kind::Service, &other.name)?;
         }
     }
+
     for check in &decoded.checks {
         if !check.node.is_empty() && !check.node.eq_ignore_ascii_case(&node.name) {
             let text = format!(
@@ -472,6 +476,7 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
             );
             return Err(Reason::Refused.status(text));
         }
+
         // Nor may a registration take over the ID of another service's check.
         if let Some(old) = known.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id)) {
             match registered(&old.service_id) {
@@ -479,6 +484,7 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
                 None => must(authorizer, of_node)?,
             };
         }
+
         if check.service_id.is_empty() {
             must(authorizer, of_node)?;
         } else if own != Some(check.service_id.as_str()) {
@@ -566,6 +572,7 @@ fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State)
     if verb.starts_with("get") {
         return Ok(AccessDecision::Whole);
     }
+
     match &op.op {
         Some(op::Op::Kv(op)) => {
             let key = op.entry.as_ref().map_or("", |entry| entry.key.as_str());

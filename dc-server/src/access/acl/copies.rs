@@ -68,6 +68,7 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
     let local = |item: &Item| matches!(&item.item, Some(Of::Token(token)) if token.local);
     let ours: BTreeMap<_, _> = ours.iter().filter(|item| !local(item)).map(|i| (key(i), i)).collect();
     let mut desired = BTreeMap::new();
+
     for item in theirs.iter().filter(|item| !local(item)) {
         let key = key(item);
         let of = match item.item.clone() {
@@ -92,6 +93,7 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
         };
         desired.insert(key, Item { item: Some(of) });
     }
+
     let gone =
         ours.iter().filter(|(key, _)| !desired.contains_key(*key)).map(|(_, item)| acl_reference(item)).collect();
     let set = desired.into_iter().filter(|(key, new)| !ours.get(key).is_some_and(|old| same_acl(old, new)));
@@ -180,6 +182,7 @@ mod tests {
             restored.restore(&mut bytes.as_slice()).unwrap();
             assert!(restored.state().acl_by_secret(secret).is_some());
         }
+
         // A datacenter cannot use a copy made for another one.
         let elsewhere = Store::of("dc3");
         apply(&elsewhere, vec![item(of_this_release)]);

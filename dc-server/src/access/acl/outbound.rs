@@ -15,7 +15,8 @@ impl Acls {
     pub fn for_clients(&self, channel: Channel) -> Channel {
         let acls = self.clone();
         Channel::from_fn(move |mut request: Request| {
-            let (channel, acls) = (channel.clone(), acls.clone());
+            let channel = channel.clone();
+            let acls = acls.clone();
             async move {
                 let secret = request.headers().get(TOKEN).and_then(|v| v.to_str().ok());
                 if let Some(secret) = secret.filter(|secret| acls.is_local(secret)) {
@@ -42,7 +43,8 @@ impl Acls {
     pub fn for_replication(&self, channel: Channel) -> Channel {
         let acls = self.clone();
         Channel::from_fn(move |mut request: Request| {
-            let (channel, acls) = (channel.clone(), acls.clone());
+            let channel = channel.clone();
+            let acls = acls.clone();
             async move {
                 if !request.headers().contains_key(TOKEN)
                     && Meta::read(request.headers()).datacenter.is_some_and(|to| acls.is_primary(&to))
@@ -104,6 +106,7 @@ mod tests {
             tokens,
             proxy: Default::default(),
         };
+
         let nowhere = Gateways {
             members: watch::Sender::new(Members::default()).subscribe(),
             dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
@@ -124,6 +127,7 @@ mod tests {
             meta.write(request.headers_mut());
             channel.call(request).await.unwrap();
         }
+
         let expected = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
         let expected = expected.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
         assert_eq!(*arrived.lock(), expected);

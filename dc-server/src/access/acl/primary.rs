@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn terms_decide_who_is_followed() {
-        let (one, two) = (primary_record(1, "dc2"), primary_record(2, "dc1"));
+        let one = primary_record(1, "dc2");
+        let two = primary_record(2, "dc1");
         assert_eq!(next_step("dc2", None, None), PrimaryStep::Copy);
         assert_eq!(next_step("dc2", None, Some(&one)), PrimaryStep::Take(one.clone()));
         assert_eq!(next_step("dc3", None, Some(&one)), PrimaryStep::Follow(one.clone()));

@@ -52,7 +52,8 @@ static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
 /// Unix time in nanoseconds; never decreases.
 pub(crate) fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (wall, now) = (u64::try_from(since.as_nanos()).unwrap_or(u64::MAX), Instant::now());
+    let wall = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
+    let now = Instant::now();
     CLOCK.lock().get_or_insert_with(|| Clock::new(wall, now)).tell(wall, now)
 }
 
@@ -414,6 +415,7 @@ impl Acls {
             // The token's copy has come and gone since: it was deleted, so the cached identity must not be used.
             before = answer.identity.clone().filter(|_| same || !copies);
         }
+
         let Ok(_one) = inner.lookup_slots.try_acquire() else {
             return self.without_primary(
                 before,

@@ -90,12 +90,14 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
             return refuse(format!("cannot find policy {}", policy.id));
         }
     }
+
     if policy.name.is_empty() {
         return refuse("Invalid Policy: no Name is set");
     }
     if !is_policy_name(&policy.name) {
         return refuse("Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
     }
+
     if let Some((name, rules)) = built_in(&policy.id) {
         if !policy.datacenters.is_empty() {
             return refuse(format!("Changing the Datacenters of the builtin {name} policy is not permitted"));
@@ -104,6 +106,7 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
             return refuse(format!("Changing the Rules for the builtin {name} policy is not permitted"));
         }
     }
+
     for dc in &mut policy.datacenters {
         *dc = dc.to_lowercase();
     }
@@ -141,6 +144,7 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
     if !is_name(&method.name, 128) {
         return refuse("Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
     }
+
     if let Some(old) = state.acl_method(&method.name) {
         if method.r#type.is_empty() {
             method.r#type.clone_from(&old.r#type);
@@ -148,10 +152,12 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
             return refuse("the Type field of an Auth Method is immutable");
         }
     }
+
     match method.r#type.as_str() {
         "jwt" | "kubernetes" => {}
         _ => return refuse("Invalid Auth Method: Type should be one of: [jwt kubernetes]"),
     }
+
     if method.max_token_ttl_ns != 0 {
         let ttl = Duration::from_nanos(method.max_token_ttl_ns.unsigned_abs());
         let sign = if method.max_token_ttl_ns < 0 { "-" } else { "" };
@@ -163,6 +169,7 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
             return refuse(format!("MaxTokenTTL {was} cannot be more than {}", duration::format(*TTL.end())));
         }
     }
+
     if !matches!(method.token_locality.as_str(), "" | "local" | "global") {
         return refuse("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'");
     }
@@ -194,6 +201,7 @@ fn prepare_rule(
             return refuse("the AuthMethod field of an Binding Rule is immutable");
         }
     }
+
     if rule.auth_method.is_empty() {
         return refuse("Invalid Binding Rule: no AuthMethod is set");
     }
@@ -241,6 +249,7 @@ fn prepare_token(
             "Failed acl token lookup by accessor: failed acl token lookup: index error: UUID must be 36 characters",
         );
     }
+
     if create {
         if token.accessor_id.is_empty() {
             token.accessor_id = drawn.id;
@@ -287,6 +296,7 @@ fn prepare_token(
         token.expiration_time_ms = old.expiration_time_ms;
         token.auth_method.clone_from(&old.auth_method);
     }
+
     links(state, Kind::Policy, &mut token.policies)?;
     links(state, Kind::Role, &mut token.roles)?;
     identities(&mut token.service_identities, &mut token.node_identities, "token")?;
@@ -296,6 +306,7 @@ fn prepare_token(
             identity.service_name
         ));
     }
+
     templated(&mut token.templated_policies)?;
     if let Some(of) = token.templated_policies.iter().find(|of| token.local && !of.datacenters.is_empty()) {
         return refuse(format!(
@@ -303,6 +314,7 @@ fn prepare_token(
             of.template
         ));
     }
+
     if token.name.len() > MAX_NAME_BYTES {
         return refuse(format!("Invalid Token: Name has more than {MAX_NAME_BYTES} bytes"));
     }
@@ -335,6 +347,7 @@ fn expiry(token: &mut Token, now_ms: u64) -> Result<(), WriteError> {
     if left.is_zero() {
         return refuse("ExpirationTime cannot be before CreateTime");
     }
+
     let was = duration::format(left);
     if left < *TTL.start() {
         let least = duration::format(*TTL.start());
@@ -383,6 +396,7 @@ fn identities(services: &mut [ServiceIdentity], nodes: &mut [NodeIdentity], of: 
         }
         identity.datacenters.iter_mut().for_each(|dc| *dc = dc.to_lowercase());
     }
+
     for identity in nodes {
         if identity.node_name.is_empty() {
             return refuse(format!("Node identity is missing the node name field on this {of}"));
@@ -441,7 +455,9 @@ fn built_in(id: &str) -> Option<(&'static str, String)> {
 
 fn built_in_policy(id: &str, description: &str) -> Item {
     let (name, rules) = built_in(id).unwrap_or_default();
-    let (id, name, description) = (id.to_owned(), name.to_owned(), description.to_owned());
+    let id = id.to_owned();
+    let name = name.to_owned();
+    let description = description.to_owned();
     Item { item: Some(Of::Policy(Policy { id, name, description, rules, ..Policy::default() })) }
 }
 
@@ -630,6 +646,7 @@ mod tests {
         ] {
             assert_eq!(of_token(token.clone(), create), Err(text.to_owned()), "{token:?}");
         }
+
         let made = of_token(Token { policies: link("KV"), expiration_ttl_ns: 3_600_000_000_000, ..t() }, true).unwrap();
         assert_eq!((made.accessor_id, made.secret_id), (drawn().id, drawn().secret));
         assert_eq!(made.policies[0].id, "11111111-1111-1111-1111-111111111111");
@@ -647,6 +664,7 @@ mod tests {
         let policy = |id: &str, name: &str, rules: &str| {
             Of::Policy(Policy { id: id.into(), name: name.into(), rules: rules.into(), ..Policy::default() })
         };
+
         for (item, create, text) in [
             (policy("", "", ""), true, "Invalid Policy: no Name is set"),
             (

@@ -118,6 +118,7 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
     if path == SITES {
         return Some((Family::Status, Rule::Status));
     }
+
     let (service, name) = path.strip_prefix("/causeway.")?.split_once(".v1.")?;
     let family = Family::parse(service)?;
     let rule = match (family, name) {
@@ -204,9 +205,12 @@ pub fn sees_node(state: &State, rights: &Rights, family: Family, name: &str) -> 
 /// Authorises a request.
 pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) -> Result<Admission, Status> {
     let Some((family, rule)) = rule(path) else { return Err(denied("this method")) };
-    let (mut filter, mut changed, mut node) = (Filter::Whole, None, None);
+    let mut filter = Filter::Whole;
+    let mut changed = None;
+    let mut node = None;
     may_rule(rule, rights, family, request)?;
     super::connectable::check_write(path, rights, request, state)?;
+
     let all = rights.services(family, Op::Read);
     if !rights.is_open() {
         match rule {
@@ -405,7 +409,8 @@ fn is_about_service(kind: &str) -> bool {
 pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state: &State) -> Result<Bytes, Status> {
     let unreadable = |_| Reason::Internal.status("an answer of our own cannot be read");
     let family = admitted.family;
-    let (sees, all) = (|name: &str| rights.service(family, Op::Read, name), rights.services(family, Op::Read));
+    let sees = |name: &str| rights.service(family, Op::Read, name);
+    let all = rights.services(family, Op::Read);
     Ok(match admitted.filter {
         Filter::Whole => answer,
         Filter::Nodes => {

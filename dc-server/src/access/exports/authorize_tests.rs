@@ -272,6 +272,7 @@ fn events_alone_can_be_granted() {
         methods: methods.to_vec(),
         ..Rule::default()
     };
+
     let store = store();
     let fire = body(&event::FireRequest::default());
     for (rule, expected) in [
@@ -323,6 +324,7 @@ fn ruling_is_granted_by_name() {
         ("acl.v1.Acl/Set", body(&acl::SetRequest::default()), Family::Acl, true),
         ("event.v1.Events/Fire", body(&event::FireRequest { event }), Family::Event, true),
     ];
+
     for (method, request, family, writes) in rows {
         let path = format!("/causeway.{method}");
         let grant = |write: bool, family: Family| {
@@ -339,6 +341,7 @@ fn ruling_is_granted_by_name() {
                 ..Policy::default()
             }
         };
+
         for (policy, from, expected) in [
             (grant(writes, family), "dc2", 'p'),
             (grant(!writes, family), "dc2", 'd'),
@@ -459,11 +462,14 @@ fn journal_tells_of_what_is_exported() {
     use causeway_proto::journal::change::Change as What;
     use causeway_proto::journal::{ChangesReply, HealthChange, KeyChange, LeaderChange, RegistrationChange};
     let health = |node: &str, service: &str, output: &str| {
-        let (node, service_name, output) = (node.into(), service.into(), output.into());
+        let node = node.into();
+        let service_name = service.into();
+        let output = output.into();
         What::Health(HealthChange { node, service_name, output, ..HealthChange::default() })
     };
     let registration = |service: &str| {
-        let (node, service_name) = ("n1".into(), service.into());
+        let node = "n1".into();
+        let service_name = service.into();
         What::Registration(RegistrationChange { node, service_name, ..RegistrationChange::default() })
     };
     let reply = |all: Vec<What>| {
@@ -495,6 +501,7 @@ fn output_of_node_checks_stays_here() {
         output: output.into(),
         ..Check::default()
     };
+
     // A check over HTTP may send a token of its own.
     let header = catalog::StringList { values: vec!["Bearer secret".into()] };
     let definition = catalog::CheckDefinition {
@@ -505,8 +512,10 @@ fn output_of_node_checks_stays_here() {
     let input = [defined(check("", "secret")), defined(check("web", "of web"))];
     let expected = [check("", ""), check("web", "of web")];
     let instance = |checks: &[Check]| catalog::ServiceHealth { checks: checks.to_vec(), ..Default::default() };
-    let (family, checks) = (Family::Health, ChecksReply { checks: input.to_vec() });
+    let family = Family::Health;
+    let checks = ChecksReply { checks: input.to_vec() };
     assert_eq!(left::<ChecksReply>(Filter::Checks, family, &checks).unwrap().checks, expected);
+
     let health = health::ServiceHealthReply { instances: vec![instance(&input)] };
     let health: health::ServiceHealthReply = left(Filter::Health, family, &health).unwrap();
     assert_eq!(health.instances, [instance(&expected)]);
@@ -515,6 +524,7 @@ fn output_of_node_checks_stays_here() {
         let reply: ExecuteReply = left(filter, Family::Query, &reply).unwrap();
         assert_eq!(reply.instances, [instance(&expected)]);
     }
+
     let change = |checks: &[Check]| {
         let change = ServiceHealthChange { upsert: vec![instance(checks)], ..Default::default() };
         Some(Change::ServiceHealth(change))

@@ -215,6 +215,7 @@ impl FilteredStream {
             if self.admitted.filter == Filter::Whole {
                 return Some(Ok(Frame::data(data)));
             }
+
             self.buffer.extend_from_slice(&data);
             match self.messages() {
                 Ok(out) if out.is_empty() => {}

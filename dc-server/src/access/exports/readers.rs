@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn who_reads_a_service_is_known_for_a_while() {
-        let (mut readers, start) = (Readers::default(), Instant::now());
+        let mut readers = Readers::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         readers.begin(at(0), "web", "dc2");
         readers.begin(at(1), "web", "dc3");
@@ -140,7 +141,8 @@ mod tests {
 
     #[test]
     fn names_fill_no_memory() {
-        let (mut readers, now) = (Readers::default(), Instant::now());
+        let mut readers = Readers::default();
+        let now = Instant::now();
         readers.begin(now, &"s".repeat(MAX_NAMES_BYTES), "dc2");
         assert_eq!(readers.reads.len(), 0);
         for n in 0..MAX_READERS + 10 {

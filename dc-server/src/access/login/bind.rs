@@ -66,6 +66,7 @@ fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String
             rest = &behind[2..];
             continue;
         }
+
         let inner = &behind[2..];
         let end = inner.find('}').ok_or(TemplateError::Syntax)?;
         let at = template.len() - inner.len() + 1;
@@ -112,6 +113,7 @@ pub fn check(rule: &BindingRule, config: &Config) -> Result<(), BindError> {
     if rule.bind_name.is_empty() {
         return Err(BindError::NoName);
     }
+
     let nobody = Claims::default();
     let known = |name: &str| nobody.variable(config, name).map(|_| "fake".to_owned());
     if rule.bind_name.len().max(rule.bind_variable.len()) > MAX_TEXT_BYTES {
@@ -165,12 +167,14 @@ pub fn bind<'a>(
     };
     let mut unique_bindings = BTreeSet::new();
     let mut bound = LoginGrants::default();
+
     for rule in rules {
         // A rule that is no longer valid matches nothing.
         let Ok(filter) = selector(rule, config.subject) else { continue };
         if !filter.is_none_or(|filter| filter.matches(&seen)) {
             continue;
         }
+
         // Lower-cased as in Consul, since service names are lower case.
         let value = |name: &str| claims.variable(config, name).map(str::to_lowercase);
         if rule.bind_type == TEMPLATED {
@@ -182,6 +186,7 @@ pub fn bind<'a>(
             }
             continue;
         }
+
         let name = fill(&rule.bind_name, value).map_err(BindError::Template)?;
         if !fits(&rule.bind_type, &name) {
             return Err(BindError::Computed { kind: rule.bind_type.clone(), name });

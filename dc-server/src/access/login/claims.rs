@@ -104,7 +104,9 @@ fn leeway(ns: i64, default: i64) -> i64 {
 }
 
 fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(), ClaimError> {
-    let (issued, mut begins, mut ends) = (seconds(claims, "iat")?, seconds(claims, "nbf")?, seconds(claims, "exp")?);
+    let issued = seconds(claims, "iat")?;
+    let mut begins = seconds(claims, "nbf")?;
+    let mut ends = seconds(claims, "exp")?;
     if matches!(config.source, Source::Discovery { .. }) {
         // As in Consul's library for these providers: `exp` is required and has no leeway.
         if ends == 0 || ends <= now {
@@ -112,6 +114,7 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
         }
         return if begins > now.saturating_add(PROVIDER_SKEW_SECONDS) { Err(ClaimError::NotYet) } else { Ok(()) };
     }
+
     if (issued, begins, ends) == (0, 0, 0) {
         return Err(ClaimError::NoTimes);
     }
@@ -124,8 +127,10 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
             issued => issued,
         };
     }
+
     let skew = leeway(config.clock_skew_leeway_ns, DEFAULT_SKEW_SECONDS);
-    let (early, late) = (now.saturating_add(skew), now.saturating_sub(skew));
+    let early = now.saturating_add(skew);
+    let late = now.saturating_sub(skew);
     if early < begins {
         return Err(ClaimError::NotYet);
     }

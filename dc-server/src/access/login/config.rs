@@ -279,8 +279,10 @@ impl Config {
             text if text.is_empty() => Err(ConfigError::Missing(name)),
             text => Ok(text),
         };
-        let (host, authorities) = (required("Host")?, required("CACert")?);
+        let host = required("Host")?;
+        let authorities = required("CACert")?;
         check_authorities("CACert", &authorities)?;
+
         let token = required("ServiceAccountJWT")?;
         Jws::parse(&token).map_err(ConfigError::ServiceAccount)?;
         let url = if host.contains("://") { host } else { format!("https://{host}") };
@@ -310,6 +312,7 @@ impl Config {
         for name in json_fields.texts("JWTSupportedAlgs")? {
             algs.push(Alg::parse(&name).ok_or(ConfigError::Alg(name))?);
         }
+
         if algs.is_empty() {
             algs = match source {
                 // Every OpenID provider must support it; also Consul's default.
@@ -318,6 +321,7 @@ impl Config {
                 _ => ALL.to_vec(),
             };
         }
+
         Ok(Self {
             source,
             subject: Subject::Claims,
@@ -342,7 +346,8 @@ fn check_authorities(key: &'static str, pem: &str) -> Result<(), ConfigError> {
 
 fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
     let pems = json_fields.texts("JWTValidationPubKeys")?;
-    let (set, provider) = (json_fields.text("JWKSURL")?, json_fields.text("OIDCDiscoveryURL")?);
+    let set = json_fields.text("JWKSURL")?;
+    let provider = json_fields.text("OIDCDiscoveryURL")?;
     let place = |url: &str, of: &'static str, key: &'static str| -> Result<Option<KeySource>, ConfigError> {
         let authorities = json_fields.text(key)?;
         if url.is_empty() {
@@ -353,16 +358,18 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
         }
         Ok(Some(KeySource { url: url.to_owned(), authorities }))
     };
+
     let count = usize::from(!pems.is_empty()) + usize::from(!set.is_empty()) + usize::from(!provider.is_empty());
     if count != 1 {
         return Err(ConfigError::Source);
     }
+
     let checked = |place: KeySource, of: &'static str| match fetchable(&place.url) {
         Ok(()) => Ok(place),
         Err(error) => Err(ConfigError::Url(of, error)),
     };
-    let (set, discovery) =
-        (place(&set, "JWKSURL", "JWKSCACert")?, place(&provider, "OIDCDiscoveryURL", "OIDCDiscoveryCACert")?);
+    let set = place(&set, "JWKSURL", "JWKSCACert")?;
+    let discovery = place(&provider, "OIDCDiscoveryURL", "OIDCDiscoveryCACert")?;
     if let Some(place) = set {
         return checked(place, "JWKSURL").map(Source::Set);
     }
@@ -370,6 +377,7 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
         place.url = format!("{}/.well-known/openid-configuration", provider.trim_end_matches('/'));
         return checked(place, "OIDCDiscoveryURL").map(|place| Source::Discovery { url: provider, place });
     }
+
     let mut keys = Vec::new();
     for (at, pem) in pems.iter().enumerate() {
         keys.extend(key::from_pem(pem).map_err(|error| ConfigError::Key(at, error))?);

@@ -96,7 +96,8 @@ fn plain(number: &[u8]) -> Vec<u8> {
 }
 
 fn rsa(n: &[u8], e: &[u8]) -> Result<Public, KeyError> {
-    let (n, e) = (plain(n), plain(e));
+    let n = plain(n);
+    let e = plain(e);
     let bits = n.len() * 8 - n.first().map_or(0, |first| first.leading_zeros() as usize);
     if !(2048..=8192).contains(&bits) {
         return Err(KeyError::RsaBits(bits));

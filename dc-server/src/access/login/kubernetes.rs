@@ -63,6 +63,7 @@ impl Account {
         if status["authenticated"] != true {
             return Err(ReviewError::Invalid);
         }
+
         let user = text(&status["user"]["username"]);
         // Names of Kubernetes are DNS names: they begin with a letter or digit, so they cannot change the path of a URL.
         let is_name = |name: &str| {

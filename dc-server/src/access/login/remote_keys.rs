@@ -207,7 +207,8 @@ impl Keys {
     /// Has the cluster's API review a token, and returns the service account.
     async fn review(&self, cluster: &Cluster, token: &str) -> Result<Claims, LoginError> {
         let key_source = |url| KeySource { url, authorities: cluster.authorities.clone() };
-        let (reviews, bearer) = (key_source(cluster.reviews()), cluster.token.get());
+        let reviews = key_source(cluster.reviews());
+        let bearer = cluster.token.get();
         let requested = async {
             let _one = self.fetches.acquire().await.map_err(|_| failed(&reviews.url, "the server stops"))?;
             let review = send_request(&reviews, &self.proxy, bearer, Some(kubernetes::review(token))).await?;
@@ -256,6 +257,7 @@ impl Keys {
             cache.insert(key_source.clone(), CachedKeys { keys: keys.clone(), at, refetched });
             Ok(keys)
         };
+
         let late = |_| Err(failed(&key_source.url, format!("no answer within {} s", FETCH_TIMEOUT.as_secs())));
         let done = tokio::time::timeout(FETCH_TIMEOUT, fetched).await.unwrap_or_else(late);
         done.or_else(|error| {
@@ -399,6 +401,7 @@ mod tests {
                     });
                     (body.len() >= length).then(|| text.clone())
                 };
+
                 let text = loop {
                     if stream.read_buf(&mut request).await.unwrap() == 0 {
                         break String::new();
@@ -407,6 +410,7 @@ mod tests {
                         break text;
                     }
                 };
+
                 let user = serde_json::json!({ "username": "system:serviceaccount:shop:web", "uid": "u1" });
                 let known = text.contains("\"good\"");
                 let (code, body) = match text.starts_with("POST /apis/authentication.k8s.io/v1/tokenreviews ") {

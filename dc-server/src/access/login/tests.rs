@@ -246,6 +246,7 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
     ] {
         assert_eq!(logged_in(&config, bad), Err(text.to_owned()));
     }
+
     for header in ["[]", "{", "{}", r#"{"alg":5}"#, r#"{"alg":"EdDSA","alg":"EdDSA"}"#] {
         assert!(of(header, &payload).unwrap_err().contains("its header"), "{header}");
     }
@@ -255,6 +256,7 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
     for payload in ["[]", "nojson", r#"{"aud":"us","aud":"us"}"#, "5"] {
         assert_eq!(of(header, payload), Err(ClaimError::Unreadable.to_string()), "{payload}");
     }
+
     let long = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES) })));
     assert_eq!(Jws::parse(&long).unwrap_err(), JwsError::TooLong(long.len()));
     let just = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES / 2) })));
@@ -274,9 +276,11 @@ fn times_count_as_in_consul() {
         &signer.pem(),
     );
     let expired = ClaimError::Expired.to_string();
-    let (early, future, none) =
-        (ClaimError::NotYet.to_string(), ClaimError::FromTheFuture.to_string(), ClaimError::NoTimes.to_string());
+    let early = ClaimError::NotYet.to_string();
+    let future = ClaimError::FromTheFuture.to_string();
+    let none = ClaimError::NoTimes.to_string();
     let no = |text: &String| Err(text.clone());
+
     for (changed, by_default, by_strict, by_wide) in [
         (json!({ "exp": NOW - 1000 }), no(&expired), no(&expired), Ok(())),
         (json!({ "exp": NOW - 61 }), no(&expired), no(&expired), Ok(())),
@@ -304,6 +308,7 @@ fn times_count_as_in_consul() {
             assert_eq!(logged_in(config, &token).map(|_| ()), expected, "{changed}");
         }
     }
+
     for bad in [json!("1"), json!(1e300), json!(-1e300), json!([1]), json!(true), json!(253_402_300_800_i64)] {
         for name in ["exp", "nbf", "iat"] {
             let error = logged_in(&wide, &signer.jwt("EdDSA", &claims(json!({ name: bad })))).unwrap_err();
@@ -350,6 +355,7 @@ fn claims_become_texts_and_lists() {
     assert_eq!(of(json!({ "groups": ["a", 1, false] })).unwrap().lists["groups"], ["a", "1", "false"]);
     assert!(of(json!({ "groups": null, "deep": 5 })).unwrap().lists.is_empty());
     assert_eq!(of(json!({ "n": -0.1 })).unwrap().values["n"], "0");
+
     for (changed, text) in [
         (json!({ "name": ["a"] }), "error converting claim 'name' to string from unknown type []interface {}"),
         (json!({ "name": {} }), "error converting claim 'name' to string from unknown type map[string]interface {}"),
@@ -417,6 +423,7 @@ fn configurations_are_refused_in_consuls_words() {
         let error = Config::parse(&config.to_string()).unwrap_err().to_string();
         assert!(error.contains(text), "{config}: {error}");
     }
+
     for url in ["https://example.com/x", "http://127.0.0.1:80/x", "http://[::1]/x", "http://localhost/"] {
         assert!(Config::parse(&json!({ "jwksurl": url }).to_string()).is_ok(), "{url}");
     }
@@ -428,7 +435,8 @@ fn configurations_are_refused_in_consuls_words() {
 /// A key set, and tokens that contain key IDs.
 #[test]
 fn a_key_of_a_set_is_the_one_that_is_named() {
-    let (one, two) = (p256(), ed(2));
+    let one = p256();
+    let two = ed(2);
     let Signer::Ec(point, _) = &one else { panic!() };
     let point = point.public_key().as_ref();
     let Signer::Ed(flat) = &two else { panic!() };
@@ -441,6 +449,7 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
     let keys = json!({ "keys": [first, second, strange, secret, 5] }).to_string();
     let keys = key::from_jwks(keys.as_bytes()).unwrap();
     assert_eq!(keys.len(), 2, "what is not known, and secrets, are left out");
+
     let config = config_of(json!({}), &two.pem());
     let of = |signer: &Signer, alg: &str, kid: Option<&str>, keys: &[Key]| {
         let header = json!({ "alg": alg, "kid": kid }).to_string();
@@ -454,12 +463,14 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
         assert_eq!(of(signer, alg, Some(other), &keys), no_key);
         assert_eq!(of(signer, alg, Some("k9"), &keys), no_key);
     }
+
     for wrong in [json!({ "use": "enc" }), json!({ "alg": "ES384" }), json!({ "alg": "HS256" }), json!({ "x": "AA" })] {
         let mut key = first.clone();
         wrong.as_object().unwrap().iter().for_each(|(name, value)| key[name] = value.clone());
         let keys = key::from_jwks(json!({ "keys": [key] }).to_string().as_bytes()).unwrap();
         assert_eq!(of(&one, "ES256", Some("k1"), &keys), no_key, "{wrong}");
     }
+
     for bad in ["", "{}", "[]", r#"{"keys":{}}"#, r#"{"keys":[],"keys":[]}"#] {
         assert_eq!(key::from_jwks(bad.as_bytes()), None);
     }
@@ -487,6 +498,7 @@ fn rules_are_refused_in_consuls_words() {
     let of = |kind: &str, name: &str, selector: &str| {
         bind::check(&rule(kind, name, selector), &config).map_err(|e| e.to_string())
     };
+
     for (kind, name, selector) in [
         ("service", "web", ""),
         ("node", "web", ""),
@@ -499,6 +511,7 @@ fn rules_are_refused_in_consuls_words() {
     ] {
         assert_eq!(of(kind, name, selector), Ok(()), "{kind} {name} {selector}");
     }
+
     for (kind, name, selector, text) in [
         ("", "web", "", "Invalid Binding Rule: no BindType is set"),
         ("nope", "web", "", "Invalid Binding Rule: unknown BindType \"nope\""),
@@ -542,6 +555,7 @@ fn rules_are_refused_in_consuls_words() {
     ] {
         assert_eq!(of(kind, name, selector), Err(text.to_owned()), "{kind} {name} {selector}");
     }
+
     assert_eq!(
         bind::check(&rule("service", "x-${value.no}", ""), &names()),
         Err(BindError::Template(TemplateError::Variable { at: 5, name: "value.no".into() }))
@@ -576,6 +590,7 @@ fn rules_give_what_they_say_and_nothing_else() {
     ] {
         assert_eq!(services(&[rule("service", "a", nobodys)]), [""; 0], "{nobodys}");
     }
+
     let all = bound(&[rule("node", "${value.name}", ""), rule("role", "${value.name}", "")]).unwrap();
     assert_eq!((all.nodes[0].node_name.as_str(), all.nodes[0].datacenter.as_str()), ("bob", "dc1"));
     assert_eq!(all.roles, ["bob"]);
@@ -594,6 +609,7 @@ fn rules_give_what_they_say_and_nothing_else() {
         let rule = BindingRule { bind_variable: variable.clone(), ..rule(kind, name, "") };
         assert!(bind::check(&rule, &names()).unwrap_err().to_string().contains(text), "{kind} {name}");
     }
+
     let token_name_format = "${auth_method_type}-${auth_method_name}-${value.name}".to_owned();
     let method = AuthMethod { token_name_format, ..method("CI") };
     assert_eq!(bind::token_name(&method, &names(), &claims), Ok("jwt-CI-Bob".to_owned()));
@@ -617,6 +633,7 @@ fn rules_of_clusters_are_about_service_accounts() {
     let of = |config: &Value| {
         Config::of(&AuthMethod { r#type: "kubernetes".into(), config: config.to_string(), ..method("k8s") })
     };
+
     for (key, value, reason) in [
         ("Host", Value::Null, "Config.Host is required"),
         ("CACert", Value::Null, "Config.CACert is required"),
@@ -630,6 +647,7 @@ fn rules_of_clusters_are_about_service_accounts() {
         let error = of(&bad).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
+
     let config = of(&whole).unwrap();
     let web = rule("service", "${serviceaccount.name}", "serviceaccount.namespace==shop");
     assert_eq!(bind::check(&web, &config), Ok(()));
@@ -666,6 +684,7 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
     ];
     set(&store, 5, vec![Of::AuthMethod(method("m")), Of::AuthMethod(method("other")), Of::Role(role)]);
     assert_eq!(set(&store, 6, rules), "");
+
     let config = config_of(json!({}), &ed(1).pem());
     let of = |method: &AuthMethod, meta: &BTreeMap<String, String>| {
         token(&store.state(), method, &config, &Claims::default(), meta, "dc1")
@@ -675,6 +694,7 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
     assert!(made.service_identities.is_empty() && made.policies.is_empty(), "nothing of another method's rules");
     assert_eq!((made.auth_method.as_str(), made.expiration_ttl_ns), ("m", 0));
     assert_eq!(made.description, "token created via login");
+
     let global = AuthMethod { token_locality: "global".into(), max_token_ttl_ns: 300_000_000_000, ..method("m") };
     let meta = BTreeMap::from([("b".to_owned(), "<2>".to_owned()), ("a".to_owned(), "1".to_owned())]);
     let made = of(&global, &meta).unwrap();
@@ -689,7 +709,8 @@ fn a_login_gives_what_the_rules_of_its_method_give() {
 fn what_a_method_made_goes_with_it() {
     let store = Store::new();
     let token = |id: &str, method: &str, origin: &str| {
-        let (accessor_id, secret_id) = (id.to_owned(), format!("secret {id}"));
+        let accessor_id = id.to_owned();
+        let secret_id = format!("secret {id}");
         Of::Token(Token {
             accessor_id,
             secret_id,
@@ -698,12 +719,14 @@ fn what_a_method_made_goes_with_it() {
             ..Token::default()
         })
     };
+
     set(&store, 5, vec![Of::AuthMethod(method("Mine")), Of::AuthMethod(method("other"))]);
     let mine = BindingRule { auth_method: "Mine".into(), ..rule("service", "a", "") };
     let others = BindingRule { auth_method: "other".into(), ..rule("service", "b", "") };
     set(&store, 6, vec![Of::BindingRule(mine), Of::BindingRule(others)]);
     let tokens = vec![token("1", "Mine", ""), token("2", "other", ""), token("3", "", ""), token("4", "Mine", "dc1")];
     assert_eq!(set(&store, 7, tokens), "");
+
     let of = Ref { kind: Kind::AuthMethod.into(), id: "mine".into() };
     let change = Change { delete: vec![of], ..Change::default() };
     store.apply(8, &Command { call: None, command: Some(command::Command::Acl(change)) });
@@ -713,6 +736,7 @@ fn what_a_method_made_goes_with_it() {
     assert_eq!((state.acls(Kind::BindingRule).0.len(), state.acls(Kind::AuthMethod).0.len()), (1, 1));
     assert_eq!([Kind::Token, Kind::BindingRule, Kind::AuthMethod].map(|kind| state.acl_index(kind)), [8, 8, 8]);
     drop(state);
+
     // A login in progress, and a rule.
     assert_eq!(set(&store, 9, vec![token("5", "mine", "")]), "auth method \"mine\" was deleted");
     let late = BindingRule { auth_method: "Mine".into(), ..rule("service", "c", "") };
@@ -744,6 +768,7 @@ fn rubbish_never_panics() {
     let good = signer.jwt("EdDSA", &claims(json!({})));
     let seed = 7;
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
+
     for _ in 0..20_000 {
         let mut bytes = good.clone().into_bytes();
         for _ in 0..rng.random_range(1..20) {

@@ -42,10 +42,12 @@ impl Service for SigningService {
             let text = "an agent gets a certificate for the gossip key of this datacenter: set \"encrypt\" to it";
             return Err(Reason::Denied.status(text));
         }
+
         // After the proof: otherwise callers without the key could use up the agents' rate.
         if !self.rate_limit.lock().take(Instant::now()) {
             return Err(Reason::Overloaded.status("too many agents request certificates; retry in a moment"));
         }
+
         let state = self.store.state();
         let Some(stored) = state.authority() else {
             return Err(Reason::NoLeader.status("the CA for agent certificates does not exist yet; retry in a moment"));
@@ -71,7 +73,8 @@ pub(crate) fn channel(
     lifetime: Duration,
     proven: ProofCheck,
 ) -> Channel {
-    let (datacenter, domain) = (datacenter.to_owned(), domain.to_owned());
+    let datacenter = datacenter.to_owned();
+    let domain = domain.to_owned();
     let service =
         SigningService { store, datacenter, domain, lifetime, proven, rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)) };
     Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES))

@@ -271,7 +271,8 @@ fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool 
     else {
         return false;
     };
-    let (difference, off) = (crc32fast::hash(payload) ^ u32_at(rest, 12), trailer.first().map_or(0, |b| b ^ TRAILER));
+    let difference = crc32fast::hash(payload) ^ u32_at(rest, 12);
+    let off = trailer.first().map_or(0, |b| b ^ TRAILER);
     match (difference.count_ones(), off.count_ones()) {
         (0, 1) | (1, 0) => return true,
         (_, 1..) => return false,
@@ -318,7 +319,9 @@ mod tests {
     /// Reads all records. Returns their payloads, the offset behind them, the last batch, whether the end is clean, and the
     /// unreadable record's end.
     fn scan(segment: &[u8]) -> (Vec<Vec<u8>>, usize, u32, bool, Option<usize>) {
-        let (mut at, mut batch, mut out) = (HEADER_BYTES, 0, Vec::new());
+        let mut at = HEADER_BYTES;
+        let mut batch = 0;
+        let mut out = Vec::new();
         loop {
             match read(segment, at, 7) {
                 RecordScan::Record(r) => {

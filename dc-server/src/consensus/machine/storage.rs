@@ -123,6 +123,7 @@ impl Machine {
         // Registered at the start, so that the job is listed before its first run.
         let _ = jobs::job(SNAPSHOT_JOB.0, SNAPSHOT_JOB.1, 0);
         std::fs::create_dir_all(dir).map_err(fail("create"))?;
+
         let mut found = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(fail("list"))? {
             let path = entry.map_err(fail("list"))?.path();
@@ -132,6 +133,7 @@ impl Machine {
                 _ => {}
             }
         }
+
         found.sort();
         let mut machine = Self {
             store,
@@ -145,6 +147,7 @@ impl Machine {
             begun: None,
             bytes: 0,
         };
+
         let mut newest_error = None;
         for path in found.iter().rev() {
             match restore(path, &machine.store) {
@@ -161,6 +164,7 @@ impl Machine {
                 }
             }
         }
+
         if newest_error.is_none() && purged.is_none() {
             return Ok(machine);
         }
@@ -212,6 +216,7 @@ impl RaftStateMachine<Types> for Machine {
             let mut waiting = Vec::with_capacity(chunk.len());
             let mut last = None;
             let mut membership = None;
+
             for item in chunk {
                 let (entry, responder) = item?;
                 let id = entry.log_id;
@@ -243,6 +248,7 @@ impl RaftStateMachine<Types> for Machine {
                     }
                 }
             }
+
             let Some(last) = last else { continue };
             // Published first: lock delays must be known before clients learn that a lock is free.
             let is_delay = |event: &Event| matches!(event, Event::LockDelay { .. });
@@ -259,6 +265,7 @@ impl RaftStateMachine<Types> for Machine {
             if let Some(membership) = membership {
                 self.membership = membership;
             }
+
             self.note(Some(last));
             let mut events = Vec::new();
             let mut outcomes: Vec<_> = applied
@@ -268,6 +275,7 @@ impl RaftStateMachine<Types> for Machine {
                     Reply(a.outcome)
                 })
                 .collect();
+
             if !events.is_empty() {
                 (self.hook)(events);
             }
@@ -298,7 +306,9 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let (store, dir, meta2) = (self.store.clone(), self.dir.clone(), meta.clone());
+        let store = self.store.clone();
+        let dir = self.dir.clone();
+        let meta2 = meta.clone();
         let installed = blocking(move || {
             store
                 .restore(&mut snapshot.open()?)
@@ -316,6 +326,7 @@ impl RaftStateMachine<Types> for Machine {
             write(&dir, &meta2, |out| io::copy(&mut snapshot.open()?, out))
         })
         .await?;
+
         self.note(meta.last_log_id);
         self.membership = meta.last_membership.clone();
         *self.current.lock() = Some((meta.clone(), installed));
@@ -344,7 +355,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let job = jobs::job(SNAPSHOT_JOB.0, SNAPSHOT_JOB.1, 0);
         let mut delay = RETRY_DELAYS.0;
         let snapshot = loop {
-            let (state, dir, meta) = (self.state.clone(), self.dir.clone(), self.meta.clone());
+            let state = self.state.clone();
+            let dir = self.dir.clone();
+            let meta = self.meta.clone();
             match job.during(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await {
                 Ok(snapshot) => break snapshot,
                 Err(error) => {
@@ -447,7 +460,8 @@ fn write(
     content: impl FnOnce(&mut BufWriter<File>) -> io::Result<u64>,
 ) -> io::Result<SnapshotFile> {
     let name = file::name(meta.last_log_id.as_ref());
-    let (temporary, path) = (dir.join(format!("{name}.tmp")), dir.join(format!("{name}.snap")));
+    let temporary = dir.join(format!("{name}.tmp"));
+    let path = dir.join(format!("{name}.snap"));
     // Removes a partial file, which would take the space that the log needs.
     let _partial = TemporaryFile(temporary.clone());
     let mut out = BufWriter::with_capacity(256 << 10, File::create(&temporary)?);

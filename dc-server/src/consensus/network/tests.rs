@@ -123,7 +123,8 @@ async fn a_follower_that_says_nothing_ends_the_stream() {
 /// A large store on a slow disk takes long to install; after a timeout the leader would send all of it again.
 #[tokio::test]
 async fn a_follower_may_take_longer_to_install_a_snapshot_than_to_take_a_piece() {
-    let (chunk_timeout, long) = (Duration::from_millis(20), Duration::from_secs(600));
+    let chunk_timeout = Duration::from_millis(20);
+    let long = Duration::from_secs(600);
     let (moved, progress) = watch::channel(());
     moved.send(()).unwrap();
     let mut installing = Box::pin(stalled(progress, chunk_timeout, long));

@@ -33,12 +33,14 @@ pub(super) fn open_files(
         move |source| OpenError::Io { what, path, source }
     };
     std::fs::create_dir_all(dir).map_err(io("create", dir))?;
+
     // The log and snapshots contain tokens: only this user may read them, whatever the umask is.
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io("protect", dir))?;
     }
+
     let path = dir.join("LOCK");
     let lock = File::options().create(true).truncate(false).write(true).open(&path).map_err(io("open", &path))?;
     match lock.try_lock() {
@@ -46,6 +48,7 @@ pub(super) fn open_files(
         Err(std::fs::TryLockError::WouldBlock) => return Err(OpenError::Locked { path }),
         Err(std::fs::TryLockError::Error(source)) => return Err(OpenError::Io { what: "lock", path, source }),
     }
+
     // Under another identity votes and entries are useless, and dangerous.
     let owner = dir.join("owner");
     let found = match std::fs::read(&owner) {
@@ -53,20 +56,24 @@ pub(super) fn open_files(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(io("read", &owner)(error)),
     };
-    let (wal, snapshots) = (dir.join("wal"), dir.join("snapshots"));
+    let wal = dir.join("wal");
+    let snapshots = dir.join("snapshots");
     let not_whole = |missing| OpenError::NotWhole { dir: dir.to_owned(), missing };
     let has_log = has_file(&wal, "wal").map_err(io("list", &wal))?;
     if found.is_some() && !has_log {
         return Err(not_whole("the log (wal)"));
     }
+
     // An interrupted first start leaves a log without votes, entries and owner.
     if found.is_none() && has_file(&snapshots, "snap").map_err(io("list", &snapshots))? {
         return Err(not_whole("its owner's name (owner)"));
     }
+
     let log = Log::open(&wal, options)?;
     if found.is_none() && !log.is_blank() {
         return Err(not_whole("its owner's name (owner)"));
     }
+
     let machine = open_machine(&snapshots, log.purged())?;
     if !log.has_committed(machine.applied()) {
         return Err(not_whole("the end of the log (wal), which was committed,"));
@@ -74,6 +81,7 @@ pub(super) fn open_files(
     if let Some(id) = found {
         return Ok((lock, id, log, machine));
     }
+
     // Written after the log, so that an owner implies a log.
     let id = rand::random::<u64>().max(1);
     files::replace(&owner, encode_owner(id, uuid), files::PRIVATE).map_err(io("write", &owner))?;

@@ -80,6 +80,7 @@ impl Consensus {
                 return Err(TransferError::Unresponsive);
             }
         }
+
         self.transferring.store(self.term(), Ordering::SeqCst);
         self.raft.trigger().transfer_leader(successor).await.map_err(|fatal| TransferError::Raft(Box::new(fatal)))?;
         let there = async {

@@ -68,7 +68,9 @@ async fn write(member: Member, key: String, value: String, at: usize, history: &
 /// Reads as the router does at the leader: current by the lease, or confirmed by a quorum.
 async fn read(member: Member, key: String, quorum: bool, at: usize, history: &History) {
     let known = history.known(&key);
-    let (consensus, store, requested) = (member.consensus, member.store, key.clone());
+    let consensus = member.consensus;
+    let store = member.store;
+    let requested = key.clone();
     let reading = async move {
         consensus.make_current(quorum).await.ok()?;
         Some(store.state().kv_get(&requested).0.map_or(0, |entry| entry.modify_index))

@@ -82,6 +82,7 @@ impl Cluster {
             starts: 0,
             taken: false,
         };
+
         let mut cluster = Self {
             lan: Arc::default(),
             gossip: Gossip::default(),
@@ -94,10 +95,12 @@ impl Cluster {
             recorder: recorder.cloned(),
             history: History::new(drift == 500),
         };
+
         for i in 0..FOUNDERS {
             cluster.slots[i].taken = true;
             cluster.start(i).await;
         }
+
         let voters = (0..FOUNDERS).map(|i| (cluster.slots[i].id, membership::peer(i))).collect();
         if let Some(first) = cluster.members[0].clone() {
             first.process.spawn(async move { first.consensus.initialize(voters).await }).await.unwrap().unwrap();
@@ -115,7 +118,8 @@ impl Cluster {
         if !self.slots[i].taken || self.members[i].is_some() {
             return;
         }
-        let (dir, slot) = (self.home(i), &self.slots[i]);
+        let dir = self.home(i);
+        let slot = &self.slots[i];
         let process = Process::new(slot.speed);
         let log = disk::Log::open(Arc::clone(&slot.disk), &process);
         let store = Arc::new(Store::new());
@@ -135,7 +139,9 @@ impl Cluster {
             trailing_logs: self.snapshots.behind,
             log: Options::default(),
         };
-        let (lan, own) = (Arc::clone(&self.lan), Arc::clone(&process));
+
+        let lan = Arc::clone(&self.lan);
+        let own = Arc::clone(&process);
         let channels: Channels = Arc::new(move |to| lan.channel(i, &own, to));
         let parts = Parts {
             id: slot.id,
@@ -145,6 +151,7 @@ impl Cluster {
             files: None,
             suspended_ms: runtime::suspended_ms,
         };
+
         let started = process.spawn(Consensus::start(settings, parts, channels, Addresses::default()));
         let consensus = Arc::new(started.await.unwrap().unwrap());
         let settling = Arc::clone(&consensus);
@@ -154,6 +161,7 @@ impl Cluster {
         if let Some(recorder) = &self.recorder {
             channel = recorder.channel(&log, &consensus, channel);
         }
+
         self.lan.listen(i, Some(Listener { process: Arc::clone(&process), channel }));
         self.gossip.tell(slot.id, i, MemberStatus::Alive);
         self.members[i] = Some(Member { process, consensus, store, log, looked: Arc::default() });
@@ -223,9 +231,11 @@ impl Cluster {
     }
 
     async fn begin(&mut self, i: usize, what: What) {
-        let (from, to) = (move |j| (j, i), move |j| (i, j));
+        let from = move |j| (j, i);
+        let to = move |j| (i, j);
         let others = (0..SLOTS).filter(move |j| *j != i);
         let member = self.members[i].clone();
+
         match what {
             What::Deaf => self.lan.cut(others.map(from)),
             What::Mute => self.lan.cut(others.map(to)),
@@ -261,7 +271,8 @@ impl Cluster {
     }
 
     async fn end(&mut self, i: usize, what: What) {
-        let (from, to) = (move |j| (j, i), move |j| (i, j));
+        let from = move |j| (j, i);
+        let to = move |j| (i, j);
         let others = (0..SLOTS).filter(move |j| *j != i);
         match what {
             What::Deaf => self.lan.heal(others.map(from)),

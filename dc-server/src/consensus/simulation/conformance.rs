@@ -24,7 +24,8 @@ const SENDER: usize = 1;
 
 /// Syncs the model's disk. Returns its responses, and whether it sent them before a sync that it asked for.
 fn settle(model: &mut Model) -> (Vec<Message<()>>, bool) {
-    let (mut sent, mut is_early) = (Vec::new(), false);
+    let mut sent = Vec::new();
+    let mut is_early = false;
     loop {
         let mut sync = None;
         for effect in model.effects() {
@@ -52,6 +53,7 @@ fn answer(model: &mut Model, term: u64, exchange: &Exchange, after: &State, is_s
             Message::Append { before: *before, entries, committed: Some(*committed), round: 0, sent: NOW, dated: NOW }
         }
     };
+
     let before = (model.term(), model.terms());
     model.handle(NOW, SENDER, (term, message), 0.0);
     let (sent, is_early) = settle(model);

@@ -91,7 +91,8 @@ impl Lan {
 
     /// Returns once a message has got through.
     async fn pass(&self, from: usize, to: usize) -> Result<(), Reset> {
-        let (began, mut delay) = (Instant::now(), RETRANSMIT_TIMEOUT);
+        let began = Instant::now();
+        let mut delay = RETRANSMIT_TIMEOUT;
         while self.state().cut.contains(&(from, to)) {
             if began.elapsed() >= PING_TIMEOUT {
                 return Err(Reset);
@@ -119,6 +120,7 @@ impl Lan {
             }
             let _ = messages.send(Message::End).await;
         });
+
         let lan = Arc::clone(self);
         let frames = futures::stream::unfold(Some(arriving), move |arriving| {
             let lan = Arc::clone(&lan);
@@ -140,9 +142,12 @@ impl Lan {
 
     /// The channel from one server to the server at this address.
     pub(super) fn channel(self: &Arc<Self>, from: usize, process: &Arc<Process>, to: SocketAddr) -> Channel {
-        let (lan, process, to) = (Arc::clone(self), Arc::clone(process), server(to));
+        let lan = Arc::clone(self);
+        let process = Arc::clone(process);
+        let to = server(to);
         Channel::from_fn(move |request| {
-            let (lan, process) = (Arc::clone(&lan), Arc::clone(&process));
+            let lan = Arc::clone(&lan);
+            let process = Arc::clone(&process);
             async move { lan.call(from, process, to, request).await }
         })
     }
@@ -166,6 +171,7 @@ impl Lan {
         let (reply, answered) = oneshot::channel();
         let channel = listener.channel.clone();
         listener.process.spawn(async move { reply.send(channel.call(request).await) });
+
         let answer = answered.await;
         self.cross(to, from).await.map_err(reset)?;
         let response = answer.map_err(|_| reset(Reset))??;

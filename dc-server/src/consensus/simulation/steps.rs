@@ -139,7 +139,8 @@ impl Recorder {
                 let (head, body) = request.into_parts();
                 let (append_or_vote, _) = collect_body(body).await?;
                 let (recorder, log, channel) = &*server.lock().await;
-                let (path, before) = (head.uri.path().to_owned(), state(log));
+                let path = head.uri.path().to_owned();
+                let before = state(log);
                 let (head, body) = channel
                     .call(Request::from_parts(head, Body::new(Full::new(append_or_vote.clone()))))
                     .await?
@@ -169,8 +170,8 @@ impl Recorded {
         let (term, exchange) = if path.ends_with("/Append") {
             let (append_or_vote, answer): (wire::AppendRequest, wire::AppendReply) =
                 (message(append_or_vote).unwrap(), message(answer).unwrap());
-            let (term, before) =
-                (term(append_or_vote.vote.and_then(|vote| vote.leader)), position(append_or_vote.prev));
+            let term = term(append_or_vote.vote.and_then(|vote| vote.leader));
+            let before = position(append_or_vote.prev);
             let terms: Vec<u64> = append_or_vote.entries.iter().map(|entry| position(entry.log_id).1).collect();
             self.sent_commit.insert(id, known.sent_commit.max(position(append_or_vote.commit).0));
             // Before this response counts: the leader has not seen it.
@@ -203,6 +204,7 @@ impl Recorded {
         } else {
             return;
         };
+
         let after = state(log);
         // What the server did by itself meanwhile would mix with the step: it led, stood for election, or purged its log.
         let is_own = |term: u64| term % RAFT_ID_LIMIT == id;
@@ -235,6 +237,7 @@ impl Recorded {
         if leader.term != term {
             return;
         }
+
         let seen = self.committed.insert(term, index);
         let mut synced = self.acknowledged.get(&term).cloned().unwrap_or_default();
         synced.insert(id, leader.base.0 + leader.terms.len() as u64 - log.unsynced().0);

@@ -84,6 +84,7 @@ impl Pilot {
         let _turn = self.job.begin();
         let mut beat = tokio::time::interval(POLL_INTERVAL);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
             beat.tick().await;
             let seen = self.poll().await;
@@ -117,6 +118,7 @@ impl Pilot {
         let versions: HashMap<String, String> =
             self.members.borrow().iter().map(|m| (m.name.clone(), version(m.tag(tag::BUILD)))).collect();
         let levels = self.consensus.levels().load_full();
+
         // Read before the servers are asked, so that an up-to-date one has at least this entry.
         let own = {
             let metrics = self.consensus.metrics();
@@ -127,6 +129,7 @@ impl Pilot {
                 last: metrics.last_log_index.unwrap_or(0),
             }
         };
+
         let all = membership.nodes().map(|(id, peer)| {
             let (id, peer, status) = (*id, peer.clone(), gossip.get(id).map(|s| s.status));
             let voter = voters.contains(&id);
@@ -182,6 +185,7 @@ impl Pilot {
         let Some((id, peer)) = found else {
             return Err(Reason::Refused.status(format!("{what} {requested:?} was not found in the Raft configuration")));
         };
+
         // The target configuration, if a change is in progress.
         let mut left: BTreeSet<u64> = membership.get_joint_config().last().cloned().unwrap_or_default();
         let votes = left.remove(&id);
@@ -195,6 +199,7 @@ impl Pilot {
                 "{what} {requested:?} cannot be removed: of the servers that remain, no majority is alive"
             )));
         }
+
         if id == self.consensus.id() {
             self.consensus
                 .transfer_leadership(None, CHANGE_TIMEOUT)
@@ -202,6 +207,7 @@ impl Pilot {
                 .map_err(|error| Reason::Refused.status(error.to_string()))?;
             return Err(Reason::NoLeader.status(NO_LEADER));
         }
+
         tracing::info!(server = peer.node, id = peer.uuid, "an operator removed a server from the Raft configuration");
         // Set before the change, so that the leader's duties do not add the server again.
         self.state().removed.insert(id, Instant::now());
@@ -218,6 +224,7 @@ impl Pilot {
                 }
             }
         };
+
         match timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Reason::Refused.status(error.to_string())),

@@ -65,7 +65,10 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     propose: impl Fn(Command) -> F,
 ) {
     copy.confirm(None);
-    let (mut index, mut failures, mut first) = (0, 0_u32, true);
+    let mut index = 0;
+    let mut failures = 0_u32;
+    let mut first = true;
+
     loop {
         let mut delay = Duration::ZERO;
         let meta = Meta {
@@ -75,6 +78,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             hops: 1,
             ..Meta::default()
         };
+
         match list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT).await {
             Ok((reply, answer)) => {
                 let ours = store.state().configs("", "").0;
@@ -120,6 +124,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 failures = failures.saturating_add(1);
             }
         }
+
         let source = copy.source();
         if source.known {
             metrics::gauge!("causeway_config_replication_age_seconds").set(source.age_ms as f64 / 1000.0);

@@ -62,6 +62,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
         bytes += more;
         batch.ops.push(Op { op: Some(op::Op::Kv(KvOp { verb: verb.to_owned(), entry: Some(entry) })) });
     };
+
     for entry in source {
         // Ignores keys outside of the requested prefix.
         let Some(rest) = entry.key.strip_prefix(job.source.as_str()) else { continue };
@@ -81,6 +82,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
             Entry { key, value: entry.value.clone(), flags: entry.flags, ..Entry::default() },
         );
     }
+
     for key in gone.into_keys() {
         out.deleted += 1;
         push(&mut out.batches, "delete", Entry { key: key.to_owned(), ..Entry::default() });
@@ -168,7 +170,9 @@ mod tests {
                     })
                     .collect()
             };
-            let (source, mut local) = (side("shared/"), side("copy/"));
+
+            let source = side("shared/");
+            let mut local = side("copy/");
             let source: Vec<Entry> = source.into_values().collect();
             let arcs = |local: &BTreeMap<String, Entry>| local.values().cloned().map(Arc::new).collect::<Vec<_>>();
             for op in changes(&job(), &source, &arcs(&local)).batches.into_iter().flat_map(|b| b.ops) {
@@ -179,6 +183,7 @@ mod tests {
                     local.remove(&entry.key)
                 };
             }
+
             let want: Vec<_> = source.iter().map(|e| (e.key.replace("shared/", "copy/"), e.value.clone())).collect();
             let got: Vec<_> = local.values().map(|e| (e.key.clone(), e.value.clone())).collect();
             assert!(want.iter().all(|w| got.contains(w)) && want.len() == got.len(), "seed {seed} round {round}");

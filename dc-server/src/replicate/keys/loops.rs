@@ -37,6 +37,7 @@ pub fn trace(own: &str, job: &Job, jobs: &[Job], known: &BTreeMap<String, Vec<Jo
                 None => return Trace::Query(dc),
             }
         };
+
         for feeder in there.iter().filter(|feeder| overlap(&feeder.target, &prefix)) {
             if dc == own && feeder == job {
                 return Trace::Loop(path);

@@ -176,13 +176,15 @@ impl Replicator {
     where
         F: Future<Output = Result<Outcome, Status>>,
     {
-        let (mut failures, mut index) = (0_u32, 0);
+        let mut failures = 0_u32;
+        let mut index = 0;
         let mut looked: Option<Instant> = None;
         self.note(job, |_| {});
         let lacks_token = self.lacks_token(job);
         if lacks_token {
             tracing::warn!(from = job.from, prefix = job.source, advice = TOKEN_HINT, "kv_replication has no token");
         }
+
         loop {
             if looked.is_none_or(|at| at.elapsed() >= LOOP_SEARCH_INTERVAL) {
                 if let Some(path) = self.find_loop(job, jobs).await {
@@ -205,6 +207,7 @@ impl Replicator {
                 }
                 looked = Some(Instant::now());
             }
+
             match self.round(job, index, propose).await {
                 Ok((at, written)) => {
                     duty.ran(Instant::now());
@@ -247,6 +250,7 @@ impl Replicator {
             wait: Some(BLOCKING_QUERY_WAIT),
             ..Meta::default()
         };
+
         let list = ListRequest { prefix: job.source.clone() };
         let answer =
             self.gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, list, client!(KvClient::list)).await?;
@@ -254,6 +258,7 @@ impl Replicator {
         let mut source: Vec<Entry> = answer.into_inner().entries;
         // Servers of earlier releases list the federation's state, too.
         source.retain(|entry| !is_reserved_key(&entry.key));
+
         let received_at = Instant::now();
         let local = self.store.state().kv_list(&job.target).0;
         let changes = changes(job, &source, &local);
@@ -261,6 +266,7 @@ impl Replicator {
         if !changes.batches.is_empty() && after > 0 {
             self.note(job, |report| report.state = "behind");
         }
+
         for batch in changes.batches {
             let proposal = Command { call: None, command: Some(command::Command::Txn(batch)) };
             let late = || Reason::Deadline.status("writing the replicated keys timed out");
@@ -271,6 +277,7 @@ impl Replicator {
                 return Err(Reason::Refused.status(format!("cannot write the replicated keys: {what}")));
             }
         }
+
         metrics::counter!("causeway_replication_writes_total", "from" => job.from.clone(), "prefix" => job.target.clone())
             .increment(changes.set + changes.deleted);
         self.note(job, |report| {

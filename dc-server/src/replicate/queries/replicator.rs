@@ -33,9 +33,11 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     job: &Job,
     propose: impl Fn(Command) -> F,
 ) {
-    let (mut index, mut failures) = (0, 0_u32);
+    let mut index = 0;
+    let mut failures = 0_u32;
     // A name that is taken or freed here changes what can be copied.
     let mut local = store.watch(&[Topic::Queries]);
+
     loop {
         let meta = Meta {
             datacenter: Some(primary.to_owned()),
@@ -44,6 +46,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             hops: 1,
             ..Meta::default()
         };
+
         // Servers of the previous release find tokens only by their secrets.
         let derived = take_derived(&gateways.members.borrow());
         let response = tokio::select! {
@@ -53,6 +56,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 continue;
             }
         };
+
         let mut delay = Duration::ZERO;
         match response {
             Ok((mut reply, answer)) => {
@@ -94,6 +98,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 failures = failures.saturating_add(1);
             }
         }
+
         if failures > 0 {
             delay =
                 causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
@@ -137,7 +142,9 @@ mod tests {
             let id = format!("0000000{n}-0000-0000-0000-000000000000");
             PreparedQuery { id, name: "a".into(), ..PreparedQuery::default() }
         };
-        let (store, index, theirs) = (Store::new(), AtomicU64::new(1), query(1));
+        let store = Store::new();
+        let index = AtomicU64::new(1);
+        let theirs = query(1);
         let write = |command: &Command| {
             let applied = store.apply(index.fetch_add(1, Ordering::Relaxed), command);
             assert_eq!(applied.outcome.error, "");
@@ -152,12 +159,14 @@ mod tests {
                 Ok(reply)
             }
         });
+
         let gateways = Gateways {
             members: watch::Sender::new(Members::default()).subscribe(),
             dial: Arc::new(|_| Channel::closed(Status::unavailable("there is one gateway"))),
             local: Some(primary),
         };
         write(&command(Verb::Create, query(2)));
+
         let copied = Notify::new();
         let job = job("query-replication-test", "", 0);
         let mut following = pin!(follow("dc1", &gateways, &store, &job, |command| {
@@ -165,6 +174,7 @@ mod tests {
             copied.notify_one();
             std::future::ready(())
         }));
+
         // Time is paused: after the response the loop waits a moment before the next query.
         for _ in 0..10 {
             assert!(futures::poll!(&mut following).is_pending());

@@ -59,7 +59,8 @@ impl LargeReads {
     ) -> Result<T, Status> {
         let Some(inner) = &self.0 else { return read.await };
         let place = inner.place(left).await?;
-        let (began, counted) = (Instant::now(), Arc::clone(inner));
+        let began = Instant::now();
+        let counted = Arc::clone(inner);
         self.spawn(async move {
             let answer = read.await;
             counted.queue().ended(began.elapsed());
@@ -132,7 +133,8 @@ mod tests {
     #[test]
     fn a_large_read_blocks_nothing_else_and_a_long_queue_is_refused() {
         let build = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (own, threads) = (build(), build());
+        let own = build();
+        let threads = build();
         let reads = LargeReads::new(Some(threads.handle().clone()));
         let inner = reads.0.clone().unwrap();
         let run = |read: std::pin::Pin<Box<dyn Future<Output = Result<u8, Status>> + Send>>| {

@@ -52,7 +52,8 @@ impl Default for Limits {
 impl Router {
     /// Whether another server of this datacenter has this address. Without TLS, that is how forwarded calls are recognised.
     pub(super) fn is_server_address(&self, from: IpAddr) -> bool {
-        let (membership, network) = (self.consensus.membership(), self.consensus.network());
+        let membership = self.consensus.membership();
+        let network = self.consensus.network();
         let others = membership.nodes().filter(|(id, _)| **id != self.consensus.id());
         let mut addresses = others.filter_map(|(id, node)| network.address(*id, Some(node)));
         addresses.any(|address| address.ip().to_canonical() == from)
@@ -61,7 +62,8 @@ impl Router {
     /// Receives a request's body and counts it to its sender.
     pub(super) async fn read_body(&self, body: Body, sender: &mut Sender) -> Result<Bytes, Status> {
         let mut body = Limited::new(body, self.limits.body);
-        let (mut chunks, mut size) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut size = 0;
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| match error.is::<http_body_util::LengthLimitError>() {
                 true => Reason::TooLarge.status(format!("the request is larger than {} bytes", self.limits.body)),

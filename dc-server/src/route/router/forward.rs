@@ -61,7 +61,8 @@ impl Router {
         let may_retry = may_repeat(call.method, &call.meta);
         let mut refused: Option<Response> = None;
         loop {
-            let (began, mut all_silent) = (Instant::now(), true);
+            let began = Instant::now();
+            let mut all_silent = true;
             let channels = match self.gateway_channels(call) {
                 Ok(channels) => channels,
                 Err(none) => return refused.ok_or(none),

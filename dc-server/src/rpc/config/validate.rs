@@ -48,12 +48,14 @@ pub fn check(entry: &Entry) -> Result<(), ConfigError> {
         n if n > MAX_NAME_BYTES => return Err(ConfigError::LongName),
         _ => {}
     }
+
     let Some(resolver) = &entry.resolver else { return Ok(()) };
     for (field, text) in [("Hysteresis", &resolver.hysteresis), ("ConnectTimeout", &resolver.connect_timeout)] {
         if !text.is_empty() && duration::parse(text).is_err() {
             return Err(ConfigError::Duration { field, text: text.clone() });
         }
     }
+
     let Some(failover) = &resolver.failover else { return Ok(()) };
     if failover.datacenters.is_empty() && !failover.nearest {
         return Err(ConfigError::Nowhere);

@@ -112,6 +112,7 @@ fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), T
             put(&mut target.datacenter, &format!("Service.Failover.Targets[{at}].Datacenter"))?;
         }
     }
+
     for (name, list) in [("IgnoreCheckIDs", &mut service.ignore_check_ids), ("Tags", &mut service.tags)] {
         for (at, text) in list.iter_mut().flat_map(|list| &mut list.values).enumerate() {
             put(text, &format!("Service.{name}[{at}]"))?;
@@ -137,6 +138,7 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
             rest = behind;
             continue;
         }
+
         out.push_str(before);
         let unfinished = || TemplateError::Format { text: text.to_owned(), place: place.to_owned() };
         let (inner, tail) = behind.split_once('}').ok_or_else(unfinished)?;
@@ -158,6 +160,7 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
                 None => return Err(bad(format!("1:{column}: unknown variable accessed: {call}"))),
             },
         }
+
         if out.len() > MAX_RENDERED_BYTES {
             return Err(bad(format!("it is longer than {MAX_RENDERED_BYTES} bytes once filled in")));
         }

@@ -41,6 +41,7 @@ fn what_is_refused() {
     let ttl = |text: &str| PreparedQuery { dns_ttl: text.into(), ..query("q", "web") };
     let mut bad_type = templated("t", "web", "");
     bad_type.template.as_mut().unwrap().r#type = "zz".into();
+
     for (query, text) in [
         (query("a", ""), "Invalid prepared query: Must provide a Service name to query"),
         (query("", "web"), "Invalid prepared query: Must be bound to a session"),
@@ -70,6 +71,7 @@ fn what_is_refused() {
     ] {
         assert_eq!(validate::check(&query).unwrap_err().to_string(), text);
     }
+
     let bad = validate::check(&templated("t", "web", "(")).unwrap_err().to_string();
     assert!(bad.starts_with("failed compiling template: Bad Regexp: error parsing regexp: unclosed group"), "{bad}");
     assert!(validate::check(&with(|s| s.connect = true)).is_err());
@@ -129,6 +131,7 @@ fn instances_that_answer() {
         (with(|s| s.service_meta = map("v", "1")), &["1"]),
         (with(|s| s.service_meta = map("v", "9")), &[]),
     ];
+
     for (query, expected) in table {
         let mut rng = SmallRng::seed_from_u64(7);
         let found = select::select(&query.service.unwrap(), all(), &mut rng);
@@ -136,6 +139,7 @@ fn instances_that_answer() {
         ids.sort_unstable();
         assert_eq!(ids, expected);
     }
+
     let limited = |limit| {
         let mut found = select::select(&ServiceQuery::default(), all(), &mut SmallRng::seed_from_u64(7));
         select::limit(&mut found, limit);

@@ -36,6 +36,7 @@ async fn a_query_goes_to_other_datacenters() {
     ] {
         apply(&bench, Verb::Create, query(name, datacenters, nearest)).await.unwrap();
     }
+
     // Name, datacenter of the result, number of failovers, whether a datacenter was unreachable.
     for (name, datacenter, queried, open) in [
         ("all", "dc4", 3, false),
@@ -52,6 +53,7 @@ async fn a_query_goes_to_other_datacenters() {
         );
         assert_eq!((reply.service.as_str(), reply.instances.is_empty()), ("web", datacenter == "dc1"));
     }
+
     bench.register("n1", "web", &[]).await;
     let reply = execute(&bench, "all").await.unwrap();
     assert_eq!((reply.datacenter.as_str(), reply.failovers, reply.instances.len()), ("dc1", 0, 1));
@@ -93,6 +95,7 @@ async fn writes_are_checked() {
     let named = |id: &str| PreparedQuery { id: id.into(), ..query("x", &[], 0) };
     let absent = "11111111-1111-1111-1111-111111111111";
     let text = |status: Status| status.message().to_owned();
+
     for (verb, id, expected) in [
         (Verb::Create, absent, "ID must be empty when creating a new prepared query"),
         (Verb::Update, absent, "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'"),
@@ -105,6 +108,7 @@ async fn writes_are_checked() {
     ] {
         assert_eq!(text(apply(&bench, verb, named(id)).await.unwrap_err()), expected);
     }
+
     apply(&bench, Verb::Update, named(&id)).await.unwrap();
     let mut client = QueriesClient::new(bench.channel.clone());
     let found = client.get(GetRequest { id: id.clone() }).await.unwrap().into_inner().queries;

@@ -97,6 +97,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
         std::future::pending()
     });
     let members = watch::Sender::new(Members::default());
+
     // Must not be dropped in an async context.
     let one_thread = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let world = Dependencies {
@@ -107,6 +108,7 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
         keyring: None,
         large_reads: Some(Box::leak(Box::new(one_thread)).handle().clone()),
     };
+
     let server = Server::start(config, world).await.unwrap();
     until("a leader", || server.status().is_leader.then_some(())).await;
     let list = |token: Option<&str>| {

@@ -24,7 +24,9 @@ fn call(path: &str, body: Body) -> Request {
 
 /// Makes these calls until `expected` of them are refused by the limits. The others stay open, and their responses are not read.
 async fn refused(what: &str, channel: &Channel, calls: Vec<Request>, expected: usize) -> impl Sized {
-    let (mut all, mut refused, mut retained) = (tokio::task::JoinSet::new(), 0, Vec::new());
+    let mut all = tokio::task::JoinSet::new();
+    let mut refused = 0;
+    let mut retained = Vec::new();
     for request in calls {
         let channel = channel.clone();
         all.spawn(async move { channel.call(request).await });

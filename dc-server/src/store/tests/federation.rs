@@ -64,7 +64,8 @@ fn data_of_earlier_releases_moves_when_the_level_is_raised_and_not_before() {
         assert_hidden(&log.state());
 
         log.kv(kv(Verb::DeleteTree, "", ""));
-        let (saved, restarted) = (bytes(&log.state()), Store::of("dc1"));
+        let saved = bytes(&log.state());
+        let restarted = Store::of("dc1");
         restarted.restore(&mut saved.as_slice()).unwrap();
         assert_eq!((federation(&restarted.state()), bytes(&restarted.state())), (before, saved));
     }

@@ -93,6 +93,7 @@ fn locks() {
     for n in [1, 2] {
         log.ok(command::Command::SessionCreate(session(&uuid(n), "a")));
     }
+
     let lock = |n, value| ApplyRequest { session: uuid(n), ..kv(Verb::Lock, "l", value) };
     let unlock = |n, value| ApplyRequest { session: uuid(n), ..kv(Verb::Unlock, "l", value) };
     let entry = |log: &Log| log.state().kv_get("l").0.unwrap();
@@ -108,6 +109,7 @@ fn locks() {
     );
     assert!(log.kv(lock(2, "e")));
     assert_eq!(entry(&log).lock_index, 2);
+
     // A plain write succeeds, keeps the holder and loses the lock index (measured on Consul 1.8.7).
     assert!(log.kv(kv(Verb::Set, "l", "f")));
     assert_eq!((entry(&log).lock_index, entry(&log).session.clone()), (0, uuid(2)));

@@ -35,6 +35,7 @@ fn the_last_piece_swaps_all_of_it() {
         let mut watch = log.store.watch(&[super::super::Topic::Key("mine".into())]);
         let applied = restore(&mut log, &saved, size);
         assert!(applied.outcome.done, "{applied:?}");
+
         let state = log.state();
         assert_eq!(state.kv_get("mine").0, None);
         assert_eq!(state.services(&any()).0, source.state().services(&any()).0);
@@ -43,6 +44,7 @@ fn the_last_piece_swaps_all_of_it() {
         assert!(applied.events.contains(&Event::SessionDestroyed { id: uuid(9) }));
         assert!(applied.events.contains(&Event::SessionCreated { id: uuid(1), ttl_ms: 0 }));
         assert_eq!(applied.events.len(), 2);
+
         let woken = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         woken.block_on(async {
             tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed()).await.expect("all watchers wake");
@@ -75,17 +77,20 @@ fn indexes_never_go_back() {
     let applied = restore(&mut log, &saved, 64);
     assert_eq!(applied.outcome.index, 1_000_002);
     assert_eq!(log.state().index(), 1_000_002);
+
     let applied = log.apply(command::Command::Kv(kv(Verb::Set, "new", "v")));
     assert_eq!(applied.outcome.index, 1_000_003);
     assert_eq!(log.state().kv_get("new").1, 1_000_003);
     log.store.advance(log.index + 1);
     assert_eq!(log.state().index(), 1_000_004);
+
     // Also across a snapshot of the restored state.
     let again = Store::new();
     again.restore(&mut bytes(&log.state()).as_slice()).unwrap();
     assert_eq!(again.state().restored_at(), 1_000_002);
     again.advance(log.index + 2);
     assert_eq!(again.state().index(), 1_000_005);
+
     // Nor does a state saved before decrease the index.
     let old = bytes(&full().state());
     let applied = restore(&mut log, &old, 4096);
@@ -105,6 +110,7 @@ fn what_is_not_sound_changes_nothing() {
         applied.outcome.error
     };
     refused(restore(&mut log, &altered, 64));
+
     let short = refused(restore(&mut log, &saved[..saved.len() - 1], 64));
     assert!(short.contains("cut short"), "{short}");
     // Out of order, duplicated, and of another restore.
@@ -113,6 +119,7 @@ fn what_is_not_sound_changes_nothing() {
     assert!(log.apply(chunk("a", 0, &saved[..10], false)).outcome.done);
     assert!(refused(log.apply(chunk("b", 10, &saved[10..20], false))).contains("another restore"));
     assert!(log.apply(chunk("a", 10, &saved[10..], true)).outcome.done, "which it did not harm");
+
     // A chunk that is too large, and an abandoned restore.
     let mut log = Log::new();
     log.kv(kv(Verb::Set, "mine", "v"));

@@ -95,6 +95,7 @@ fn it_ends_with_what_it_hangs_on() {
         ("the service goes", deregister("a", "w", ""), true),
         ("the node goes", deregister("a", "", ""), true),
     ];
+
     for (what, command, ends) in cases {
         let mut log = setup();
         create(

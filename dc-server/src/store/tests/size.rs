@@ -10,7 +10,8 @@ fn filled(count: usize) -> Log {
     let commands: Vec<_> = (0..count)
         .map(|n| {
             let name = if n % 20 == 0 { "large".to_owned() } else { format!("small-{}", n % 50) };
-            let (id, check_id) = (format!("s-{n}"), format!("c-{n}"));
+            let id = format!("s-{n}");
+            let check_id = format!("c-{n}");
             let node = node(&format!("node-{}", n % (count / 100)));
             let command = register(node, Some(service(&id, &name, &["v1"])), vec![check(&check_id, &id, "passing")]);
             log.index += 1;

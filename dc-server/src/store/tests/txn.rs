@@ -87,6 +87,7 @@ fn errors_read_as_consuls() {
         (check_op("bogus", "n", "c7", 0), "unknown Check verb \"bogus\""),
         (check_op("set", "nx", "c7", 0), "Missing node registration"),
     ];
+
     for (op, text) in table {
         let mut log = setup();
         // After a successful operation, to show that it is rolled back.
@@ -123,6 +124,7 @@ fn results() {
         ],
     );
     assert_eq!(reply.errors, []);
+
     let seen: Vec<_> = reply
         .results
         .iter()
@@ -131,6 +133,7 @@ fn results() {
             other => panic!("{other:?}"),
         })
         .collect();
+
     let id = uuid(1);
     assert_eq!(
         seen,
@@ -162,6 +165,7 @@ fn the_catalog_in_a_transaction() {
     );
     assert_eq!((reply.errors.len(), reply.results.len()), (0, 5));
     assert_eq!(log.state().service_health("s8", &[], &any()).0[0].checks.len(), 1);
+
     let index = log.index;
     let reply = apply(
         &mut log,

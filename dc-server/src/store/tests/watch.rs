@@ -34,8 +34,19 @@ async fn who_is_woken_by_what() {
         Topic::Sessions,
         Topic::Session(uuid(1).into()),
     ];
-    let (node_a, nodes, web, services, names, checks, key, d, all, x, sessions, one) =
-        (0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11);
+
+    let node_a = 0;
+    let nodes = 1;
+    let web = 2;
+    let services = 3;
+    let names = 4;
+    let checks = 5;
+    let key = 6;
+    let d = 7;
+    let all = 8;
+    let x = 9;
+    let sessions = 10;
+    let one = 11;
     let set = |key| command::Command::Kv(kv(Verb::Set, key, "v"));
     let cases: Vec<(command::Command, Vec<usize>)> = vec![
         (set("d/k"), vec![key, d, all]),
@@ -53,6 +64,7 @@ async fn who_is_woken_by_what() {
         (command::Command::SessionDestroy(DestroyRequest { id: uuid(2) }), vec![]),
         (register(Node::default(), None, vec![]), vec![]),
     ];
+
     let mut log = setup();
     for (command, expected) in cases {
         let mut watches: Vec<_> = topics.iter().map(|t| log.store.watch(std::slice::from_ref(t))).collect();
@@ -131,6 +143,7 @@ async fn nothing_is_lost_between_threads() {
             }
         });
     }
+
     let writer = Arc::clone(&store);
     let writing = tokio::task::spawn_blocking(move || {
         for index in 1..=LAST {
@@ -140,6 +153,7 @@ async fn nothing_is_lost_between_threads() {
             );
         }
     });
+
     let all = async { while tasks.join_next().await.is_some() {} };
     tokio::time::timeout(crate::TEST_TIMEOUT, all).await.expect("nobody waits for ever");
     writing.await.unwrap();

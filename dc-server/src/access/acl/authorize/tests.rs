@@ -151,6 +151,7 @@ fn keys() {
             Ok(AccessDecision::Whole)
         );
     }
+
     let tree = apply(kv::Verb::DeleteTree);
     assert_eq!(enter_with(Need::KvApply, "key \"a\" { policy = \"write\" }", &tree), no_write);
     assert_eq!(enter_with(Need::KvApply, "key_prefix \"a\" { policy = \"write\" }", &tree), Ok(AccessDecision::Whole));
@@ -162,6 +163,7 @@ fn keys() {
         AccessDecision::Part(ReplyFilter::Entries)
     );
     assert!(authorize(Need::KvList, &reads, &list, &state(), true).is_err());
+
     let lists = authorizer_of("key_prefix \"a\" { policy = \"list\" }");
     assert!(authorize(Need::KvList, &lists, &list, &state(), true).is_ok());
     let entry = |key: &str| KvEntry { key: key.into(), ..KvEntry::default() };
@@ -204,13 +206,12 @@ fn registrations() {
         skip_node_update: false,
     };
     let check = |id: &str, service: &str| Check { id: id.into(), service_id: service.into(), ..Check::default() };
-    let (web, both) = (
-        "service \"web\" { policy = \"write\" }",
-        "service_prefix \"\" { policy = \"write\" } node_prefix \"\" { policy = \"write\" }",
-    );
+    let web = "service \"web\" { policy = \"write\" }";
+    let both = "service_prefix \"\" { policy = \"write\" } node_prefix \"\" { policy = \"write\" }";
     let moved = Node { address: "1.1.1.1".into(), ..node("n") };
     let elsewhere = Locality { region: "eu".into(), zone: String::new() };
     let elsewhere = Node { locality: Some(elsewhere.into()), ..node("n") };
+
     for (request, rules, allowed) in [
         (of(node("n"), Some(service("w", "web")), vec![]), web, true),
         (of(node("new"), Some(service("w", "web")), vec![]), web, false),
@@ -234,6 +235,7 @@ fn registrations() {
     ] {
         assert_eq!(enter_with(Need::Register, rules, &request).is_ok(), allowed, "{rules} {request:?}");
     }
+
     let off = |service: &str, check: &str| DeregisterRequest {
         node: "n".into(),
         service_id: service.into(),
@@ -241,6 +243,7 @@ fn registrations() {
     };
     assert_eq!(enter_with(Need::Deregister, web, &off("w", "")), Ok(AccessDecision::Whole));
     assert_eq!(enter_with(Need::Deregister, web, &off("x", "")), Err("Unknown service 'x'".into()));
+
     let no_node = Err(lacking("'node:write' on \"n\""));
     assert_eq!(enter_with(Need::Deregister, web, &off("", "c")), no_node);
     assert_eq!(enter_with(Need::Deregister, web, &off("", "")), no_node);
@@ -261,6 +264,7 @@ fn who_may_write_a_node_may_say_that_a_check_on_it_fails() {
         status: status.into(),
         ..Check::default()
     };
+
     let register = |service: Option<Service>, check: Check| RegisterRequest {
         node: Some(node("n")),
         skip_node_update: service.is_none(),
@@ -269,6 +273,7 @@ fn who_may_write_a_node_may_say_that_a_check_on_it_fails() {
     };
     let first = register(Some(service("w", "web")), check("passing"));
     store.apply(2, &Command { call: None, command: Some(command::Command::Register(first)) });
+
     let may = |rules: &str, check: Check| {
         authorize(Need::Register, &authorizer_of(rules), &body(&register(None, check)), &store.state(), false).is_ok()
     };
@@ -356,6 +361,7 @@ fn answers_lose_what_may_not_be_seen_and_say_so() {
     let (seen, less) = filter_reply(ReplyFilter::ServiceNodes, &rules, all.clone().into()).unwrap();
     let seen = ServiceNodesReply::decode(seen).unwrap();
     assert_eq!((seen.instances.len(), less), (1, true));
+
     let (same, less) = filter_reply(ReplyFilter::ServiceNodes, &rules, seen.encode_to_vec().into()).unwrap();
     assert_eq!((same.as_ref(), less), (seen.encode_to_vec().as_slice(), false));
     // A readable service is not enough: its node must be readable, too.
@@ -363,12 +369,14 @@ fn answers_lose_what_may_not_be_seen_and_say_so() {
         filter_reply(ReplyFilter::ServiceNodes, &authorizer_of("service \"web\" { policy = \"read\" }"), all.into())
             .unwrap();
     assert_eq!((none.len(), less), (0, true));
+
     let event = |change| ViewEvent { change: Some(change), ..ViewEvent::default() };
     let names = NamesChange { upsert: vec!["web".into(), "db".into()], remove: vec!["db".into()] };
     let (seen, less) =
         filter_reply(ReplyFilter::View, &rules, event(Change::Names(names)).encode_to_vec().into()).unwrap();
     let Some(Change::Names(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
     assert_eq!((seen.upsert, seen.remove, less), (vec!["web".to_owned()], vec![], true));
+
     let of_node = event(Change::Node(NodeChange { node: Some(node("n")) })).encode_to_vec();
     let (seen, _) = filter_reply(ReplyFilter::View, &authorizer_of(""), of_node.into()).unwrap();
     let Some(Change::Node(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
@@ -381,6 +389,7 @@ fn answers_lose_what_may_not_be_seen_and_say_so() {
         }],
         remove: vec![],
     };
+
     let (seen, less) =
         filter_reply(ReplyFilter::View, &rules, event(Change::ServiceHealth(health)).encode_to_vec().into()).unwrap();
     let Some(Change::ServiceHealth(seen)) = ViewEvent::decode(seen).unwrap().change else { panic!() };
@@ -394,7 +403,8 @@ fn journal_tells_of_what_may_be_read() {
         What::Health(HealthChange { node: node.into(), service_name: service.into(), ..HealthChange::default() })
     };
     let registration = |node: &str, service: &str| {
-        let (node, service_name) = (node.into(), service.into());
+        let node = node.into();
+        let service_name = service.into();
         What::Registration(RegistrationChange { node, service_name, ..RegistrationChange::default() })
     };
     let key = |key: &str| What::Key(KeyChange { key: key.into(), ..KeyChange::default() });

@@ -61,7 +61,8 @@ impl Acls {
     /// State of the replication from the primary, as the leader knows it.
     pub(crate) fn replication(&self) -> ReplicationReply {
         let state = self.0.store.state();
-        let (of, own) = (self.primary_of(&state), &self.0.datacenter);
+        let of = self.primary_of(&state);
+        let own = &self.0.datacenter;
         let standing = ReplicationReply {
             primary: of.clone().unwrap_or_else(|| own.clone()),
             term: term(&state),
@@ -97,8 +98,10 @@ impl Acls {
     ) {
         let inner = &*self.0;
         *lock(&inner.copied) = ReplicationStatus::default();
-        let (mut last, mut failures) = (Comparison::default(), 0_u32);
+        let mut last = Comparison::default();
+        let mut failures = 0_u32;
         let mut followed = None;
+
         loop {
             let mut changes = inner.store.watch(&[Topic::Acls]);
             let primary = self.primary();
@@ -107,6 +110,7 @@ impl Acls {
                 (last, failures) = (Comparison::default(), 0);
                 followed.clone_from(&primary);
             }
+
             // Until another datacenter becomes the primary.
             let Some(primary) = &primary else {
                 changes.changed().await;
@@ -124,6 +128,7 @@ impl Acls {
                     (status.message().to_owned(), Reason::of(&status) == Reason::Denied)
                 }
             };
+
             match error.as_str() {
                 "" => job.ran(Instant::now()),
                 reason => job.failed(Instant::now(), reason),
@@ -140,10 +145,12 @@ impl Acls {
                 }
                 (copied.error, copied.refused) = (error, refused);
             }
+
             let lag = lock(&inner.copied).equal.map(|at| at.elapsed());
             if let Some(lag) = lag {
                 metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
             }
+
             if failures > 0 {
                 delay = causeway_util::backoff::delay(
                     Duration::from_millis(200),
@@ -171,6 +178,7 @@ impl Acls {
             hops: 1,
             ..Meta::default()
         };
+
         // Servers of the previous release find tokens only by their secrets.
         let may_derive = take_derived(&self.0.gateways.members.borrow());
         let list_items = |derived| {
@@ -188,6 +196,7 @@ impl Acls {
             derived = true;
             reply = list_items(derived).await;
         }
+
         let reply = reply?;
         let at = AnswerMeta::of(&reply).index;
         let mut reply = reply.into_inner();
@@ -198,12 +207,14 @@ impl Acls {
             let state = self.0.store.state();
             (!derived && are_as_before(&state), state.acl_primary().cloned())
         };
+
         let mut inputs = self.inputs(derived);
         let mut lacking = 0;
         if inputs.level < feature::TEMPLATED && (!inputs.upgraded || may_go_back) {
             lacking = reply.items.iter().filter(|item| feature::grants_more(item)).count();
             reply.items.iter_mut().for_each(feature::as_first);
         }
+
         let own = &self.0.datacenter;
         let step = primary::next_step(own, primary_record.as_deref(), reply.seat.as_ref());
         match &step {
@@ -222,6 +233,7 @@ impl Acls {
                 return Ok(Comparison::default());
             }
         }
+
         if reply.same {
             return match &step {
                 // The new primary needs the complete items, with secrets.
@@ -229,10 +241,12 @@ impl Acls {
                 _ => Ok(Comparison { index: at, ..last.clone() }),
             };
         }
+
         if reply.redacted {
             let text = "acl.tokens.replication may not see secrets: give it a policy with acl = \"write\" in the primary datacenter";
             return Err(Reason::Denied.status(text));
         }
+
         let keep = if derived && step == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
         let plan = || {
             let state = self.0.store.state();
@@ -249,12 +263,14 @@ impl Acls {
                 left.describe_writes()
             )));
         }
+
         if let Some(tokens) = left.describe_conflicts() {
             let lacks = format!(
                 "everything is replicated except tokens whose accessor ID or secret a local token of {own} has: {tokens}; delete one token of each pair"
             );
             return Ok(Comparison { index: at, lacks, inputs });
         }
+
         // Reported as an error, so that this datacenter cannot become the primary: the omitted parts would be lost everywhere.
         if lacking > 0 {
             let then = match inputs.upgraded {
@@ -268,6 +284,7 @@ impl Acls {
             );
             return Ok(Comparison { index: at, lacks, inputs });
         }
+
         if let PrimaryStep::Take(primary_record) = &step {
             self.record_primary(primary_record, true, propose).await?;
             tracing::info!(before = primary, term = primary_record.term, "this datacenter became the primary");
@@ -373,6 +390,7 @@ impl Acls {
                 if state.acl_by_secret(ANONYMOUS_SECRET).is_none() {
                     change.set.push(write::anonymous(now_ns()));
                 }
+
                 if let Some(secret) = inner.settings.initial_management.get()
                     && state.acl_by_secret(&secret.0).is_none()
                 {
@@ -392,6 +410,7 @@ impl Acls {
                     }
                 }
             }
+
             drop(state);
             if !(change.delete.is_empty() && change.set.is_empty()) {
                 propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;

@@ -97,7 +97,8 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
 fn copying(gateways: &Gateways) -> (Arc<Store>, Acls, impl Fn(Command) -> std::future::Ready<()>) {
     let store = Arc::new(Store::of("dc2"));
     let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), Arc::clone(&store), gateways.clone());
-    let (log, index) = (Arc::clone(&store), AtomicU64::new(5));
+    let log = Arc::clone(&store);
+    let index = AtomicU64::new(5);
     let propose = move |command: Command| {
         log.apply(index.fetch_add(1, Ordering::SeqCst), &command);
         std::future::ready(())
@@ -179,6 +180,7 @@ async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
             let change = Change { set: vec![Item { item: Some(Of::Token(token)) }], copied, ..Change::default() };
             propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
         }
+
         for (token, to_primary, to_another) in [
             ("", true, true),
             ("anonymous", true, true),
@@ -266,6 +268,7 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
     let set = vec![Item { item: Some(Of::Token(copy)) }];
     let change = Change { set, copied: true, ..Change::default() };
     store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
+
     // As it arrives through a gateway, which derives a key from it.
     let credential = DerivedToken::new(&derived.lent("dc2").text(), "dc3");
     assert_eq!(acls.lent("dc2", &credential).unwrap().accessor, "a");
@@ -310,7 +313,8 @@ async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
         settings.initial_management.set(first.map(str::to_owned));
         Acls::new(settings, "dc1".into(), None, Arc::clone(&store), gateways)
     };
-    let (leader, follower) = (server(None), server(Some(SECRET)));
+    let leader = server(None);
+    let follower = server(Some(SECRET));
     let index = AtomicU64::new(5);
     let leading = leader.keep(|command| {
         store.apply(index.fetch_add(1, Ordering::SeqCst), &command);
@@ -346,6 +350,7 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
             }
         };
         tokio::time::timeout(Duration::from_secs(60), copying).await.unwrap();
+
         let says = acls.replication();
         assert_eq!(says.refused, refused, "{says:?}");
         let credential = jobs::list(Instant::now()).into_iter().find(|job| job.name == reason.as_str()).unwrap();

@@ -18,7 +18,8 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let (primary, copy) = (Arc::new(Store::of("dc1")), Arc::new(Store::of("dc2")));
+        let primary = Arc::new(Store::of("dc1"));
+        let copy = Arc::new(Store::of("dc2"));
         let source = Arc::clone(&primary);
         let channel = Channel::from_fn(move |_: Request| {
             let mut items = credential(&source);
@@ -86,7 +87,8 @@ impl Pair {
     /// Compares all items, and the indexes by which they are found.
     fn assert_equal(&self, context: &str) {
         assert_eq!(content(&self.copy), content(&self.primary), "{context}");
-        let (ours, theirs) = (self.copy.state(), self.primary.state());
+        let ours = self.copy.state();
+        let theirs = self.primary.state();
         for name in (0..6).map(|n| format!("name-{n}")) {
             let found = |state: &State| {
                 let id = |kind| state.acl(kind, "", &name).0.map(|item| acl_reference(&item).id);
@@ -128,7 +130,8 @@ fn item(token: Token) -> Item {
 #[tokio::test]
 async fn replication_converges_after_random_edits_during_a_cut() {
     for seed in 0..100 {
-        let (pair, mut rng) = (Pair::new(), StdRng::seed_from_u64(seed));
+        let pair = Pair::new();
+        let mut rng = StdRng::seed_from_u64(seed);
         for cut in 0..6 {
             for _ in 0..rng.random_range(1..60) {
                 pair.edit(&mut rng);
@@ -136,12 +139,14 @@ async fn replication_converges_after_random_edits_during_a_cut() {
 
             // The first batch is lost, and then the leader fails after a few single writes.
             if rng.random_bool(0.3) {
-                let (entries, last) = (AtomicU32::new(0), rng.random_range(1..5));
+                let entries = AtomicU32::new(0);
+                let last = rng.random_range(1..5);
                 pair.replicate_if(|_| (1..=last).contains(&entries.fetch_add(1, Ordering::SeqCst))).await;
                 continue;
             }
 
-            let (context, entries) = (format!("seed {seed}, cut {cut}"), AtomicU32::new(0));
+            let context = format!("seed {seed}, cut {cut}");
+            let entries = AtomicU32::new(0);
             let report = pair.replicate_if(|_| entries.fetch_add(1, Ordering::SeqCst) == 0).await;
             assert_eq!(report, "", "{context}: one log entry is enough");
             pair.assert_equal(&context);
