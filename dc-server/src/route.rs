@@ -58,7 +58,7 @@
 //! | What happens | What the router does |
 //! |---|---|
 //! | A limit is reached. | It refuses the call at once; nothing is queued for a slot. |
-//! | The leader is unknown, unreachable or draining. | It holds the call, then returns `NoLeader`. |
+//! | The leader is unknown, down or draining. | It holds the call; at last it returns `NoLeader`. |
 //! | The leader is deposed during a blocking query. | It holds the call, as above. |
 //! | The outcome of a write is unknown. | It retries the write with the same key. |
 //! | No retry settles that outcome. | It reports that the write may have happened. |

@@ -97,7 +97,7 @@ pub trait Log: Send + Sync + 'static {
     /// The other datacenters by distance, reachable ones first; `None`: there are gateways, but none responds.
     fn others(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
     /// Network coordinates of the datacenters and their servers.
-    fn places(&self) -> impl Future<Output = Vec<Site>> + Send {
+    fn datacenter_coordinates(&self) -> impl Future<Output = Vec<Site>> + Send {
         async { Vec::new() }
     }
     /// Queues a node's coordinate for the leader's next batch.

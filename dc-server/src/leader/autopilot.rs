@@ -63,6 +63,7 @@ pub struct HealthHistory {
 
 impl HealthHistory {
     /// Records the health of the servers, and reports it for operators.
+    // rename-later: record_health
     pub fn note(
         &mut self,
         now: Instant,

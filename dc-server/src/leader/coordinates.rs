@@ -36,6 +36,7 @@ impl PendingCoordinates {
     }
 
     /// Adds an update, or drops it if there is no room: its agent sends it again.
+    // rename-later: add_update
     pub(crate) fn note(&self, update: NodeCoordinate) {
         let NodeCoordinate { node, segment, coord } = update;
         let (Some(coord), key) = (coord, (node, segment)) else { return };

@@ -66,6 +66,7 @@ impl Expiry {
     }
 
     /// Applies an event of a committed command.
+    // rename-later: apply_event
     pub fn note(&mut self, now: Instant, event: Event) {
         match event {
             Event::LockDelay { key, delay_ms } => {

@@ -62,6 +62,7 @@ pub struct Timers {
 
 impl Timers {
     /// Applies the events of committed commands.
+    // rename-later: apply_events
     pub fn note(&self, events: Vec<Event>) {
         let now = Instant::now();
         let mut expiry = self.lock();

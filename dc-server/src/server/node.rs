@@ -113,7 +113,7 @@ impl rpc::Log for Node {
         Some(by_distance(self.directory().await?, &self.datacenter))
     }
 
-    async fn places(&self) -> Vec<Site> {
+    async fn datacenter_coordinates(&self) -> Vec<Site> {
         let known = self.directory().await.unwrap_or_default();
         let members = self.gateways.members.borrow().clone();
         let own = members.iter().filter(|m| m.is_server() && m.is_alive()).map(|m| m.name.clone()).collect();

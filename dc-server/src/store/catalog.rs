@@ -362,7 +362,7 @@ impl Writer<'_> {
 
     /// Records in the journal that a service, or a node itself, was registered or deregistered.
     fn note_registration(&mut self, action: Action, node: &str, service: Option<&Service>) {
-        self.note(What::Registration(RegistrationChange {
+        self.record_change(What::Registration(RegistrationChange {
             action: action.into(),
             node: node.to_owned(),
             service_id: service.map(|service| service.id.clone()).unwrap_or_default(),

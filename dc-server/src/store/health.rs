@@ -121,7 +121,7 @@ impl Writer<'_> {
 
     /// Records a check's change of status in the journal. An empty status means that the check did not exist, or no longer does.
     fn note_health(&mut self, check: &Check, was: &str, status: &str) {
-        self.note(What::Health(HealthChange {
+        self.record_change(What::Health(HealthChange {
             node: check.node.clone(),
             check_id: check.id.clone(),
             check_name: shorten(&check.name),

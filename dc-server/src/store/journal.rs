@@ -64,7 +64,7 @@ fn includes(kinds: &[i32], place: usize) -> bool {
 
 impl Journal {
     /// Records a change, the `nth` of its log entry.
-    pub(super) fn note(&mut self, nth: u32, change: Change) {
+    pub(super) fn record_change(&mut self, nth: u32, change: Change) {
         let Some(place) = kind_index(&change) else { return };
         let (Some(kind), Some(max)) = (self.kinds.get_mut(place), MAX_CHANGES.get(place)) else { return };
         if change.encoded_len() > MAX_CHANGE_BYTES {
@@ -91,7 +91,7 @@ impl Journal {
     /// Records a new leader. Its log entry carries no time; [`Journal::date_leader`] adds it.
     pub(super) fn record_leader(&mut self, index: u64, node: &str) {
         let change = Some(What::Leader(LeaderChange { node: node.to_owned() }));
-        self.note(0, Change { index, time_ms: 0, change });
+        self.record_change(0, Change { index, time_ms: 0, change });
     }
 
     /// Dates the last leader by its first command, which it writes at once.
@@ -125,7 +125,7 @@ impl Journal {
             // Changes of one entry are adjacent.
             let nth = if before.0 == change.index { before.1 + 1 } else { 0 };
             before = (change.index, nth);
-            journal.note(nth, change);
+            journal.record_change(nth, change);
         }
         for (kind, lost) in journal.kinds.iter_mut().zip(record.lost_through) {
             kind.lost_through = kind.lost_through.max(lost);

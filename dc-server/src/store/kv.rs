@@ -190,7 +190,7 @@ impl Writer<'_> {
     }
 
     fn note_key(&mut self, action: Action, key: &str) {
-        self.note(What::Key(KeyChange { action: action.into(), key: key.to_owned() }));
+        self.record_change(What::Key(KeyChange { action: action.into(), key: key.to_owned() }));
     }
 
     pub(super) fn kv_cas(&mut self, entry: Entry, index: u64) -> bool {

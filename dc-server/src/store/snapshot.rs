@@ -205,7 +205,7 @@ struct RecordReader<R> {
 }
 
 impl<R: Read> RecordReader<R> {
-    fn short(&self, error: io::Error) -> RestoreError {
+    fn read_error(&self, error: io::Error) -> RestoreError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return RestoreError::Short { records: self.records };
         }
@@ -221,7 +221,7 @@ impl<R: Read> RecordReader<R> {
         self.records += 1;
         for shift in (0..64).step_by(7) {
             let mut byte = [0];
-            self.input.read_exact(&mut byte).map_err(|e| self.short(e))?;
+            self.input.read_exact(&mut byte).map_err(|e| self.read_error(e))?;
             self.crc.update(&byte);
             length |= u64::from(byte[0] & 0x7f) << shift;
             if byte[0] & 0x80 == 0 {
@@ -337,7 +337,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
 
     let mut crc = [0; 4];
     let records = input.records;
-    input.input.read_exact(&mut crc).map_err(|e| input.short(e))?;
+    input.input.read_exact(&mut crc).map_err(|e| input.read_error(e))?;
     if u32::from_le_bytes(crc) != input.crc.clone().finalize() {
         return Err(RestoreError::Checksum);
     }

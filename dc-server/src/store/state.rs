@@ -526,9 +526,9 @@ impl<'a> Writer<'a> {
     }
 
     /// Records a change in the journal.
-    pub(super) fn note(&mut self, change: change::Change) {
+    pub(super) fn record_change(&mut self, change: change::Change) {
         let change = Change { index: self.index, time_ms: self.time_ms, change: Some(change) };
-        self.state.journal.note(self.noted, change);
+        self.state.journal.record_change(self.noted, change);
         self.noted = self.noted.saturating_add(1);
         self.touched.journal = true;
     }

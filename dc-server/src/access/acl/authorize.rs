@@ -247,12 +247,12 @@ fn denied(authorizer: &Authorizer, needed: Permission<'_>) -> Status {
 }
 
 /// Refuses a token without this permission.
-fn must(authorizer: &Authorizer, needed: Permission<'_>) -> Result<AccessDecision, Status> {
+fn require(authorizer: &Authorizer, needed: Permission<'_>) -> Result<AccessDecision, Status> {
     if authorizer.allows(needed) { Ok(AccessDecision::Whole) } else { Err(denied(authorizer, needed)) }
 }
 
 /// Requires write permission on an object that the request does not name. The refusal names it only if the token may read it.
-fn must_write(authorizer: &Authorizer, kind: Kind, name: &str) -> Result<AccessDecision, Status> {
+fn require_write(authorizer: &Authorizer, kind: Kind, name: &str) -> Result<AccessDecision, Status> {
     let seen = authorizer.allows(Permission::Of(kind, name, Access::Read));
     match authorizer.allows(Permission::Of(kind, name, Access::Write)) {
         true => Ok(AccessDecision::Whole),
@@ -284,24 +284,24 @@ pub fn authorize(
     match need {
         Need::Open => Ok(AccessDecision::Whole),
         Need::Sees(sees) => Ok(AccessDecision::Part(sees)),
-        Need::KvApply => must(authorizer, to_apply(&message(request)?)),
-        Need::KvGet => must(authorizer, Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read)),
+        Need::KvApply => require(authorizer, to_apply(&message(request)?)),
+        Need::KvGet => require(authorizer, Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read)),
         Need::KvList => {
             if lists {
-                must(authorizer, Permission::Of(Kind::Key, &message::<kv::ListRequest>(request)?.prefix, List))?;
+                require(authorizer, Permission::Of(Kind::Key, &message::<kv::ListRequest>(request)?.prefix, List))?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Entries))
         }
         Need::KvKeys => {
             if lists {
-                must(authorizer, Permission::Of(Kind::Key, &message::<kv::KeysRequest>(request)?.prefix, List))?;
+                require(authorizer, Permission::Of(Kind::Key, &message::<kv::KeysRequest>(request)?.prefix, List))?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Keys))
         }
         Need::Txn => {
             let decoded: TxnRequest = message(request)?;
             let refused = decoded.ops.iter().enumerate().filter_map(|(at, op)| {
-                let status = must_op(authorizer, op, state).err()?;
+                let status = authorize_op(authorizer, op, state).err()?;
                 Some(OpError { op_index: u32::try_from(at).unwrap_or(u32::MAX), what: status.message().to_owned() })
             });
             let errors: Vec<OpError> = refused.collect();
@@ -313,18 +313,18 @@ pub fn authorize(
         Need::Register => register(authorizer, &message(request)?, state),
         Need::Deregister => deregister(authorizer, &message(request)?, state),
         Need::CoordinateOf => {
-            must(authorizer, Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read))?;
+            require(authorizer, Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read))?;
             Ok(AccessDecision::Part(ReplyFilter::Coordinates))
         }
         Need::CoordinateUpdate => {
             let decoded: UpdateRequest = message(request)?;
             decoded.update.map_or(Ok(AccessDecision::Whole), |update| {
-                must(authorizer, Permission::Of(Kind::Node, &update.node, Write))
+                require(authorizer, Permission::Of(Kind::Node, &update.node, Write))
             })
         }
         Need::SessionCreate => {
             let decoded: session::CreateRequest = message(request)?;
-            let create = |of: session::Session| must(authorizer, Permission::Of(Kind::Session, &of.node, Write));
+            let create = |of: session::Session| require(authorizer, Permission::Of(Kind::Session, &of.node, Write));
             decoded.session.map_or(Ok(AccessDecision::Whole), create)
         }
         Need::SessionDestroy => must_session(authorizer, &message::<session::DestroyRequest>(request)?.id, state),
@@ -334,10 +334,10 @@ pub fn authorize(
             let query = decoded.query.unwrap_or_default();
             let old = state.query(&query.id).0;
             if let Some(name) = query_name(&query) {
-                must(authorizer, Permission::Of(Kind::Query, name, Write))?;
+                require(authorizer, Permission::Of(Kind::Query, name, Write))?;
             }
             match old.as_ref().and_then(|old| query_name(old)) {
-                Some(name) => must_write(authorizer, Kind::Query, name),
+                Some(name) => require_write(authorizer, Kind::Query, name),
                 None => Ok(AccessDecision::Whole),
             }
         }
@@ -358,19 +358,19 @@ pub fn authorize(
         Need::ConfigApply => {
             let entry = message::<ConfigApply>(request)?.entry.unwrap_or_default();
             to_config(&entry.kind, &entry.name, Write)
-                .map_or(Ok(AccessDecision::Whole), |needed| must(authorizer, needed))
+                .map_or(Ok(AccessDecision::Whole), |needed| require(authorizer, needed))
         }
         Need::ConfigList => {
             let decoded: ConfigList = message(request)?;
             let one = !decoded.kind.is_empty() && !decoded.name.is_empty();
             if let Some(needed) = to_config(&decoded.kind, &decoded.name, Read).filter(|_| one) {
-                must(authorizer, needed)?;
+                require(authorizer, needed)?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Configs))
         }
         Need::Event => {
             let event = message::<FireRequest>(request)?.event.unwrap_or_default();
-            must(authorizer, Permission::Of(Kind::Event, &event.name, Write))
+            require(authorizer, Permission::Of(Kind::Event, &event.name, Write))
         }
         Need::Keyring => {
             let decoded: OperateRequest = message(request)?;
@@ -378,7 +378,7 @@ pub fn authorize(
                 KeyVerb::List if authorizer.keyring(Read) => Ok(AccessDecision::Whole),
                 KeyVerb::List => Err(Reason::Refused.status("Reading keyring denied by ACLs")),
                 // Other datacenters may call this, so an open default policy does not suffice.
-                KeyVerb::Authority => must(authorizer, Permission::Acl(Write)),
+                KeyVerb::Authority => require(authorizer, Permission::Acl(Write)),
                 _ if authorizer.keyring(Write) => Ok(AccessDecision::Whole),
                 _ => Err(Reason::Refused.status("Modifying keyring denied due to ACLs")),
             }
@@ -392,10 +392,10 @@ pub fn authorize(
                 false => Err(denied(authorizer, Permission::Of(Kind::Service, &decoded, Read))),
             }
         }
-        Need::Operator(access) => must(authorizer, Permission::Operator(access)),
-        Need::Snapshot => must(authorizer, Permission::Acl(Write)),
+        Need::Operator(access) => require(authorizer, Permission::Operator(access)),
+        Need::Snapshot => require(authorizer, Permission::Acl(Write)),
         Need::Acl(access) => {
-            must(authorizer, Permission::Acl(access))?;
+            require(authorizer, Permission::Acl(access))?;
             // The handler checks the items; this only protects secrets.
             Ok(if authorizer.acl(Write) { AccessDecision::Whole } else { AccessDecision::Part(ReplyFilter::Tokens) })
         }
@@ -414,7 +414,7 @@ pub fn refine(path: &str, entry: AccessDecision) -> AccessDecision {
 fn must_write_replaced(authorizer: &Authorizer, node: &Node, state: &State) -> Result<AccessDecision, Status> {
     let owner = (!node.id.is_empty()).then(|| state.node_or_id(&node.id)).flatten();
     match owner.filter(|row| !row.node().name.eq_ignore_ascii_case(&node.name)) {
-        Some(row) => must_write(authorizer, Kind::Node, &row.node().name),
+        Some(row) => require_write(authorizer, Kind::Node, &row.node().name),
         None => Ok(AccessDecision::Whole),
     }
 }
@@ -441,7 +441,7 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
 
     let of_node = Permission::Of(Kind::Node, &node.name, Write);
     if !same {
-        must(authorizer, of_node)?;
+        require(authorizer, of_node)?;
     }
     must_write_replaced(authorizer, &node, state)?;
     let registered = |id: &str| known.as_ref().and_then(|row| row.services().find(|s| s.id == id).cloned());
@@ -462,9 +462,9 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
     if let Some(service) = &decoded.service {
         let id = if service.id.is_empty() { service.name.as_str() } else { service.id.as_str() };
         own = Some(id);
-        must(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
+        require(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
         if let Some(other) = registered(id) {
-            must_write(authorizer, Kind::Service, &other.name)?;
+            require_write(authorizer, Kind::Service, &other.name)?;
         }
     }
 
@@ -480,26 +480,26 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
         // Nor may a registration take over the ID of another service's check.
         if let Some(old) = known.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id)) {
             match registered(&old.service_id) {
-                Some(service) => must_write(authorizer, Kind::Service, &service.name)?,
-                None => must(authorizer, of_node)?,
+                Some(service) => require_write(authorizer, Kind::Service, &service.name)?,
+                None => require(authorizer, of_node)?,
             };
         }
 
         if check.service_id.is_empty() {
-            must(authorizer, of_node)?;
+            require(authorizer, of_node)?;
         } else if own != Some(check.service_id.as_str()) {
             let Some(service) = registered(&check.service_id) else {
                 let text = format!("Unknown service '{}' for check '{}'", check.service_id, check.id);
                 return Err(Reason::Refused.status(text));
             };
-            must_write(authorizer, Kind::Service, &service.name)?;
+            require_write(authorizer, Kind::Service, &service.name)?;
         }
     }
     Ok(AccessDecision::Whole)
 }
 
 fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &State) -> Result<AccessDecision, Status> {
-    let of_node = must(authorizer, Permission::Of(Kind::Node, &decoded.node, Access::Write));
+    let of_node = require(authorizer, Permission::Of(Kind::Node, &decoded.node, Access::Write));
     if of_node.is_ok() {
         return of_node;
     }
@@ -509,7 +509,7 @@ fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &Stat
         let Some(service) = found else {
             return Err(Reason::Refused.status(format!("Unknown service '{}'", decoded.service_id)));
         };
-        return must_write(authorizer, Kind::Service, &service.name);
+        return require_write(authorizer, Kind::Service, &service.name);
     }
     if !decoded.check_id.is_empty() {
         let found = row.as_ref().and_then(|row| row.checks().find(|c| c.id == decoded.check_id).cloned());
@@ -517,7 +517,7 @@ fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &Stat
             return Err(Reason::Refused.status(format!("Unknown check '{}'", decoded.check_id)));
         };
         if !check.service_name.is_empty() {
-            return must_write(authorizer, Kind::Service, &check.service_name);
+            return require_write(authorizer, Kind::Service, &check.service_name);
         }
     }
     of_node
@@ -525,7 +525,7 @@ fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &Stat
 
 fn must_session(authorizer: &Authorizer, id: &str, state: &State) -> Result<AccessDecision, Status> {
     match state.session(id).0 {
-        Some(session) => must_write(authorizer, Kind::Session, &session.node),
+        Some(session) => require_write(authorizer, Kind::Session, &session.node),
         // The handler reports a missing session.
         None => Ok(AccessDecision::Whole),
     }
@@ -558,7 +558,11 @@ fn may_config(authorizer: &Authorizer, kind: &str, name: &str, access: Access) -
     to_config(kind, name, access).is_none_or(|needed| authorizer.allows(needed))
 }
 
-fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State) -> Result<AccessDecision, Status> {
+fn authorize_op(
+    authorizer: &Authorizer,
+    op: &causeway_proto::txn::Op,
+    state: &State,
+) -> Result<AccessDecision, Status> {
     use Access::{Read, Write};
     let verb = match &op.op {
         Some(op::Op::Kv(op)) => &op.verb,
@@ -578,15 +582,15 @@ fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State)
             let key = op.entry.as_ref().map_or("", |entry| entry.key.as_str());
             match op.verb.as_str() {
                 "check-session" | "check-index" | "check-not-exists" => {
-                    must(authorizer, Permission::Of(Kind::Key, key, Read))
+                    require(authorizer, Permission::Of(Kind::Key, key, Read))
                 }
-                "delete-tree" => must(authorizer, Permission::KeyTree(key)),
-                _ => must(authorizer, Permission::Of(Kind::Key, key, Write)),
+                "delete-tree" => require(authorizer, Permission::KeyTree(key)),
+                _ => require(authorizer, Permission::Of(Kind::Key, key, Write)),
             }
         }
         Some(op::Op::Node(op)) => {
             let Some(node) = &op.node else { return Ok(AccessDecision::Whole) };
-            must(authorizer, Permission::Of(Kind::Node, &node.name, Write))?;
+            require(authorizer, Permission::Of(Kind::Node, &node.name, Write))?;
             must_write_replaced(authorizer, node, state)
         }
         Some(op::Op::Service(op)) => {
@@ -595,13 +599,13 @@ fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State)
             let row = state.node(&op.node);
             let old = row.and_then(|row| row.services().find(|s| s.id == *id).map(|s| s.name.clone()));
             if !service.name.is_empty() {
-                must(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
+                require(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
             }
             match &old {
-                Some(old) => must_write(authorizer, Kind::Service, old),
+                Some(old) => require_write(authorizer, Kind::Service, old),
                 None if !service.name.is_empty() => Ok(AccessDecision::Whole),
                 // The service does not exist and the request gives no name: use the ID.
-                None => must(authorizer, Permission::Of(Kind::Service, id, Write)),
+                None => require(authorizer, Permission::Of(Kind::Service, id, Write)),
             }
         }
         Some(op::Op::Check(op)) => {
@@ -611,12 +615,12 @@ fn must_op(authorizer: &Authorizer, op: &causeway_proto::txn::Op, state: &State)
                 |id: &str| row.as_ref().and_then(|row| row.services().find(|s| s.id == id).map(|s| s.name.clone()));
             let old = row.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id).cloned());
             let may = |check: &Check, service: Option<String>| match service {
-                Some(name) => must_write(authorizer, Kind::Service, &name),
+                Some(name) => require_write(authorizer, Kind::Service, &name),
                 None if !check.service_id.is_empty() && !check.service_name.is_empty() => {
-                    must(authorizer, Permission::Of(Kind::Service, &check.service_name, Write))
+                    require(authorizer, Permission::Of(Kind::Service, &check.service_name, Write))
                 }
                 // A check of the node, whatever service name it states.
-                None => must(authorizer, Permission::Of(Kind::Node, &check.node, Write)),
+                None => require(authorizer, Permission::Of(Kind::Node, &check.node, Write)),
             };
             may(&check, service(&check.service_id))?;
             old.map_or(Ok(AccessDecision::Whole), |old| may(&old, service(&old.service_id)))

@@ -19,6 +19,7 @@ impl Clock {
     }
 
     /// Unix time in nanoseconds: the system clock or, if that was set back, the time it would show.
+    // rename-later: unix_ns
     pub fn tell(&mut self, wall_ns: u64, now: Instant) -> u64 {
         let passed = now.saturating_duration_since(self.at);
         let projected_ns = self.reported_ns.saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));

@@ -76,7 +76,7 @@ pub fn prepare(state: &State, item: Item, create: bool, drawn: ItemSeed, again: 
     Ok(Item { item: Some(of) })
 }
 
-fn old<T>(state: &State, kind: Kind, id: &str, of: impl Fn(Of) -> Option<T>) -> Option<T> {
+fn existing_item<T>(state: &State, kind: Kind, id: &str, of: impl Fn(Of) -> Option<T>) -> Option<T> {
     state.acl(kind, id, "").0.and_then(|item| item.item).and_then(of)
 }
 
@@ -86,7 +86,7 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
         policy.id = drawn.id;
     } else {
         let of = |item| if let Of::Policy(policy) = item { Some(policy) } else { None };
-        if old(state, Kind::Policy, &policy.id, of).is_none() {
+        if existing_item(state, Kind::Policy, &policy.id, of).is_none() {
             return refuse(format!("cannot find policy {}", policy.id));
         }
     }
@@ -120,7 +120,7 @@ fn prepare_role(state: &State, mut role: Role, create: bool, drawn: ItemSeed) ->
         role.id = drawn.id;
     } else {
         let of = |item| if let Of::Role(role) = item { Some(role) } else { None };
-        if old(state, Kind::Role, &role.id, of).is_none() {
+        if existing_item(state, Kind::Role, &role.id, of).is_none() {
             return refuse(format!("cannot find role {}", role.id));
         }
     }
@@ -192,7 +192,7 @@ fn prepare_rule(
             return refuse("Binding Rule ID invalid UUID");
         }
         let of = |item| if let Of::BindingRule(rule) = item { Some(rule) } else { None };
-        let Some(old) = old(state, Kind::BindingRule, &rule.id, of) else {
+        let Some(old) = existing_item(state, Kind::BindingRule, &rule.id, of) else {
             return refuse(format!("cannot find binding rule {}", rule.id));
         };
         if rule.auth_method.is_empty() {

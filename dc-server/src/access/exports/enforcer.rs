@@ -182,7 +182,7 @@ pub fn follow(
     store: Arc<Store>,
 ) -> Response {
     response.map(|body| {
-        let saw = sees(&admitted, &rights, &store);
+        let saw = is_visible(&admitted, &rights, &store);
         let buffer = BytesMut::new();
         let following = FilteredStream { body, buffer, admitted, rights, changes, store, saw, over: false };
         Body::new(StreamBody::new(futures::stream::unfold(following, |mut following| async move {
@@ -192,7 +192,7 @@ pub fn follow(
     })
 }
 
-fn sees(admitted: &Admission, rights: &Rights, store: &Store) -> bool {
+fn is_visible(admitted: &Admission, rights: &Rights, store: &Store) -> bool {
     admitted.node.as_ref().is_none_or(|node| authorize::sees_node(&store.state(), rights, Family::View, node))
 }
 
@@ -209,7 +209,7 @@ impl FilteredStream {
                 Ok(Err(other)) => return Some(Ok(other)),
                 Err(status) => return Some(Err(status)),
             };
-            if sees(&self.admitted, &self.rights, &self.store) != self.saw {
+            if is_visible(&self.admitted, &self.rights, &self.store) != self.saw {
                 return Some(self.end("the exports of the node changed; retry"));
             }
             if self.admitted.filter == Filter::Whole {

@@ -263,6 +263,7 @@ impl Policy {
     }
 
     /// The policy as shown to the datacenter `from`; `None`: to a caller of this datacenter.
+    // rename-later: to_reply
     pub fn shown(&self, datacenter: &str, from: Option<&str>) -> ExportsReply {
         let caller = from.and_then(|chain| chain.rsplit(',').next()).map(str::trim);
         let rules = match caller {

@@ -89,7 +89,7 @@ fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String
     Ok(out)
 }
 
-fn fits(kind: &str, name: &str) -> bool {
+fn is_valid_name(kind: &str, name: &str) -> bool {
     if matches!(kind, "role" | "policy") { is_name(name, 256) } else { is_plain_name(name, 256) }
 }
 
@@ -127,7 +127,7 @@ pub fn check(rule: &BindingRule, config: &Config) -> Result<(), BindError> {
         return Err(BindError::Variable);
     }
     let name = fill(&rule.bind_name, known).map_err(BindError::Template)?;
-    if fits(&rule.bind_type, &name) { Ok(()) } else { Err(BindError::Name) }
+    if is_valid_name(&rule.bind_type, &name) { Ok(()) } else { Err(BindError::Name) }
 }
 
 /// Everything that a login is granted.
@@ -188,7 +188,7 @@ pub fn bind<'a>(
         }
 
         let name = fill(&rule.bind_name, value).map_err(BindError::Template)?;
-        if !fits(&rule.bind_type, &name) {
+        if !is_valid_name(&rule.bind_type, &name) {
             return Err(BindError::Computed { kind: rule.bind_type.clone(), name });
         }
         if !unique_bindings.insert((rule.bind_type.as_str(), name.clone())) {

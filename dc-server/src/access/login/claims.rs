@@ -177,7 +177,7 @@ fn find<'a>(claims: &'a Map<String, Value>, place: &str) -> Option<&'a Value> {
 }
 
 /// Converts a single value to text; numbers without their fraction, as in Consul.
-fn plain(value: &Value, place: &str) -> Result<String, ClaimError> {
+fn value_to_text(value: &Value, place: &str) -> Result<String, ClaimError> {
     let unknown = |kind| Err(ClaimError::NoText(place.to_owned(), kind));
     match value {
         Value::String(text) => Ok(text.clone()),
@@ -198,15 +198,15 @@ pub fn mapped(config: &Config, claims: &Map<String, Value>) -> Result<Claims, Cl
     let mut out = Claims::default();
     for (place, name) in &config.claim_mappings {
         if let Some(value) = find(claims, place) {
-            out.values.insert(name.clone(), plain(value, place)?);
+            out.values.insert(name.clone(), value_to_text(value, place)?);
         }
     }
     for (place, name) in &config.list_claim_mappings {
         let Some(value) = find(claims, place) else { continue };
         let list = match value {
-            Value::Array(all) => all.iter().map(|one| plain(one, place)).collect::<Result<_, _>>(),
+            Value::Array(all) => all.iter().map(|one| value_to_text(one, place)).collect::<Result<_, _>>(),
             Value::Object(_) => return Err(ClaimError::NoList(place.clone())),
-            one => plain(one, place).map(|one| vec![one]),
+            one => value_to_text(one, place).map(|one| vec![one]),
         };
         out.lists.insert(name.clone(), list.map_err(|_| ClaimError::NoListOfTexts(place.clone()))?);
     }

@@ -91,13 +91,13 @@ pub enum KeyError {
 }
 
 /// Removes leading zeros.
-fn plain(number: &[u8]) -> Vec<u8> {
+fn trim_leading_zeros(number: &[u8]) -> Vec<u8> {
     number.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
 fn rsa(n: &[u8], e: &[u8]) -> Result<Public, KeyError> {
-    let n = plain(n);
-    let e = plain(e);
+    let n = trim_leading_zeros(n);
+    let e = trim_leading_zeros(e);
     let bits = n.len() * 8 - n.first().map_or(0, |first| first.leading_zeros() as usize);
     if !(2048..=8192).contains(&bits) {
         return Err(KeyError::RsaBits(bits));

@@ -231,20 +231,20 @@ impl Keys {
         Ok(())
     }
 
-    fn known(&self, key_source: &KeySource, age: Duration) -> Option<Arc<Vec<Key>>> {
+    fn cached(&self, key_source: &KeySource, age: Duration) -> Option<Arc<Vec<Key>>> {
         let cache = self.cache.lock();
         cache.get(key_source).filter(|cached| cached.at.elapsed() < age).map(|cached| cached.keys.clone())
     }
 
     /// The keys of a source, at most `age` old if they can be fetched.
     async fn get(&self, key_source: &KeySource, source: &Source, age: Duration) -> Result<Arc<Vec<Key>>, FetchError> {
-        if let Some(keys) = self.known(key_source, age) {
+        if let Some(keys) = self.cached(key_source, age) {
             return Ok(keys);
         }
         let fetched = async {
             let _one = self.fetches.acquire().await.map_err(|_| failed(&key_source.url, "the server stops"))?;
             // A previous holder of the permit may have fetched them.
-            if let Some(keys) = self.known(key_source, age) {
+            if let Some(keys) = self.cached(key_source, age) {
                 return Ok(keys);
             }
             let at = Instant::now();
@@ -262,7 +262,7 @@ impl Keys {
         let done = tokio::time::timeout(FETCH_TIMEOUT, fetched).await.unwrap_or_else(late);
         done.or_else(|error| {
             // When an auth method is being written, cached keys do not count.
-            let old = if age == Duration::ZERO { None } else { self.known(key_source, MAX_STALE_AGE) };
+            let old = if age == Duration::ZERO { None } else { self.cached(key_source, MAX_STALE_AGE) };
             tracing::warn!(%error, known = old.is_some(), "cannot fetch the keys of an auth method");
             old.ok_or(error)
         })
@@ -271,7 +271,7 @@ impl Keys {
 
 async fn keys_of(key_source: &KeySource, source: &Source, proxy: &Proxy) -> Result<Vec<Key>, FetchError> {
     let Source::Discovery { url, .. } = source else {
-        return set(&key_source.url, fetch(key_source, proxy).await?);
+        return parse_key_set(&key_source.url, fetch(key_source, proxy).await?);
     };
     let document = json::object(&fetch(key_source, proxy).await?)
         .ok_or_else(|| failed(&key_source.url, "the answer is no JSON object"))?;
@@ -284,10 +284,10 @@ async fn keys_of(key_source: &KeySource, source: &Source, proxy: &Proxy) -> Resu
     }
     let keys = KeySource { url: text("jwks_uri").to_owned(), authorities: key_source.authorities.clone() };
     fetchable(&keys.url).map_err(|error| failed(&key_source.url, format!("jwks_uri: {error}")))?;
-    set(&keys.url, fetch(&keys, proxy).await?)
+    parse_key_set(&keys.url, fetch(&keys, proxy).await?)
 }
 
-fn set(url: &str, body: Bytes) -> Result<Vec<Key>, FetchError> {
+fn parse_key_set(url: &str, body: Bytes) -> Result<Vec<Key>, FetchError> {
     key::from_jwks(&body).ok_or_else(|| failed(url, "the answer is no JSON Web Key Set: an object with \"keys\""))
 }
 

@@ -104,6 +104,7 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
 }
 
 /// A new authority to write if there is none, or if it expires soon.
+// rename-later: replacement_ca
 pub(crate) fn due(state: &State) -> Result<Option<SetAuthority>, IssueError> {
     let now = SystemTime::now();
     let stored = state.authority();

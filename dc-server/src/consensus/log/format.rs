@@ -3,9 +3,11 @@
 //! A segment is a preallocated file of zeros. It begins with a header and is filled with records:
 //!
 //! ```text
-//! header:  magic 8 | version u32 | sequence u64 | crc32 u32 of what is before it            (24 bytes, little endian)
-//! record:  length u32 | batch u32 | kind u8 | 0 | check u16 | crc32 u32 | payload | 0xA5    (16 bytes, payload, 1 byte)
+//! header:  magic 8 | version u32 | sequence u64 | crc32 u32 of what is before it
+//! record:  length u32 | batch u32 | kind u8 | 0 | check u16 | crc32 u32 | payload | 0xA5
 //! ```
+//!
+//! Numbers are little endian. The header has 24 bytes, and a record has 16 bytes before its payload and one after it.
 //!
 //! `check` is the low half of the CRC-32 of the sequence number and the record's first 10 bytes, so that the length is verified
 //! before it is used; `crc32` covers the payload. `batch` counts writes to the disk. A batch is written in one piece and synced

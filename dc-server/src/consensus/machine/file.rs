@@ -1,8 +1,10 @@
 //! Encodes and decodes the header of a snapshot file. Pure.
 //!
 //! ```text
-//! magic 8 | version u32 | length u32 | crc32 u32 of the head | head: causeway.raft.v1.SnapshotHead | the store's data
+//! magic 8 | version u32 | length u32 | crc32 u32 of the head | head | the store's data
 //! ```
+//!
+//! The head is a `causeway.raft.v1.SnapshotHead`.
 
 use causeway_proto::raft as wire;
 use prost::Message as _;

@@ -153,7 +153,7 @@ impl Machine {
             match restore(path, &machine.store) {
                 Ok((meta, _)) if meta.last_log_id < purged => break,
                 Ok((meta, file)) => {
-                    machine.note(meta.last_log_id);
+                    machine.set_applied(meta.last_log_id);
                     machine.membership = meta.last_membership.clone();
                     *machine.current.lock() = Some((meta, file));
                     return Ok(machine);
@@ -182,7 +182,7 @@ impl Machine {
         self.last.clone()
     }
 
-    fn note(&mut self, applied: Option<LogId>) {
+    fn set_applied(&mut self, applied: Option<LogId>) {
         self.applied = applied;
         self.last.term.store(applied.map_or(0, |id| id.leader_id.term), Ordering::Release);
         self.last.index.store(applied.map_or(0, |id| id.index), Ordering::Release);
@@ -266,7 +266,7 @@ impl RaftStateMachine<Types> for Machine {
                 self.membership = membership;
             }
 
-            self.note(Some(last));
+            self.set_applied(Some(last));
             let mut events = Vec::new();
             let mut outcomes: Vec<_> = applied
                 .into_iter()
@@ -327,7 +327,7 @@ impl RaftStateMachine<Types> for Machine {
         })
         .await?;
 
-        self.note(meta.last_log_id);
+        self.set_applied(meta.last_log_id);
         self.membership = meta.last_membership.clone();
         *self.current.lock() = Some((meta.clone(), installed));
         Ok(())

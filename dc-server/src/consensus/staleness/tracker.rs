@@ -59,6 +59,7 @@ impl LeaderContact {
     }
 
     /// Records a call of the leader after which `applied` is the last applied index.
+    // rename-later: record_call
     pub(in crate::consensus) fn note(&self, call: Call, applied: u64) {
         // Entries are recorded once they are on disk, so heartbeats that came later may have been recorded before.
         let later = |at| (at == NEVER || at < call.came).then_some(call.came);

@@ -161,7 +161,7 @@ impl Replicator {
         }
     }
 
-    fn note(&self, job: &Job, change: impl FnOnce(&mut Report)) {
+    fn update_report(&self, job: &Job, change: impl FnOnce(&mut Report)) {
         let mut reports = self.copies.reports();
         let report = reports.entry(job.clone()).or_insert_with(|| Report { state: "starting", ..Report::default() });
         change(report);
@@ -179,7 +179,7 @@ impl Replicator {
         let mut failures = 0_u32;
         let mut index = 0;
         let mut looked: Option<Instant> = None;
-        self.note(job, |_| {});
+        self.update_report(job, |_| {});
         let lacks_token = self.lacks_token(job);
         if lacks_token {
             tracing::warn!(from = job.from, prefix = job.source, advice = TOKEN_HINT, "kv_replication has no token");
@@ -197,7 +197,7 @@ impl Replicator {
                         tracing::warn!(from = job.from, prefix = job.target, error, "kv_replication refused");
                     }
                     duty.failed(Instant::now(), &error);
-                    self.note(job, |report| (report.state, report.error) = ("loop", error));
+                    self.update_report(job, |report| (report.state, report.error) = ("loop", error));
                     index = 0;
                     looked = Some(Instant::now());
                     tokio::time::sleep(retry_delay(6, rand::random())).await;
@@ -208,7 +208,7 @@ impl Replicator {
                 looked = Some(Instant::now());
             }
 
-            match self.round(job, index, propose).await {
+            match self.replicate_once(job, index, propose).await {
                 Ok((at, written)) => {
                     duty.ran(Instant::now());
                     failures = 0;
@@ -231,7 +231,7 @@ impl Replicator {
                     let hint = if denied && lacks_token { format!(" ({TOKEN_HINT})") } else { String::new() };
                     let error = format!("{}{hint}", status.message());
                     duty.failed(Instant::now(), &error);
-                    self.note(job, |report| (report.state, report.error) = (state, error));
+                    self.update_report(job, |report| (report.state, report.error) = (state, error));
                     tokio::time::sleep(retry_delay(failures, rand::random())).await;
                 }
             }
@@ -239,7 +239,12 @@ impl Replicator {
     }
 
     /// Waits for a change of the source and applies it. Returns the source's index, and the delay before the next round.
-    async fn round<F>(&self, job: &Job, after: u64, propose: &impl Fn(Command) -> F) -> Result<(u64, Duration), Status>
+    async fn replicate_once<F>(
+        &self,
+        job: &Job,
+        after: u64,
+        propose: &impl Fn(Command) -> F,
+    ) -> Result<(u64, Duration), Status>
     where
         F: Future<Output = Result<Outcome, Status>>,
     {
@@ -264,7 +269,7 @@ impl Replicator {
         let changes = changes(job, &source, &local);
         let rest = changes.throttle();
         if !changes.batches.is_empty() && after > 0 {
-            self.note(job, |report| report.state = "behind");
+            self.update_report(job, |report| report.state = "behind");
         }
 
         for batch in changes.batches {
@@ -280,7 +285,7 @@ impl Replicator {
 
         metrics::counter!("causeway_replication_writes_total", "from" => job.from.clone(), "prefix" => job.target.clone())
             .increment(changes.set + changes.deleted);
-        self.note(job, |report| {
+        self.update_report(job, |report| {
             report.state = "in-sync";
             report.error = match changes.skipped {
                 0 => String::new(),

@@ -23,12 +23,12 @@ use crate::route::decide::{Proof, is_long};
 impl Router {
     /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the channel then resolves it.
     pub(crate) fn may_read_key(&self, meta: &Meta, key: &str) -> bool {
-        self.may(meta, |identity| identity.authorizer.key(key, Access::Read))
+        self.is_allowed(meta, |identity| identity.authorizer.key(key, Access::Read))
     }
 
     /// Whether a caller in this process may read the service. [`Self::filter_instances`] still filters its instances.
     pub(crate) fn may_see_service(&self, meta: &Meta, name: &str) -> bool {
-        self.may(meta, |identity| identity.authorizer.service(name, Access::Read))
+        self.is_allowed(meta, |identity| identity.authorizer.service(name, Access::Read))
     }
 
     /// Removes the instances that a caller in this process may not read, and returns whether there were any. `None`: this server
@@ -41,15 +41,17 @@ impl Router {
 
     /// Whether a caller in this process may write the key or tree.
     pub(crate) fn may_apply_kv(&self, meta: &Meta, request: &kv::ApplyRequest) -> bool {
-        self.may(meta, |identity| acl::authorize::may_apply(&identity.authorizer, request))
+        self.is_allowed(meta, |identity| acl::authorize::may_apply(&identity.authorizer, request))
     }
 
     /// Whether a caller in this process may make the registration.
     pub(crate) fn may_register(&self, meta: &Meta, request: &RegisterRequest) -> bool {
-        self.may(meta, |identity| acl::authorize::register(&identity.authorizer, request, &self.store.state()).is_ok())
+        self.is_allowed(meta, |identity| {
+            acl::authorize::register(&identity.authorizer, request, &self.store.state()).is_ok()
+        })
     }
 
-    fn may(&self, meta: &Meta, allowed: impl FnOnce(&Identity) -> bool) -> bool {
+    fn is_allowed(&self, meta: &Meta, allowed: impl FnOnce(&Identity) -> bool) -> bool {
         let Some(acls) = &self.acls else { return true };
         acls.local_identity(Credential::new(meta.token.as_deref(), false)).is_some_and(|identity| allowed(&identity))
     }

@@ -372,6 +372,7 @@ impl Acls {
     }
 
     /// Creates missing built-in items if this is the primary, and deletes expired tokens.
+    // rename-later: maintain
     pub(crate) async fn keep<F: Future<Output = ()>>(&self, propose: impl Fn(Command) -> F) {
         let inner = &*self.0;
         self.log_missing_tokens();
