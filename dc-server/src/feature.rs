@@ -47,8 +47,8 @@ pub fn needed(command: &Command) -> u32 {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
         // The restored state may have a higher level than this datacenter.
         Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
-        Some(Kind::Register(request)) if registration::says_more(request) => registration::LEVEL_TAG,
-        Some(Kind::Txn(txn)) if registration::registers_more(txn) => registration::LEVEL_TAG,
+        Some(Kind::Register(request)) if registration::says_more(request) => registration::LEVEL,
+        Some(Kind::Txn(txn)) if registration::registers_more(txn) => registration::LEVEL,
         Some(Kind::Acl(change)) if change.set.iter().any(grants_more) => 3,
         Some(Kind::Acl(change)) if change.set.iter().any(is_derived) => 2,
         Some(

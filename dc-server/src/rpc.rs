@@ -248,10 +248,10 @@ impl<L: Log> Handlers<L> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
         // A fraction from 53 random bits; only blocking queries need one.
-        let random =
+        let jitter =
             if meta.min_index > 0 { ((self.random)() >> 75) as u64 as f64 / (1_u64 << 53) as f64 } else { 0.0 };
         let (value, index) =
-            blocking::block(&self.store, &meta, topics, beside, read, time_left(headers), random, &self.stop).await;
+            blocking::block(&self.store, &meta, topics, beside, read, time_left(headers), jitter, &self.stop).await;
         Ok(self.answer(index).response(value))
     }
 

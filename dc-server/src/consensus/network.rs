@@ -244,7 +244,7 @@ impl RaftNetworkV2<Types> for Link {
             let mut input = Outgoing::begin(file).await?;
             let mut next = Some(Piece::Head(head));
             while let Some(chunk) = next.take() {
-                if chunks.send(wire::SnapshotPiece { chunk: Some(chunk) }).await.is_err() {
+                if chunks.send(wire::SnapshotPiece { piece: Some(chunk) }).await.is_err() {
                     break;
                 }
                 let _ = moved.send(());

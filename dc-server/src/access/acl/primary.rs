@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_seat_goes_before_the_configuration() {
-        let moved = primary_record(1, "dc2");
+        let moved = record_of(1, "dc2");
         assert_eq!(primary(None, None, "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc2"), Some("dc1".into()));
@@ -129,8 +129,8 @@ mod tests {
 
     #[test]
     fn terms_decide_who_is_followed() {
-        let one = primary_record(1, "dc2");
-        let two = primary_record(2, "dc1");
+        let one = record_of(1, "dc2");
+        let two = record_of(2, "dc1");
         assert_eq!(next_step("dc2", None, None), PrimaryStep::Copy);
         assert_eq!(next_step("dc2", None, Some(&one)), PrimaryStep::Take(one.clone()));
         assert_eq!(next_step("dc3", None, Some(&one)), PrimaryStep::Follow(one.clone()));

@@ -241,7 +241,7 @@ impl Policy {
             Some(rules)
         };
         let datacenters: Vec<_> =
-            from.split(',').map(str::trim).filter(|datacenter| *site != own).map(rights).collect();
+            from.split(',').map(str::trim).filter(|datacenter| *datacenter != own).map(rights).collect();
         let protected = match self.rules.is_none() && !datacenters.is_empty() {
             true => self.connect.iter().flat_map(|connect| &connect.services).cloned().collect(),
             false => Vec::new(),

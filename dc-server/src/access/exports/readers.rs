@@ -87,7 +87,7 @@ impl Readers {
         let reader = |((_, datacenter), reads): (&(String, String), &Reads)| Reader {
             datacenter: datacenter.clone(),
             follows: reads.open > 0,
-            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis()).unwrap_or(u64::MAX_READERS),
+            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis()).unwrap_or(u64::MAX),
         };
         merged(found.map(reader))
     }

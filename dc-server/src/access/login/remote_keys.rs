@@ -162,7 +162,7 @@ impl Keys {
         let key_source = match &config.source {
             Source::Static(keys) => return verify(config, &jws, keys, now),
             Source::Cluster(cluster) => return self.review(cluster, token).await,
-            Source::Set(key_source) | Source::Discovery { key_source, .. } => key_source,
+            Source::Set(key_source) | Source::Discovery { place: key_source, .. } => key_source,
         };
         let arrived = Instant::now();
         let cached_keys = self.get(key_source, &config.source, CACHE_TTL).await?;
@@ -225,7 +225,7 @@ impl Keys {
         let (field, key_source) = match &config.source {
             Source::Static(_) | Source::Cluster(_) => return Ok(()),
             Source::Set(key_source) => ("JWKSURL", key_source),
-            Source::Discovery { key_source, .. } => ("OIDCDiscoveryURL", key_source),
+            Source::Discovery { place: key_source, .. } => ("OIDCDiscoveryURL", key_source),
         };
         self.get(key_source, &config.source, Duration::ZERO).await.map_err(|cause| CheckError { field, cause })?;
         Ok(())
@@ -340,7 +340,7 @@ async fn tls_config(authorities: &str) -> Result<Arc<ClientConfig>, HttpError> {
         let system = tokio::task::spawn_blocking(Material::system).await.map_err(HttpError::transport)?;
         return Ok(https_client(&system.map_err(HttpError::transport)?, None));
     }
-    let verifier = Arc::new(HostVerifier::tls_config([authorities.as_bytes()]));
+    let verifier = Arc::new(HostVerifier::trusting([authorities.as_bytes()]));
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(HttpError::transport)?;

@@ -203,7 +203,7 @@ impl Log {
     fn find(&self, from: u64, to: u64, limit: usize) -> FoundEntries {
         let memory = self.0.memory.lock();
         let entries = memory.range(from, to, limit);
-        let is_cached = entries.iter().drained(|entry| matches!(entry, StoredEntry::Cached(_)));
+        let is_cached = entries.iter().all(|entry| matches!(entry, StoredEntry::Cached(_)));
         let files = if is_cached { Vec::new() } else { self.0.files.lock().clone() };
         FoundEntries { entries, files }
     }

@@ -133,7 +133,7 @@ mod tests {
     fn read(bytes: &[u8]) -> Result<SnapshotMeta, Box<dyn std::error::Error>> {
         let prefix = bytes.first_chunk::<PREFIX_BYTES>().ok_or("short")?;
         let (len, crc) = read_prefix(prefix)?;
-        read_head(bytes.get(PREFIX_BYTES..PREFIX_BYTES + len).ok_or("short")?, crc)
+        Ok(read_head(bytes.get(PREFIX_BYTES..PREFIX_BYTES + len).ok_or("short")?, crc)?)
     }
 
     #[test]

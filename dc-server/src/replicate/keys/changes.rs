@@ -9,7 +9,7 @@ use causeway_proto::name::is_reserved_key;
 use causeway_proto::txn::{KvOp, Op, TxnRequest, op};
 
 use super::Job;
-use crate::store::{MAX_KEY, MAX_TXN_OPS};
+use crate::store::{MAX_KEY_BYTES, MAX_TXN_OPS};
 
 /// Bytes of values in one transaction, unless a single value is larger.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -67,7 +67,7 @@ pub fn changes(job: &Job, source: &[Entry], local: &[Arc<Entry>]) -> Changes {
         // Ignores keys outside of the requested prefix.
         let Some(rest) = entry.key.strip_prefix(job.source.as_str()) else { continue };
         let key = format!("{}{rest}", job.target);
-        if key.is_empty() || key.len() > MAX_KEY || is_reserved_key(&key) {
+        if key.is_empty() || key.len() > MAX_KEY_BYTES || is_reserved_key(&key) {
             out.skipped += 1;
             continue;
         }
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(got.batches.iter().map(|b| b.ops.len()).collect::<Vec<_>>(), [128, 72]);
         let large: Vec<_> = (0..3).map(|i| entry(&format!("shared/{i}"), &"v".repeat(200 << 10))).collect();
         assert_eq!(changes(&job(), &large, &[]).batches.len(), 3);
-        let long = [entry(&format!("shared/{}", "k".repeat(MAX_KEY)), "v")];
+        let long = [entry(&format!("shared/{}", "k".repeat(MAX_KEY_BYTES)), "v")];
         assert_eq!(changes(&job(), &long, &[]), Changes { skipped: 1, ..Changes::default() });
     }
 

@@ -101,7 +101,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
 
         if failures > 0 {
             delay =
-                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
+                causeway_util::backoff::pause(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
         }
         tokio::time::sleep(delay).await;
     }

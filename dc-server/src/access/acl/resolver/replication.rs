@@ -18,7 +18,7 @@ use super::super::copies::{TokenCopy, are_as_before, changes};
 use super::super::copy_plan::CopyPlan;
 use super::super::primary::{self, PrimaryStep};
 use super::super::write;
-use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, lock, now_ms, now_ns, term};
+use super::{Acls, MAINTENANCE_INTERVAL, ReplicationStatus, now_ms, now_ns, term};
 use crate::feature;
 use crate::gateways::client::client;
 use crate::gateways::{Gateways, query_delay};
@@ -69,7 +69,7 @@ impl Acls {
             ..ReplicationReply::default()
         };
         let Some(primary) = of else { return standing };
-        let copied = lock(&self.0.copied).clone();
+        let copied = self.0.copied.lock().clone();
         let lag = copied.equal.map_or(Duration::ZERO, |at| at.elapsed());
         ReplicationReply {
             enabled: true,
@@ -97,7 +97,7 @@ impl Acls {
         propose: impl Fn(Command) -> F,
     ) {
         let inner = &*self.0;
-        *lock(&inner.copied) = ReplicationStatus::default();
+        *inner.copied.lock() = ReplicationStatus::default();
         let mut last = Comparison::default();
         let mut failures = 0_u32;
         let mut followed = None;
@@ -106,7 +106,7 @@ impl Acls {
             let mut changes = inner.store.watch(&[Topic::Acls]);
             let primary = self.primary();
             if followed != primary {
-                *lock(&inner.copied) = ReplicationStatus::default();
+                *inner.copied.lock() = ReplicationStatus::default();
                 (last, failures) = (Comparison::default(), 0);
                 followed.clone_from(&primary);
             }
@@ -134,7 +134,7 @@ impl Acls {
                 reason => job.failed(Instant::now(), reason),
             }
             {
-                let mut copied = lock(&inner.copied);
+                let mut copied = inner.copied.lock();
                 if error.is_empty() {
                     (copied.index, copied.equal, copied.success_ms) = (last.index, Some(Instant::now()), now_ms());
                 } else {
@@ -146,13 +146,13 @@ impl Acls {
                 (copied.error, copied.refused) = (error, refused);
             }
 
-            let lag = lock(&inner.copied).equal.map(|at| at.elapsed());
+            let lag = inner.copied.lock().equal.map(|at| at.elapsed());
             if let Some(lag) = lag {
                 metrics::gauge!("causeway_acl_replication_lag_seconds").set(lag.as_secs_f64());
             }
 
             if failures > 0 {
-                delay = causeway_util::backoff::delay(
+                delay = causeway_util::backoff::pause(
                     Duration::from_millis(200),
                     MAX_RETRY_DELAY,
                     failures,
