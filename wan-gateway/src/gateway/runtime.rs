@@ -328,7 +328,7 @@ impl Gateway {
         if **self.advertised.load() != addresses {
             self.advertised.store(Arc::new(addresses));
             // Fails when the gateway stops.
-            let _ = self.commands.send(Command::Moved).await;
+            let _ = self.commands.send(Command::AddressesChanged).await;
         }
     }
 

@@ -72,7 +72,7 @@ impl Examiner {
     async fn met(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let (done, wait) = tokio::sync::oneshot::channel();
         let ask = async {
-            self.commands.send(Command::Met { done }).await.ok()?;
+            self.commands.send(Command::PeerAddresses { done }).await.ok()?;
             wait.await.ok()
         };
         tokio::time::timeout(FAR_END, ask).await.ok().flatten().unwrap_or_default()

@@ -14,6 +14,7 @@ use causeway_proto::federation::v1::{NameClaim, SiteStatus};
 use causeway_proto::member::Members;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use quinn::{Endpoint, ServerConfig};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -38,7 +39,7 @@ use crate::federation::membership::persistence::RemovedDatacenters;
 use crate::federation::membership::{Membership, persistence as removals};
 use crate::federation::renewal::Renewal;
 use crate::federation::shared_state::SharedState;
-use crate::gateway::control::event_loop::{Command, ControlLoop, Parts as ControlParts};
+use crate::gateway::control::event_loop::{Command, Context, ControlLoop, InitialState};
 use crate::gateway::{Dependencies, Extras, StartError};
 use crate::link::connection::handle::LinkEvent;
 use crate::link::peer_limits::SlowedAddresses;
@@ -119,7 +120,7 @@ impl Gateway {
 
         let anomalies = Arc::new(ArcSwap::from_pointee(Anomalies::default()));
         let secrets = Arc::new(ArcSwap::from_pointee(BTreeSet::new()));
-        let control = ControlLoop::new(ControlParts {
+        let context = Context {
             config: Arc::clone(&common.config),
             advertised: Arc::clone(&common.advertised),
             tls: common.tls.clone(),
@@ -128,22 +129,21 @@ impl Gateway {
             endpoint: common.endpoint.clone(),
             dialler: dialler.clone(),
             routes: Arc::clone(&common.routes),
-            sites: sites_sender,
+            statuses: sites_sender,
             anomalies: Arc::clone(&anomalies),
             events: events_sender,
             tasks: common.context.tasks.clone(),
             stop: common.context.stop.clone(),
             slowed: Arc::clone(&common.slowed),
-            known: saved.records,
-            names: saved.names,
-            claims,
-            releases: saved.releases,
-            knows_tokens,
             secrets: Arc::clone(&secrets),
-            flows: flows.clone(),
+            tunnel: flows.clone(),
             removed: common.removals.removed(),
             removals: Arc::clone(&common.removals),
-        });
+            log_limiter: Mutex::default(),
+        };
+        let initial =
+            InitialState { records: saved.records, names: saved.names, claims, releases: saved.releases, knows_tokens };
+        let control = ControlLoop::new(context, initial);
         common.context.tasks.spawn(control.run(events, commands_receiver));
         // The authority may have been replaced while this gateway was stopped.
         let removals = Arc::clone(&common.removals);

@@ -1,5 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "part of the gateway's one task")]
+#![allow(clippy::disallowed_methods, reason = "reads the clock and draws the questions for holders of names")]
 //! Keeps datacenter names unique: refuses a second datacenter with the same name.
+//!
+//! [`crate::federation::identity`] explains the protocol and holds its rules. This part applies them to links and records.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,251 +9,318 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, NameClaim, SignedRecord, SiteState, SiteStatus};
+use causeway_proto::federation::v1::{GatewayRecord, NameClaim, SignedRecord, SiteState, SiteStatus};
 use causeway_util::clock::unix_ms;
-use prost::Message;
 use rustls_pki_types::UnixTime;
+use tokio::sync::watch;
 
-use super::{ControlLoop, SAVE};
+use super::connections::{ActiveLink, Connections};
+use super::context::Context;
+use super::name_proof::fits_into_claim;
+use super::records::Records;
+use super::saving::SavedFile;
 use crate::diagnostics::doctor::RENAME;
-use crate::directory::MAX_CLAIM;
-use crate::federation::identity::{self, Claim, Holder};
-use crate::federation::signed_record::{RecordError, is_timely};
-use crate::link::{ConnId, State, connection as links};
+use crate::federation::identity::{
+    self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
+};
+use crate::federation::signed_record::{RecordError, RecordSigner, is_timely};
+use crate::link::{ConnId, State};
 use crate::transport::CloseCode;
 
-/// How long a refused datacenter is shown after its last attempt; it retries every few seconds.
-const SHOWN: Duration = Duration::from_secs(300);
-/// Interval at which claims of names are reviewed, normally and while a name is disputed. Conflicts are shown for a little longer.
-const LOOK: Duration = Duration::from_secs(5);
-const LOOK_DISPUTED: Duration = Duration::from_secs(1);
-/// In place of the time since when a refused datacenter is known: the linked one was known before.
-const REFUSED: u64 = u64::MAX;
+/// How long a refused datacenter is shown after its last attempt. It retries every few seconds.
+const REFUSAL_DISPLAY_TIME: Duration = Duration::from_secs(300);
+/// Interval at which claims of names are reviewed. The conflicts that a review finds are shown for twice as long.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// That interval while a name is disputed.
+const DISPUTE_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Stands for the time since which a refused datacenter is known, so that the linked one always counts as known before it.
+const REFUSED_SINCE: u64 = u64::MAX;
 
 /// A name claimed by two datacenters.
-pub(super) struct Conflict {
+struct Conflict {
+    /// When it is no longer shown.
     until: Instant,
-    /// For operators.
-    pub(super) text: String,
+    /// The description for operators.
+    text: String,
     /// Whether this gateway refused one of them.
     refused: bool,
     /// Proof of identity of the refused one.
     proof: Option<SignedRecord>,
 }
 
-/// Whether a proof is short enough for a claim, which also holds a number.
-fn fits_into_claim(proof: &SignedRecord) -> bool {
-    proof.encoded_len() + 16 <= MAX_CLAIM
-}
-
-/// A record with as many answers as fit into a claim, from the first one on. `signed`: another record signed with the same key.
-fn answering(name: GatewayRecord, answers: &[u32], signed: &SignedRecord) -> GatewayRecord {
-    let mut site = GatewayRecord { answers: answers.to_vec(), ..name };
-    // ECDSA signatures vary by a few bytes.
-    let signature = vec![0; signed.signature.len() + 4];
-    let mut proof = SignedRecord { site: site.encode_to_vec(), signature, ..signed.clone() };
-    while !fits_into_claim(&proof) && site.answers.pop().is_some() {
-        proof.site = site.encode_to_vec();
-    }
-    site
+/// Who holds each datacenter name, and which names are disputed.
+pub(super) struct NameGuard {
+    context: Arc<Context>,
+    /// The identity that holds each name, and the file of that.
+    holders: Names,
+    file: SavedFile,
+    /// When the holder of each name was last linked.
+    last_linked: LastLinked,
+    /// Names claimed by two datacenters, as shown to operators.
+    conflicts: BTreeMap<String, Conflict>,
+    conflicts_version: u64,
+    /// Proven disputes of names, with the first holder of each.
+    contests: Contests,
+    /// Names withheld from a datacenter on the word of others, without proof.
+    unproven_claims: UnprovenClaims,
+    /// Names reported lately as disputed.
+    disputes: Disputes,
+    /// Those names and the contested ones. Gateways that know a holder publish its proof.
+    disputed: BTreeSet<String>,
+    /// Holders of disputed names that proved to be alive, whatever the clocks say.
+    presence: Presence,
+    /// Whether a holder has still to prove that.
+    in_doubt: bool,
+    /// This gateway's claims of disputed names, for its siblings, and theirs.
+    own_claims: watch::Sender<Vec<NameClaim>>,
+    sibling_claims: Vec<GatewayRecord>,
+    /// When claims of names are reviewed again.
+    review_at: Instant,
 }
 
 /// Whether a datacenter is linked, so that its gossip is up to date.
-fn is_linked(sites: &[SiteStatus], datacenter: &str) -> bool {
-    let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|site| site.datacenter == datacenter);
-    sites.iter().find(named).is_some_and(|status| status.state() == SiteState::Linked)
+fn is_linked(statuses: &[SiteStatus], datacenter: &str) -> bool {
+    let has_name = |status: &&SiteStatus| status.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
+    statuses.iter().find(has_name).is_some_and(|status| status.state() == SiteState::Linked)
 }
 
-impl ControlLoop {
-    /// Signs name and identity of our datacenter, as a proof that others can forward; the peer checks it in [`ControlLoop::store_name_proof`].
-    pub(super) fn own_name(&mut self) -> Option<SignedRecord> {
-        let GatewayRecord { datacenter, gateway, identity, .. } = self.directory.own().clone();
-        if identity.is_empty() {
-            return None;
+/// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof may be of any time.
+pub(super) fn store_proof(id: ConnId, proof: SignedRecord, connections: &mut Connections, signer: &RecordSigner) {
+    let Some(active) = connections.active.get_mut(&id) else { return };
+    if !fits_into_claim(&proof) {
+        return;
+    }
+    if let Ok(record) = signer.read_of_any_time(&proof)
+        && record.datacenter == active.link.datacenter
+    {
+        active.gossip.peer_clock = Some((identity::proven_at(record.until).saturating_mul(1000), Instant::now()));
+        active.gossip.proven_identity = Some((record.identity, proof));
+    }
+}
+
+/// The peer's proof of the identity that it claims, if it sent one.
+fn proof_of_claim(active: &ActiveLink) -> Option<&SignedRecord> {
+    let (proven, proof) = active.gossip.proven_identity.as_ref()?;
+    (*proven == active.gossip.claimed_identity).then_some(proof)
+}
+
+impl NameGuard {
+    pub(super) fn new(
+        context: Arc<Context>,
+        now: Instant,
+        holders: Names,
+        own_claims: watch::Sender<Vec<NameClaim>>,
+    ) -> Self {
+        Self {
+            context,
+            last_linked: LastLinked::new(now, &holders),
+            holders,
+            file: SavedFile::new(false),
+            conflicts: BTreeMap::new(),
+            conflicts_version: 0,
+            contests: Contests::default(),
+            unproven_claims: UnprovenClaims::default(),
+            disputes: Disputes::default(),
+            disputed: BTreeSet::new(),
+            presence: Presence::default(),
+            in_doubt: false,
+            own_claims,
+            sibling_claims: Vec::new(),
+            review_at: now,
         }
-        let until = identity::proven_until(self.record_ms() / 1000);
-        let name = GatewayRecord { datacenter, gateway, identity, until, ..GatewayRecord::default() };
-        // Any other record shows the length of our signatures. This one is needed anyway.
-        let signed = self.signer.sign(self.directory.own())?;
-        self.signer.sign(&answering(name, self.answers.given(), &signed))
     }
 
-    /// Sends a new proof of our name if the last one is due for renewal.
-    pub(super) fn renew_name(&mut self) {
-        let told = (identity::proven_until(self.record_ms() / 1000), self.answers.given().to_vec());
-        if self.name_told == told {
-            return;
-        }
-        self.name_told = told;
-        let Some(name) = self.own_name() else { return };
-        let frame = GossipFrame { name: Some(name), ..self.records_frame(Vec::new()) };
-        for held in self.held.values().filter(|held| held.greeted && held.signs) {
-            self.parts.tasks.spawn(links::send_gossip(Arc::clone(&held.link), vec![frame.clone()]));
-        }
+    /// The names that two datacenters claim, each with its description for operators.
+    pub(super) fn conflicts(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.conflicts.iter().map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
     }
 
-    fn record_time(&self) -> UnixTime {
-        UnixTime::since_unix_epoch(Duration::from_millis(self.record_ms()))
+    /// A number that grows whenever a conflict is recorded.
+    pub(super) fn conflicts_version(&self) -> u64 {
+        self.conflicts_version
     }
 
-    /// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof may be of any time.
-    pub(super) fn store_name_proof(&mut self, id: ConnId, proof: SignedRecord) {
-        let Some(held) = self.held.get_mut(&id) else { return };
-        if !fits_into_claim(&proof) {
-            return;
-        }
-        if let Ok(site) = self.signer.read_of_any_time(&proof)
-            && site.datacenter == held.link.datacenter
-        {
-            held.writes_at = Some((identity::proven_at(site.until).saturating_mul(1000), Instant::now()));
-            held.name = Some((site.identity, proof));
-        }
+    /// Replaces the claims of our siblings, and makes a review due.
+    pub(super) fn set_sibling_claims(&mut self, now: Instant, claims: Vec<GatewayRecord>) {
+        self.sibling_claims = claims;
+        self.review_at = now;
     }
 
-    /// Registers the identity that a peer claims for its datacenter; `false`: its name is taken and the link closed.
-    pub(super) fn claim_name(&mut self, now: Instant, id: ConnId, gateway: &str, identity: &str) -> bool {
-        let Some(held) = self.held.get_mut(&id) else { return false };
-        let before = std::mem::replace(&mut held.identity, identity.to_owned());
-        let datacenter = held.link.datacenter.clone();
-        let works = |id: &ConnId| matches!(self.links.state(*id), State::Up | State::Suspected);
-        let others = self
-            .held
+    /// Registers the identity that a peer claims for its datacenter. If another one holds the name, closes the link and returns `false`.
+    pub(super) fn check_claim(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        gateway: &str,
+        identity: &str,
+        connections: &mut Connections,
+        records: &mut Records,
+    ) -> bool {
+        let Some(active) = connections.active.get_mut(&id) else { return false };
+        let previous = std::mem::replace(&mut active.gossip.claimed_identity, identity.to_owned());
+        let datacenter = active.link.datacenter.clone();
+
+        let is_established = |id: &ConnId| matches!(connections.links.state(*id), State::Up | State::Suspected);
+        let others = connections
+            .active
             .iter()
-            .filter(|(other, held)| **other != id && held.link.datacenter == datacenter && works(other));
+            .filter(|(other, active)| **other != id && active.link.datacenter == datacenter && is_established(other));
         // The holder itself may have another identity now, if its state was restored from a backup.
-        let holder = self.parts.names.holder(&datacenter).filter(|holder| *holder != before);
-        let holder = holder.filter(|_| self.name_holders.is_expected(now, &datacenter)).map(str::to_owned);
-        let linked = others.map(|(_, held)| held.identity.as_str()).chain(holder.as_deref());
-        let sites = self.parts.sites.borrow().clone();
-        let elsewhere: Vec<(&str, &str)> = match self.contests.first(&datacenter) {
+        let holder = self.holders.holder(&datacenter).filter(|holder| *holder != previous);
+        let holder = holder.filter(|_| self.last_linked.is_expected(now, &datacenter)).map(str::to_owned);
+        let linked_here = others.map(|(_, active)| active.gossip.claimed_identity.as_str()).chain(holder.as_deref());
+
+        // Each entry is an identity with this name, and the datacenter that is linked with it.
+        let statuses = self.context.statuses.borrow().clone();
+        let mut elsewhere: Vec<(&str, &str)> = match self.contests.first(&datacenter) {
             Some(first) => vec![(first.identity.as_str(), first.by.as_str())],
-            None => self.directory.linked_elsewhere(&datacenter).filter(|(_, by)| is_linked(&sites, by)).collect(),
+            None => {
+                records.directory.linked_elsewhere(&datacenter).filter(|(_, by)| is_linked(&statuses, by)).collect()
+            }
         };
-        let is_told = self.contests.first(&datacenter).is_none()
+        let is_hearsay = self.contests.first(&datacenter).is_none()
             && !identity.is_empty()
             // Hearsay never takes a name from its holder.
-            && self.parts.names.holder(&datacenter) != Some(identity)
-            && elsewhere.iter().any(|(there, _)| *there != identity);
-        let elsewhere = if is_told && !self.unproven_claims.counts(now, &datacenter) { Vec::new() } else { elsewhere };
-        let there = elsewhere.iter().map(|(identity, _)| *identity);
-        match self.parts.names.claim(&datacenter, identity, linked, there, unix_ms(SystemTime::now())) {
+            && self.holders.holder(&datacenter) != Some(identity)
+            && elsewhere.iter().any(|(other, _)| *other != identity);
+        if is_hearsay && !self.unproven_claims.counts(now, &datacenter) {
+            elsewhere.clear();
+        }
+
+        let linked_elsewhere = elsewhere.iter().map(|(identity, _)| *identity);
+        match self.holders.claim(&datacenter, identity, linked_here, linked_elsewhere, unix_ms(SystemTime::now())) {
             Claim::Known => {}
-            Claim::New => self.names_file.outdated(),
+            Claim::New => self.file.mark_outdated(),
             Claim::Taken => {
-                let by = elsewhere.iter().find(|(there, _)| *there != identity).map(|(_, by)| (*by).to_owned());
-                self.refuse_name(now, id, gateway, by.as_deref());
+                let by = elsewhere.iter().find(|(other, _)| *other != identity).map(|(_, by)| (*by).to_owned());
+                self.refuse(now, id, gateway, by.as_deref(), connections, records);
                 return false;
             }
         }
-        if before != identity {
-            self.announce_names(now);
+
+        if previous != identity {
+            self.announce(now, connections, records);
         }
         true
     }
 
-    /// Closes a link to a datacenter whose name is taken. `by`: the datacenter linked with the holder, if we are not.
-    fn refuse_name(&mut self, now: Instant, id: ConnId, gateway: &str, by: Option<&str>) {
-        let Some(held) = self.held.get(&id) else { return };
-        let datacenter = held.link.datacenter.clone();
-        let gateway = whereabouts(gateway, held.link.conn.remote(), held.link.conn.via());
+    /// Closes a link to a datacenter whose name is taken. `by` is the datacenter that is linked with the holder, if we are not.
+    fn refuse(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        gateway: &str,
+        by: Option<&str>,
+        connections: &Connections,
+        records: &mut Records,
+    ) {
+        let Some(active) = connections.active.get(&id) else { return };
+        let datacenter = active.link.datacenter.clone();
+        let gateway = describe_gateway(gateway, active.link.conn.remote(), active.link.conn.via());
         let by = by.map_or_else(String::new, |by| format!(" with {by}"));
         let text = format!(
             "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME}"
         );
-        let proof = held.name.as_ref().filter(|(identity, _)| *identity == held.identity).map(|(_, proof)| proof);
-        // The datacenter signs the same statement anew at each attempt; only a changed statement is announced.
-        let known = self.name_conflicts.get(&datacenter).and_then(|known| known.proof.as_ref());
-        let same = |known: &&SignedRecord| proof.is_some_and(|proof| proof.site == known.site);
-        let proof = known.filter(same).or(proof).cloned();
-        held.link.close(CloseCode::NameTaken);
-        self.conflict(now, datacenter, Conflict { until: now + SHOWN, text, refused: true, proof });
+
+        // The datacenter signs the same statement anew at each attempt. Only a changed statement is announced.
+        let proof = proof_of_claim(active);
+        let known = self.conflicts.get(&datacenter).and_then(|known| known.proof.as_ref());
+        let is_same = |known: &&SignedRecord| proof.is_some_and(|proof| proof.site == known.site);
+        let proof = known.filter(is_same).or(proof).cloned();
+
+        active.link.close(CloseCode::NameTaken);
+        let conflict = Conflict { until: now + REFUSAL_DISPLAY_TIME, text, refused: true, proof };
+        self.record_conflict(now, datacenter, conflict);
+        self.announce(now, connections, records);
     }
 
     /// Records that another datacenter refuses us because of our name.
-    pub(super) fn refused_for_name(&mut self, now: Instant, datacenter: &str) {
-        let own = self.parts.config.datacenter.clone();
+    pub(super) fn record_own_refusal(&mut self, now: Instant, datacenter: &str) {
+        let own = self.context.config.datacenter.clone();
         let text =
             format!("{datacenter} refuses this datacenter: another one answers to the name {own} there. {RENAME}");
-        self.conflict(now, own, Conflict { until: now + SHOWN, text, refused: false, proof: None });
+        let conflict = Conflict { until: now + REFUSAL_DISPLAY_TIME, text, refused: false, proof: None };
+        self.record_conflict(now, own, conflict);
     }
 
-    fn conflict(&mut self, now: Instant, name: String, conflict: Conflict) {
-        if self.log_limiter.due(now, &format!("name {name}")) {
+    fn record_conflict(&mut self, now: Instant, name: String, conflict: Conflict) {
+        if self.context.may_log(now, &format!("name {name}")) {
             tracing::warn!(datacenter = name, conflict = %conflict.text, "two datacenters have the same name");
         }
-        let told = conflict.refused;
-        self.name_conflicts.insert(name, conflict);
-        self.status_changed = true;
-        if told {
-            self.announce_names(now);
-        }
+        self.conflicts.insert(name, conflict);
+        self.conflicts_version += 1;
     }
 
     /// Announces linked datacenters, refused names, and proofs of who holds the disputed ones.
-    fn announce_names(&mut self, now: Instant) {
+    fn announce(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
         let mut linked = BTreeMap::new();
         let mut proofs: BTreeMap<&str, &SignedRecord> = BTreeMap::new();
-        for held in self.held.values() {
+        for active in connections.active.values() {
             // A datacenter that is being refused holds no name.
-            let datacenter = &held.link.datacenter;
-            if let Some(identity) = self.parts.names.holder(datacenter).filter(|holder| *holder == held.identity) {
+            let datacenter = &active.link.datacenter;
+            let holder = self.holders.holder(datacenter);
+            if let Some(identity) = holder.filter(|holder| *holder == active.gossip.claimed_identity) {
                 linked.insert(datacenter.clone(), identity.to_owned());
-                let proof = held.name.as_ref().filter(|(proven, _)| proven == identity);
-                proofs.extend(proof.map(|(_, proof)| (datacenter.as_str(), proof)));
+                proofs.extend(proof_of_claim(active).map(|proof| (datacenter.as_str(), proof)));
             }
         }
+
         let refused: BTreeMap<&str, &Conflict> = self
-            .name_conflicts
+            .conflicts
             .iter()
             .filter(|(_, conflict)| conflict.refused)
-            .map(|(name, told)| (name.as_str(), told))
+            .map(|(name, conflict)| (name.as_str(), conflict))
             .collect();
         let mut names: Vec<&str> = refused.keys().copied().chain(self.disputed.iter().map(String::as_str)).collect();
-        // There is room for few claims: proven disputes come first.
+        // There is room for few claims, so proven disputes come first.
         names.sort_by_key(|name| (!self.contests.is_contested(name), *name));
         names.dedup();
+
         let claims = names.into_iter().flat_map(|name| {
-            let known = proofs.get(name).map(|proof| (self.parts.names.since(name), *proof));
-            let other = refused.get(name).and_then(|conflict| conflict.proof.as_ref()).map(|proof| (REFUSED, proof));
-            known.into_iter().chain(other)
+            let holder = proofs.get(name).map(|proof| (self.holders.since(name), *proof));
+            let rival = refused.get(name).and_then(|conflict| conflict.proof.as_ref());
+            holder.into_iter().chain(rival.map(|proof| (REFUSED_SINCE, proof)))
         });
         let claims: Vec<NameClaim> =
             claims.map(|(since, proof)| NameClaim { since, proof: Some(proof.clone()) }).collect();
-        self.parts.claims.send_if_modified(|known| {
-            let is_news = *known != claims;
-            known.clone_from(&claims);
-            is_news
+        self.own_claims.send_if_modified(|published| {
+            let is_modified = *published != claims;
+            published.clone_from(&claims);
+            is_modified
         });
+
         let refused = refused.into_keys().map(str::to_owned).collect();
         let question = self.presence.question(now, self.in_doubt, rand::random());
-        if self.directory.set_name_claims(&linked, refused, claims, question) {
-            self.directory_changed = now;
-            self.queue_updates(now, None, vec![self.directory.own().clone()]);
+        if records.directory.set_name_claims(&linked, refused, claims, question) {
+            records.own_record_changed(now);
         }
     }
 
-    /// Holders of disputed names, as far as proven. Marks those whose proof is too old, or made by a wrong clock, as to be asked for a
-    /// fresh signature.
+    /// The holders of disputed names, as far as they are proven at `time`. If a proof is too old, or was made by a wrong clock, notes that
+    /// its holder must be asked for a fresh signature.
     fn proven_holders(
         &mut self,
         now: Instant,
+        time: UnixTime,
+        records: &Records,
         is_current: impl Fn(&GatewayRecord) -> bool,
         is_alive: impl Fn(&str) -> bool,
     ) -> BTreeMap<String, Vec<Holder>> {
-        let time = self.record_time();
-        let mut found: BTreeMap<String, Vec<Holder>> = BTreeMap::new();
-        // Many gateways show the same proof.
-        let mut read: BTreeMap<(&[u8], &[u8]), GatewayRecord> = BTreeMap::new();
+        let mut holders: BTreeMap<String, Vec<Holder>> = BTreeMap::new();
+        // Many gateways show the same proof, which is verified once.
+        let mut verified: BTreeMap<(&[u8], &[u8]), GatewayRecord> = BTreeMap::new();
         let mut liars = BTreeSet::new();
         self.in_doubt = false;
-        let own = self.parts.config.datacenter.as_str();
-        let colleagues = self.claims_of_colleagues.iter().filter(|of| is_alive(&of.gateway)).flat_map(|of| &of.claims);
-        for (by, claim) in self.directory.claims(is_current).chain(colleagues.map(|claim| (own, claim))) {
+
+        let own = self.context.config.datacenter.as_str();
+        let siblings = self.sibling_claims.iter().filter(|sibling| is_alive(&sibling.gateway));
+        let sibling_claims = siblings.flat_map(|sibling| &sibling.claims).map(|claim| (own, claim));
+        for (by, claim) in records.directory.claims(is_current).chain(sibling_claims) {
             let Some(proof) = claim.proof.as_ref().filter(|_| !liars.contains(by)) else { continue };
-            let site = match read.entry((proof.site.as_slice(), proof.certificate.as_slice())) {
+            let record = match verified.entry((proof.site.as_slice(), proof.certificate.as_slice())) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => match self.signer.read_of_any_time(proof) {
-                    Ok(site) => new.insert(site),
+                Entry::Vacant(new) => match records.signer.read_of_any_time(proof) {
+                    Ok(record) => new.insert(record),
                     Err(RecordError::Unknown) => continue,
                     Err(RecordError::Time | RecordError::Forged) => {
                         liars.insert(by);
@@ -259,60 +328,74 @@ impl ControlLoop {
                     }
                 },
             };
-            if site.datacenter != by && !site.identity.is_empty() {
-                let answers = self.presence.is_shown(now, &site.identity, &site.answers);
-                // A datacenter linked here is alive.
-                let is_there = by == own || identity::is_there(site.until, time.as_secs());
-                self.in_doubt |= !is_there && self.presence.is_in_doubt(now, &site.identity);
-                if !is_there && !answers && !is_timely(site, time) {
-                    // An old proof may be a replay.
-                    continue;
-                }
-                let is_there = is_there || answers;
-                let (since, identity, by) = (claim.since, site.identity.clone(), by.to_owned());
-                let holder = Holder { since, identity, by, is_there };
-                found.entry(site.datacenter.clone()).or_default().push(holder);
+            if record.datacenter == by || record.identity.is_empty() {
+                continue;
             }
+
+            let has_answered = self.presence.is_shown(now, &record.identity, &record.answers);
+            // A datacenter that is linked with ours is alive.
+            let is_recent = by == own || identity::is_there(record.until, time.as_secs());
+            self.in_doubt |= !is_recent && self.presence.is_in_doubt(now, &record.identity);
+            if !is_recent && !has_answered && !is_timely(record, time) {
+                // An old proof may be a replay.
+                continue;
+            }
+
+            holders.entry(record.datacenter.clone()).or_default().push(Holder {
+                since: claim.since,
+                identity: record.identity.clone(),
+                by: by.to_owned(),
+                is_there: is_recent || has_answered,
+            });
         }
-        found
+        holders
     }
 
     /// Reviews disputed names. Of two datacenters with one name, linked here or elsewhere, cuts off the one that was known later.
-    fn review_disputes(&mut self, now: Instant) {
-        let own = self.parts.config.datacenter.clone();
-        let (sites, members) = (self.parts.sites.borrow().clone(), Arc::clone(&self.parts.members.borrow()));
-        let identity = self.directory.own().identity.clone();
-        let is_alive = |gateway: &str| members.iter().any(|m| m.name == gateway && m.is_alive());
-        let is_current = |site: &GatewayRecord| {
-            if site.datacenter != own {
-                return is_linked(&sites, &site.datacenter);
+    fn review_disputes(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
+        let own = self.context.config.datacenter.clone();
+        let statuses = self.context.statuses.borrow().clone();
+        let members = Arc::clone(&self.context.members.borrow());
+        let identity = records.directory.own().identity.clone();
+        let is_alive = |gateway: &str| members.iter().any(|member| member.name == gateway && member.is_alive());
+        let is_current = |record: &GatewayRecord| {
+            if record.datacenter != own {
+                return is_linked(&statuses, &record.datacenter);
             }
-            site.identity == identity && is_alive(&site.gateway)
+            record.identity == identity && is_alive(&record.gateway)
         };
-        let disputed = self.directory.disputed(is_current);
-        let is_quiet = disputed.is_empty();
-        // Nothing can be said of names unknown here.
-        let known = disputed.into_iter().filter(|name| *name == own || self.parts.names.holder(name).is_some());
+
+        let reported = records.directory.disputed(is_current);
+        let is_quiet = reported.is_empty();
+        // We can say nothing about names that are unknown here.
+        let known = reported.into_iter().filter(|name| *name == own || self.holders.holder(name).is_some());
         self.disputed = self.disputes.update(now, known);
-        let holders = self.proven_holders(now, is_current, is_alive);
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(connections.signing_time_ms()));
+        let holders = self.proven_holders(now, time, records, is_current, is_alive);
         self.contests.update(now, holders);
         self.disputed.extend(self.contests.all().map(|(name, _)| name.to_owned()));
-        let asked = if self.disputed.contains(&own) { self.directory.questions(is_current) } else { Vec::new() };
-        self.answers.update(now, asked);
-        self.renew_name();
-        self.names_at = now + if is_quiet && self.disputed.is_empty() { LOOK } else { LOOK_DISPUTED };
-        self.announce_names(now);
+
+        let questions = if self.disputed.contains(&own) { records.directory.questions(is_current) } else { Vec::new() };
+        records.name_proof.answer(now, questions);
+        records.renew_name_proof(connections);
+        self.review_at =
+            now + if is_quiet && self.disputed.is_empty() { REVIEW_INTERVAL } else { DISPUTE_REVIEW_INTERVAL };
+        self.announce(now, connections, records);
+
         let others = self.contests.all().filter(|(name, _)| *name != own);
         let first: BTreeMap<String, Holder> =
             others.filter_map(|(name, _)| Some((name.to_owned(), self.contests.first(name)?.clone()))).collect();
         let identities = first.iter().map(|(name, first)| (name.clone(), first.identity.clone()));
-        if self.directory.assign_names(identities.collect()) {
-            self.directory_changed = now;
-            self.invalidate_topology();
-            self.save_at.get_or_insert(now + SAVE);
+        if records.directory.assign_names(identities.collect()) {
+            records.other_records_changed(now);
         }
-        self.cut_off(now, &own, &first);
-        let found: Vec<(String, String)> = self
+        self.cut_off(now, &own, &first, connections, records);
+        self.record_contests(now, &own, &identity);
+    }
+
+    /// Shows the contested names to operators as conflicts. `own` and `identity` are those of our datacenter.
+    fn record_contests(&mut self, now: Instant, own: &str, identity: &str) {
+        let descriptions: Vec<(String, String)> = self
             .contests
             .all()
             .map(|(name, holders)| {
@@ -328,54 +411,66 @@ impl ControlLoop {
                 (name.to_owned(), text)
             })
             .collect();
-        let is_ours = self.contests.first(&own).is_some_and(|first| first.identity == identity);
-        for (name, text) in found {
+
+        let is_ours = self.contests.first(own).is_some_and(|first| first.identity == identity);
+        let until = now + 2 * REVIEW_INTERVAL;
+        for (name, text) in descriptions {
             // A conflict seen by this gateway itself is more precise. But once our name is known to be ours, nobody refuses us any longer.
             let is_over = is_ours && name == own;
-            if is_over || self.name_conflicts.get(&name).is_none_or(|known| known.until <= now + 2 * LOOK) {
-                self.conflict(now, name, Conflict { until: now + 2 * LOOK, text, refused: false, proof: None });
+            if is_over || self.conflicts.get(&name).is_none_or(|known| known.until <= until) {
+                self.record_conflict(now, name, Conflict { until, text, refused: false, proof: None });
             }
         }
     }
 
     /// Cuts off datacenters that are linked here under a name that another one held first.
-    fn cut_off(&mut self, now: Instant, own: &str, first: &BTreeMap<String, Holder>) {
-        let is_second = |datacenter: &str, identity: &str| {
-            !identity.is_empty() && self.contests.is_second(datacenter, identity, own)
-        };
-        let second = self.held.iter().filter(|(_, held)| is_second(&held.link.datacenter, &held.identity));
-        let second: Vec<(ConnId, String)> = second.map(|(id, held)| (*id, held.link.datacenter.clone())).collect();
-        for (id, datacenter) in second {
-            let Some(first) = first.get(&datacenter) else { continue };
-            self.parts.names.assign(&datacenter, &first.identity, unix_ms(SystemTime::now()));
-            self.names_file.outdated();
-            let gateway = self.links.gateway(id).unwrap_or_default().to_owned();
-            self.refuse_name(now, id, &gateway, Some(&first.by));
-            self.parts.flows.cut_off(&datacenter);
+    fn cut_off(
+        &mut self,
+        now: Instant,
+        own: &str,
+        first: &BTreeMap<String, Holder>,
+        connections: &Connections,
+        records: &mut Records,
+    ) {
+        for (id, active) in &connections.active {
+            let datacenter = &active.link.datacenter;
+            let identity = &active.gossip.claimed_identity;
+            let is_second = !identity.is_empty() && self.contests.is_second(datacenter, identity, own);
+            let Some(first) = first.get(datacenter).filter(|_| is_second) else { continue };
+
+            self.holders.assign(datacenter, &first.identity, unix_ms(SystemTime::now()));
+            self.file.mark_outdated();
+            let gateway = connections.links.gateway(*id).unwrap_or_default();
+            self.refuse(now, *id, gateway, Some(&first.by), connections, records);
+            self.context.tunnel.cut_off(datacenter);
         }
     }
 
-    /// Removes conflicts that are over, and saves who holds which name.
-    pub(super) fn review_names(&mut self, now: Instant) {
-        let before = self.name_conflicts.len();
-        self.name_conflicts.retain(|_, conflict| now < conflict.until);
-        if self.name_conflicts.len() != before {
-            self.announce_names(now);
+    /// Removes conflicts that are over, reviews disputes if that is due, and saves who holds which name.
+    pub(super) fn review(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
+        let before = self.conflicts.len();
+        self.conflicts.retain(|_, conflict| now < conflict.until);
+        if self.conflicts.len() != before {
+            self.announce(now, connections, records);
         }
-        for (_, held) in self.held.iter().filter(|(id, _)| self.links.state(**id) == State::Up) {
-            let datacenter = &held.link.datacenter;
-            if self.parts.names.holder(datacenter).is_some_and(|holder| holder == held.identity) {
-                self.name_holders.linked(now, datacenter);
+
+        for (_, active) in connections.active.iter().filter(|(id, _)| connections.links.state(**id) == State::Up) {
+            let datacenter = &active.link.datacenter;
+            if self.holders.holder(datacenter).is_some_and(|holder| holder == active.gossip.claimed_identity) {
+                self.last_linked.linked(now, datacenter);
             }
         }
-        if now >= self.names_at {
-            self.review_disputes(now);
+
+        if now >= self.review_at {
+            self.review_disputes(now, connections, records);
         }
-        let Some(dir) = self.parts.config.data_dir.clone() else { return };
-        if self.names_file.is_due(now) {
-            let (names, path) = (self.parts.names.clone(), dir.clone());
-            self.names_file.write(
-                move || identity::persistence::save(&dir, &names),
+
+        let Some(dir) = self.context.config.data_dir.clone() else { return };
+        if self.file.is_due(now) {
+            let holders = self.holders.clone();
+            let path = dir.clone();
+            self.file.write(
+                move || identity::persistence::save(&dir, &holders),
                 move |error| {
                     tracing::warn!(path = %path.display(), %error, "cannot save which datacenter owns which name; retrying");
                 },
@@ -384,8 +479,8 @@ impl ControlLoop {
     }
 }
 
-/// Describes a gateway and its address. `remote`: peer address of the connection; for a relayed link that of the neighbour `via`.
-fn whereabouts(gateway: &str, remote: SocketAddr, via: Option<&str>) -> String {
+/// Describes a gateway and its address. `remote` is the peer address of the connection, which for a relayed link is that of `via`.
+fn describe_gateway(gateway: &str, remote: SocketAddr, via: Option<&str>) -> String {
     match via {
         Some(via) => format!("{gateway}, which is reached through {via} ({remote}),"),
         None => format!("{gateway} at {remote}"),
@@ -397,36 +492,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_questions_are_answered_as_a_signature_leaves_room_for() {
-        let name = GatewayRecord {
-            datacenter: "frankfurt-1".into(),
-            gateway: "gateway-1.frankfurt.example".into(),
-            identity: "0123456789abcdef0123456789abcdef".into(),
-            until: 1_800_000_000,
-            ..GatewayRecord::default()
-        };
-        let asked: Vec<u32> = (0..32).map(|n| u32::MAX - n).collect();
-        // Signatures of a P-256 key, and of RSA keys with 2048 and 4096 bits.
-        let [all, some, none] = [72, 256, 512].map(|length| {
-            let signed = SignedRecord {
-                site: vec![0; 900],
-                certificate: vec![0; 32],
-                scheme: 0x0804,
-                signature: vec![0; length],
-            };
-            let site = answering(name.clone(), &asked, &signed);
-            assert!(fits_into_claim(&SignedRecord { site: site.encode_to_vec(), ..signed }) || site == name);
-            site.answers
-        });
-        assert_eq!((all.as_slice(), none.len()), (asked.as_slice(), 0));
-        assert!((16..32).contains(&some.len()) && asked.starts_with(&some), "{some:?}");
-    }
-
-    #[test]
-    fn the_address_of_who_passes_a_link_on_is_not_taken_for_the_gateways() {
+    fn the_address_of_a_relay_is_not_shown_as_that_of_the_gateway() {
         let remote = "198.51.100.1:443".parse().unwrap();
-        assert_eq!(whereabouts("gw", remote, None), "gw at 198.51.100.1:443");
+        assert_eq!(describe_gateway("gw", remote, None), "gw at 198.51.100.1:443");
         let relayed = "gw, which is reached through dc1 (198.51.100.1:443),";
-        assert_eq!(whereabouts("gw", remote, Some("dc1")), relayed);
+        assert_eq!(describe_gateway("gw", remote, Some("dc1")), relayed);
     }
 }

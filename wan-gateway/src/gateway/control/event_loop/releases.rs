@@ -1,53 +1,71 @@
-#![allow(clippy::disallowed_methods, reason = "part of the gateway's one task")]
 //! Finds datacenters of an older release, which receive ACL tokens themselves, and warns of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::ControlLoop;
-use crate::calls::credentials::{self, recipients};
+use super::context::Context;
+use super::saving::SavedFile;
+use crate::calls::credentials::{self, Releases, recipients};
+use crate::directory::Directory;
 
-/// Time for a starting datacenter to report on its servers.
-const SETTLED: Duration = Duration::from_secs(10);
+/// Delay before a warning is shown, so that a starting datacenter has time to report on its servers.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// A warning to operators about a datacenter.
 #[derive(Debug, Clone)]
-pub(super) struct Warning {
+struct Warning {
     text: String,
     since: Instant,
     logged: bool,
 }
 
-impl ControlLoop {
+/// The known releases of other datacenters, and the warnings about them.
+pub(super) struct ReleaseTracker {
+    context: Arc<Context>,
+    releases: Releases,
+    /// The file of `releases`. It is written at the first start too, or a restart would take later datacenters for earlier ones.
+    file: SavedFile,
+    warnings: BTreeMap<String, Warning>,
+}
+
+impl ReleaseTracker {
+    pub(super) fn new(context: Arc<Context>, releases: Releases) -> Self {
+        Self { context, releases, file: SavedFile::new(true), warnings: BTreeMap::new() }
+    }
+
     /// Recomputes which datacenters receive ACL tokens themselves.
-    pub(super) fn review_releases(&mut self, now: Instant) {
-        let removed = self.parts.removed.load();
-        let known = self.directory.takes_derived();
-        let derives: BTreeSet<&str> = known.iter().filter(|(_, derives)| **derives).map(|(dc, _)| *dc).collect();
-        let news = self.parts.releases.take(&derives) | self.parts.releases.forget(&removed);
-        let named = self.parts.config.send_tokens_to.as_ref();
-        let found = recipients(&self.parts.releases, &known, named);
-        if **self.parts.secrets.load() != found.secrets {
+    pub(super) fn review(&mut self, now: Instant, directory: &Directory) {
+        let removed = self.context.removed.load();
+        let known = directory.takes_derived();
+        let upgraded: BTreeSet<&str> = known.iter().filter(|(_, derives)| **derives).map(|(dc, _)| *dc).collect();
+        let changed = self.releases.take(&upgraded) | self.releases.forget(&removed);
+
+        let configured = self.context.config.send_tokens_to.as_ref();
+        let found = recipients(&self.releases, &known, configured);
+        if **self.context.secrets.load() != found.secrets {
             tracing::info!(datacenters = ?found.secrets, "sending ACL tokens to datacenters that run an older release");
-            self.parts.secrets.store(Arc::new(found.secrets));
+            self.context.secrets.store(Arc::new(found.secrets));
         }
+
         let mut warnings = BTreeMap::new();
-        for (dc, text) in found.warnings {
-            let warning = match self.warnings.remove(&dc).filter(|before| before.text == text) {
-                Some(before) => before,
+        for (datacenter, text) in found.warnings {
+            let warning = match self.warnings.remove(&datacenter).filter(|previous| previous.text == text) {
+                Some(previous) => previous,
                 None => Warning { text, since: now, logged: false },
             };
-            warnings.insert(dc, warning);
+            warnings.insert(datacenter, warning);
         }
         self.warnings = warnings;
-        if news {
-            self.releases_file.outdated();
+
+        if changed {
+            self.file.mark_outdated();
         }
-        let Some(dir) = self.parts.config.data_dir.clone() else { return };
-        if self.releases_file.is_due(now) {
-            let (releases, path) = (self.parts.releases.clone(), dir.clone());
-            self.releases_file.write(
+        let Some(dir) = self.context.config.data_dir.clone() else { return };
+        if self.file.is_due(now) {
+            let releases = self.releases.clone();
+            let path = dir.clone();
+            self.file.write(
                 move || credentials::store::save(&dir, &releases),
                 move |error| {
                     tracing::warn!(path = %path.display(), %error, "cannot save which datacenters run an older release; retrying");
@@ -56,10 +74,10 @@ impl ControlLoop {
         }
     }
 
-    /// Warnings about a datacenter; logged once, after it has had time to report on its servers.
+    /// The warnings about a datacenter that are older than [`WARNING_DELAY`]. Each is logged once.
     pub(super) fn warnings_of(&mut self, now: Instant, datacenter: &str) -> Vec<String> {
-        let settled = |warning: &&mut Warning| now.saturating_duration_since(warning.since) >= SETTLED;
-        let Some(warning) = self.warnings.get_mut(datacenter).filter(settled) else { return Vec::new() };
+        let is_due = |warning: &&mut Warning| now.saturating_duration_since(warning.since) >= WARNING_DELAY;
+        let Some(warning) = self.warnings.get_mut(datacenter).filter(is_due) else { return Vec::new() };
         if !std::mem::replace(&mut warning.logged, true) {
             tracing::warn!(datacenter, warning = %warning.text, "a datacenter takes no derived ACL tokens");
         }

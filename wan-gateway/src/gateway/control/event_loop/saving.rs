@@ -1,4 +1,4 @@
-#![allow(clippy::disallowed_methods, reason = "part of the gateway's one task")]
+#![allow(clippy::disallowed_methods, reason = "starts the threads that write files")]
 //! Saves a file of the control loop: one write at a time, and again after a failure.
 
 use std::io;
@@ -24,7 +24,7 @@ impl SavedFile {
     }
 
     /// Records that the content changed.
-    pub(super) fn outdated(&mut self) {
+    pub(super) fn mark_outdated(&mut self) {
         self.is_outdated = true;
     }
 

@@ -1,152 +1,117 @@
-#![allow(clippy::disallowed_methods, reason = "part of the gateway's one task")]
-//! Closes links of removed datacenters and of certificates that are no longer trusted; replaces links after our certificate changed.
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+//! Closes links of removed datacenters and of certificates that are no longer trusted, and replaces links after our certificate changed.
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use causeway_certs::signed_statement::still_gateway;
-use causeway_proto::federation::v1::GatewayRecord;
-use causeway_proto::member::Member;
 
-use super::site_gossip::NOTICES;
-use super::{ControlLoop, REVIEW, SAVE, certificate_time};
-use crate::directory::TOMBSTONE;
-use crate::federation::membership::GatewayError;
-use crate::link::{Event, State, connection as links};
-use crate::transport::fault::DialError;
-use crate::transport::{CloseCode, TransportKind};
+use super::connections::Connections;
+use super::context::{Context, certificate_time};
+use super::records::Records;
+use crate::link::{Event, State};
+use crate::transport::CloseCode;
 
-impl ControlLoop {
-    /// Closes the links of removed datacenters.
-    pub(super) fn close_removed_links(&mut self) {
-        self.invalidate_topology();
-        let removed = self.parts.removed.load();
-        for held in self.held.values().filter(|h| removed.contains(&h.link.datacenter)) {
-            held.link.close(CloseCode::Removed);
-            self.parts.flows.end_untrusted(&held.link.datacenter);
+/// Interval at which certificates of peers are checked again for expiry.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The checks that links must keep passing after their handshake.
+pub(super) struct Trust {
+    context: Arc<Context>,
+    /// When certificates of peers are checked again.
+    check_at: Instant,
+    /// The certificate that our links were established with.
+    own_certificate: Vec<u8>,
+}
+
+impl Trust {
+    pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
+        let own_certificate = context.tls.material().shown();
+        Self { context, check_at: now + CERTIFICATE_CHECK_INTERVAL, own_certificate }
+    }
+
+    /// Closes the links of removed datacenters, and checks the certificates of peers if that is due.
+    pub(super) fn review(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
+        if !self.context.removed.load().is_empty() {
+            self.close_removed_links(connections, records);
         }
-        self.changed = true;
+        if now >= self.check_at {
+            self.close_untrusted_links(connections);
+        }
     }
 
     /// Applies a change in the list of removed datacenters: closes their links, deletes records known only from them, informs the others.
-    pub(super) fn apply_removals(&mut self) {
-        self.close_removed_links();
+    pub(super) fn apply_removals(&self, connections: &Connections, records: &mut Records) {
+        self.close_removed_links(connections, records);
+
         let now = Instant::now();
-        if self.directory.forget_hearsay_from(&self.parts.removed.load()) {
-            self.directory_changed = now;
-            self.save_at.get_or_insert(now + SAVE);
+        if records.directory.forget_hearsay_from(&self.context.removed.load()) {
+            records.mark_changed(now);
+            records.schedule_save(now);
         }
-        let removed = self.parts.removed.load_full();
-        let notices = self.parts.removals.notices();
-        for (id, held) in &self.held {
-            if self.links.state(*id) == State::Up && !removed.contains(&held.link.datacenter) {
-                let frames = notices.chunks(NOTICES).map(|some| self.notices_frame(some)).collect();
-                self.parts.tasks.spawn(links::send_gossip(Arc::clone(&held.link), frames));
+
+        let removed = self.context.removed.load_full();
+        let notices = self.context.removals.notices();
+        for (id, active) in &connections.active {
+            if connections.links.state(*id) == State::Up && !removed.contains(&active.link.datacenter) {
+                self.context.send_frames(&active.link, self.context.notice_frames(&notices));
             }
         }
     }
 
-    /// Signs that another gateway of our datacenter left, since that one no longer can.
-    pub(super) fn remove_gateway(&mut self, now: Instant, name: &str) -> Result<(), GatewayError> {
-        let config = Arc::clone(&self.parts.config);
-        if name == config.node_name {
-            return Err(GatewayError::Own(name.to_owned()));
-        }
-        let alive = |m: &Member| m.name == name && m.is_alive() && m.gateway_addr().is_some();
-        if self.parts.members.borrow().iter().any(alive) {
-            return Err(GatewayError::Alive(name.to_owned()));
-        }
-        let known = self.directory.incarnation(&config.datacenter, name);
-        let known = known.ok_or_else(|| GatewayError::Unknown(name.to_owned()))?;
-        let record_ms = self.record_ms();
-        let site = GatewayRecord {
-            datacenter: config.datacenter.clone(),
-            gateway: name.to_owned(),
-            incarnation: record_ms.max(known.saturating_add(1)),
-            version: 1,
-            left: true,
-            until: record_ms / 1000 + TOMBSTONE.as_secs(),
-            ..GatewayRecord::default()
-        };
-        let proof = self.signer.sign(&site).ok_or(GatewayError::Unsigned)?;
-        let merged = self.directory.merge_signed(now, record_ms, vec![(site, proof)]);
-        tracing::warn!(gateway = name, "removed the record of a gateway of this datacenter");
-        self.directory_changed = now;
-        self.invalidate_topology();
-        self.save_at.get_or_insert(now + SAVE);
-        self.queue_updates(now, None, merged.news);
-        Ok(())
-    }
+    /// Applies a change of our certificate or of the CAs.
+    pub(super) fn apply_certificates(&mut self, connections: &mut Connections, records: &mut Records) {
+        self.close_untrusted_links(connections);
 
-    /// Applies a change of our certificate or of the authorities.
-    pub(super) fn certificates_changed(&mut self) {
-        self.review();
         let now = Instant::now();
-        let over = self.signer.review(certificate_time());
-        if self.directory.distrust(&over) {
-            self.directory_changed = now;
-            self.invalidate_topology();
+        let untrusted = records.signer.review(certificate_time());
+        if records.directory.distrust(&untrusted) {
+            records.mark_changed(now);
+            records.invalidate_topology();
         }
-        let shown = self.parts.tls.material().shown();
-        if shown == self.shown {
+
+        let certificate = self.context.tls.material().shown();
+        if certificate == self.own_certificate {
             return;
         }
-        self.shown = shown;
-        tracing::info!(links = self.held.len(), "certificate renewed: replacing and draining links");
-        self.renew(|_| true);
-        self.links.handle(now, Event::Renewed);
-        self.renew_record(now, true);
+        self.own_certificate = certificate;
+        tracing::info!(links = connections.active.len(), "certificate renewed: replacing and draining links");
+        connections.renew_links(|_| true);
+        connections.links.handle(now, Event::Renewed);
+        records.renew_own_record(now, true, connections);
     }
 
-    /// When tracing is switched on, replaces QUIC links, since a trace begins with the handshake.
-    pub(super) fn qlog_changed(&mut self) {
-        let on = self.parts.dialler.qlog.on();
-        tracing::info!(on, "traces of QUIC connections (gateway.qlog_dir)");
-        if on {
-            self.renew(|kind| kind == TransportKind::Quic);
+    fn close_removed_links(&self, connections: &Connections, records: &mut Records) {
+        records.invalidate_topology();
+        let removed = self.context.removed.load();
+        for active in connections.active.values().filter(|active| removed.contains(&active.link.datacenter)) {
+            active.link.close(CloseCode::Removed);
+            self.context.tunnel.end_untrusted(&active.link.datacenter);
         }
     }
 
-    /// Replaces the links with these transports; calls finish on the old ones.
-    pub(super) fn renew(&mut self, wanted: impl Fn(TransportKind) -> bool) {
-        let now = Instant::now();
-        for (id, held) in self.held.iter().filter(|(_, h)| wanted(h.link.conn.kind())) {
-            if self.links.dialled(*id) {
-                self.links.handle(now, Event::Renew { conn: *id });
-            } else {
-                self.parts.tasks.spawn(links::ask_renewal(Arc::clone(&held.link)));
-            }
-        }
-    }
-
-    /// Why we refuse the certificate with which a datacenter dials us; `None`: we accept it.
-    pub(super) fn refuses_certificate(&self, datacenter: &str) -> Option<String> {
-        let reason = self.parts.tls.material().refused_caller(datacenter, SystemTime::now())?;
-        Some(DialError::from(std::io::Error::other(reason)).text)
-    }
-
-    /// Closes links whose peer would no longer be accepted: TLS checks certificates during the handshake only.
-    pub(super) fn review(&mut self) {
-        self.review_at = Instant::now() + REVIEW;
+    /// Closes links whose peer would no longer be accepted. TLS checks certificates during the handshake only.
+    fn close_untrusted_links(&mut self, connections: &Connections) {
+        self.check_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
         let now = certificate_time();
-        for (id, held) in &self.held {
-            let chain = held.link.conn.chain();
-            if let Err(reason) = still_gateway(self.parts.tls.material(), &chain, &held.link.datacenter, now) {
-                let datacenter = &held.link.datacenter;
-                if self.links.state(*id) == State::Draining {
-                    // Expected: a link with a renewed certificate replaced it.
-                    tracing::debug!(datacenter, link = id, why = reason, "closed a link that was replaced");
-                } else {
-                    tracing::warn!(
-                        datacenter,
-                        link = id,
-                        why = reason,
-                        "closed a link: the peer's certificate is no longer valid"
-                    );
-                }
-                held.link.close(CloseCode::Distrusted);
-                self.parts.flows.end_untrusted(&held.link.datacenter);
+        for (id, active) in &connections.active {
+            let chain = active.link.conn.chain();
+            let datacenter = &active.link.datacenter;
+            let Err(reason) = still_gateway(self.context.tls.material(), &chain, datacenter, now) else { continue };
+
+            if connections.links.state(*id) == State::Draining {
+                // This is expected: a link with a renewed certificate replaced it.
+                tracing::debug!(datacenter, link = id, why = reason, "closed a link that was replaced");
+            } else {
+                tracing::warn!(
+                    datacenter,
+                    link = id,
+                    why = reason,
+                    "closed a link: the peer's certificate is no longer valid"
+                );
             }
+            active.link.close(CloseCode::Distrusted);
+            self.context.tunnel.end_untrusted(datacenter);
         }
     }
 }

@@ -1,0 +1,634 @@
+#![allow(clippy::disallowed_methods, reason = "reads the clock and starts the tasks of connections")]
+//! The open connections of a gateway: admits them, and carries out the effects of the link state machine on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use causeway_proto::federation::v1::{GossipFrame, SignedRecord};
+use causeway_proto::peer::Peer;
+use causeway_util::clock::unix_ms;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::task::JoinHandle;
+
+use super::context::Context;
+use crate::calls::accept::handler::{CallHandler, calls};
+use crate::calls::relay::selection::{Relays, cheaper};
+use crate::calls::relay::streams::RelayHandler;
+use crate::diagnostics::doctor;
+use crate::diagnostics::link_status::{LinkMetrics, TransportHistory};
+use crate::directory::Directory;
+use crate::federation::signed_record::{self, Fingerprint};
+use crate::gateway::control::gossip;
+use crate::gateway::control::peer_sync::PeerSync;
+use crate::link::connection::handle::{Link, LinkEvent};
+use crate::link::peer_limits::{Bound, LINKS_EACH, LimitSettings, MAX_MET, PeerBudget};
+use crate::link::{ConnId, Effect, Event, Links, State, Target, connection, peer_limits};
+use crate::transport::connection::Transport;
+use crate::transport::happy_eyeballs::race::DialTarget;
+use crate::transport::{CloseCode, DisconnectReason, End, TransportKind};
+
+/// Bytes in a second from which a link counts as carrying a transfer. Probes take a tenth of that.
+const MIN_TRANSFER_BYTES: u64 = 8 << 10;
+
+/// A connection whose handshake is complete.
+pub(super) struct NewConnection {
+    pub(super) transport: Transport,
+    /// The key of the target and the number of the attempt, if we dialled it.
+    pub(super) dial: Option<(String, u64)>,
+    /// Why this transport was used, for operators.
+    pub(super) origin: String,
+    /// Number of links in the path of a relayed connection that we dialled.
+    pub(super) hops: Option<u32>,
+}
+
+/// A link and its state in the control loop.
+pub(super) struct ActiveLink {
+    pub(super) link: Arc<Link>,
+    /// Whether we dialled it.
+    pub(super) is_outbound: bool,
+    /// Why this transport was used, for operators.
+    pub(super) origin: String,
+    pub(super) opened_at: Instant,
+    /// Updated once a second.
+    pub(super) metrics: LinkMetrics,
+    pub(super) gossip: GossipState,
+    pub(super) relay: RelayUsage,
+    /// The peer's address at the last sample, and how often it has changed.
+    remote: SocketAddr,
+    address_changes: u64,
+    /// Bytes of the connection in both directions, up to a second ago.
+    bytes: u64,
+    /// Permit for a large flow control window, of which each datacenter has a few.
+    window_permit: Option<OwnedSemaphorePermit>,
+}
+
+/// What the two ends of a link have exchanged by gossip.
+#[derive(Default)]
+pub(super) struct GossipState {
+    pub(super) sync: PeerSync,
+    /// Whether our greeting was sent.
+    pub(super) greeted: bool,
+    /// Whether the peer signs its records, and so accepts signed ones.
+    pub(super) peer_signs: bool,
+    /// Certificates that we sent to the peer, with which it verifies signatures.
+    pub(super) sent_certificates: BTreeSet<Fingerprint>,
+    /// Identity of the peer's datacenter, as its gateway claims.
+    pub(super) claimed_identity: String,
+    /// Identity that the peer proved, with the proof.
+    pub(super) proven_identity: Option<(String, SignedRecord)>,
+    /// The peer's clock when it signed that proof, in Unix milliseconds, and when the proof arrived.
+    pub(super) peer_clock: Option<(u64, Instant)>,
+}
+
+/// How a relayed link is used. It has no meaning for a direct link.
+pub(super) struct RelayUsage {
+    /// Number of calls at the last poll, and when a call was last seen.
+    pub(super) calls: u64,
+    pub(super) last_call_at: Instant,
+    /// Bytes of calls in both directions, and when they last grew.
+    pub(super) call_bytes: u64,
+    pub(super) last_traffic_at: Instant,
+    /// Whether this gateway retired the link.
+    pub(super) retired: bool,
+    /// Number of links in its path, if we dialled it.
+    pub(super) hops: Option<u32>,
+}
+
+impl ActiveLink {
+    fn new(now: Instant, link: Arc<Link>, is_outbound: bool, origin: String, hops: Option<u32>) -> Self {
+        Self {
+            is_outbound,
+            origin,
+            opened_at: now,
+            metrics: LinkMetrics::read(&link, 0),
+            gossip: GossipState::default(),
+            relay: RelayUsage {
+                calls: 0,
+                last_call_at: now,
+                call_bytes: 0,
+                last_traffic_at: now,
+                retired: false,
+                hops,
+            },
+            remote: link.conn.remote(),
+            address_changes: 0,
+            bytes: link.conn.bytes(),
+            window_permit: None,
+            link,
+        }
+    }
+
+    /// Widens the flow control window to so many bytes, if the datacenter has a permit left.
+    fn widen_window(&mut self, budget: &PeerBudget, bytes: u32) {
+        if self.window_permit.is_none() {
+            self.window_permit = budget.wide_link();
+            if self.window_permit.is_some() {
+                self.link.conn.widen(bytes);
+            }
+        }
+    }
+}
+
+/// What remains to be done after [`Connections::run_effects`].
+#[derive(Default)]
+pub(super) struct EffectsOutcome {
+    /// Whether a link changed its state in a way that may change paths.
+    pub(super) links_changed: bool,
+    /// States for [`Connections::apply_deferred_states`], once the table of routes no longer has these links.
+    pub(super) deferred_states: Vec<(ConnId, State)>,
+}
+
+/// A shutdown that waits for calls to finish.
+struct Drain {
+    done: oneshot::Sender<()>,
+    /// The tasks that send the final messages.
+    farewells: Vec<JoinHandle<()>>,
+}
+
+/// The open connections, and the state machine that decides about them.
+pub(super) struct Connections {
+    context: Arc<Context>,
+    /// The link state machine.
+    pub(super) links: Links,
+    pub(super) active: BTreeMap<ConnId, ActiveLink>,
+    /// Accepted links before their first gossip frame. Nothing was sent on them.
+    newcomers: BTreeSet<ConnId>,
+    next_id: ConnId,
+    /// Resources that each datacenter uses at this gateway.
+    budgets: BTreeMap<String, Arc<PeerBudget>>,
+    /// Addresses with which links were established, by datacenter.
+    peer_addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The gateways to dial, as last passed to the state machine.
+    targets: Vec<Target>,
+    /// When the connections were last polled for acknowledged packets.
+    polled_at: Instant,
+    /// Whether a drain has begun. It stays set after the drain.
+    is_stopping: bool,
+    drain: Option<Drain>,
+}
+
+impl Connections {
+    /// `linked_before` holds the keys of the targets that answered in an earlier run.
+    pub(super) fn new(context: Arc<Context>, now: Instant, linked_before: BTreeSet<String>) -> Self {
+        let mut links = Links::new(&context.config.datacenter, rand::make_rng());
+        links.remember(linked_before);
+        Self {
+            context,
+            links,
+            active: BTreeMap::new(),
+            newcomers: BTreeSet::new(),
+            next_id: 1,
+            budgets: BTreeMap::new(),
+            peer_addresses: BTreeMap::new(),
+            targets: Vec::new(),
+            polled_at: now,
+            is_stopping: false,
+            drain: None,
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// Whether a drain waits for calls to finish.
+    pub(super) fn is_draining(&self) -> bool {
+        self.drain.is_some()
+    }
+
+    pub(super) fn budget(&self, datacenter: &str) -> Option<&Arc<PeerBudget>> {
+        self.budgets.get(datacenter)
+    }
+
+    pub(super) fn peer_addresses(&self) -> &BTreeMap<String, BTreeSet<IpAddr>> {
+        &self.peer_addresses
+    }
+
+    /// The established links.
+    pub(super) fn up_links(&self) -> Vec<Arc<Link>> {
+        self.links.up().filter_map(|(id, ..)| self.active.get(&id).map(|active| Arc::clone(&active.link))).collect()
+    }
+
+    /// The established direct links, each with its datacenter and round trip.
+    pub(super) fn direct_links(&self) -> Vec<(ConnId, String, Duration)> {
+        let kind = |id: &ConnId| self.active.get(id).map(|active| active.link.conn.kind());
+        let up = self.links.up().filter(|(id, ..)| kind(id).is_some_and(|kind| kind != TransportKind::Relay));
+        up.map(|(id, datacenter, _, rtt)| (id, datacenter.to_owned(), rtt)).collect()
+    }
+
+    /// The round trip to each neighbour, on the link that calls take.
+    pub(super) fn round_trips(&self) -> BTreeMap<String, Duration> {
+        let mut best: BTreeMap<String, (TransportKind, Duration)> = BTreeMap::new();
+        for (id, datacenter, _) in self.direct_links() {
+            let Some(active) = self.active.get(&id) else { continue };
+            let rank = (active.link.conn.kind(), active.link.cost());
+            best.entry(datacenter).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
+        }
+        best.into_iter().map(|(datacenter, (_, rtt))| (datacenter, rtt)).collect()
+    }
+
+    /// The time to sign our records with, in Unix milliseconds.
+    pub(super) fn signing_time_ms(&self) -> u64 {
+        let [signing_time, _] = self.record_times_ms();
+        signing_time
+    }
+
+    /// The time to sign our records with, and a second one for validating those of peers whose clocks differ.
+    pub(super) fn record_times_ms(&self) -> [u64; 2] {
+        let links = self.active.values().map(|active| &active.link);
+        let skews = links.filter_map(|link| Some((link.datacenter.as_str(), link.skew_ms()?)));
+
+        let peer_clocks = self.active.values().filter_map(|active| active.gossip.peer_clock);
+        let advanced =
+            |(ms, at): (u64, Instant)| ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(0));
+        let latest_peer_clock = peer_clocks.map(advanced).max();
+
+        signed_record::times_of_records(unix_ms(SystemTime::now()), skews, latest_peer_clock)
+    }
+
+    /// Registers a new connection and starts its task. Returns `None` if the connection is refused.
+    pub(super) fn admit(&mut self, now: Instant, new: NewConnection, relays: &mut Relays) -> Option<ConnId> {
+        let identities = self.context.tls.identities(&new.transport.chain());
+        if self.is_stopping {
+            new.transport.close(CloseCode::Stopping);
+            return None;
+        }
+        let datacenter = self.context.tls.datacenter_of(&identities);
+        let datacenter = self.check_membership(now, &new, datacenter)?;
+        if !self.check_capacity(now, &new, &datacenter, relays) {
+            return None;
+        }
+
+        let NewConnection { transport, dial, origin, hops } = new;
+        let from = transport.remote();
+        let kind = transport.kind();
+        if matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
+            let addresses = self.peer_addresses.entry(datacenter.clone()).or_default();
+            if addresses.len() < MAX_MET {
+                addresses.insert(from.ip().to_canonical());
+            }
+        }
+
+        let id = self.next_id;
+        self.next_id += 1;
+        let budget = self.budget_or_new(now, &datacenter);
+        let link = Arc::new(Link::new(id, datacenter.clone(), transport, self.context.events.clone()));
+        let addr = SocketAddr::new(from.ip().to_canonical(), from.port());
+        let handler = self.call_handler(&link, from, Peer { addr: Some(addr), identities, verified: true }, &budget);
+
+        let is_outbound = dial.is_some();
+        self.active.insert(id, ActiveLink::new(now, Arc::clone(&link), is_outbound, origin, hops));
+        self.links.handle(now, Event::Connected { conn: id, dialled: dial, datacenter, kind });
+        if self.links.state(id) == State::Closed {
+            // The peer is a gateway of our own datacenter. One of the effects closes the connection.
+            return None;
+        }
+        if !is_outbound {
+            self.newcomers.insert(id);
+        }
+
+        let calls = calls(Arc::clone(&link), handler, self.context.tasks.clone());
+        self.context.tasks.spawn(connection::run(link, budget, calls, self.context.events.clone()));
+        Some(id)
+    }
+
+    /// Returns the datacenter that the peer's certificate names, if it belongs to the federation. Otherwise closes the connection.
+    fn check_membership(&mut self, now: Instant, new: &NewConnection, datacenter: Option<String>) -> Option<String> {
+        let context = &self.context;
+        let from = new.transport.remote();
+        let (code, reason) = match datacenter {
+            None => {
+                let domain = &context.config.domain;
+                if context.may_log(now, &format!("stranger {}", from.ip())) {
+                    tracing::warn!(%from, domain, "refused a peer: its certificate names no gateway of this federation");
+                }
+                (CloseCode::Identity, format!("{from} shows a certificate that names no gateway of {domain}"))
+            }
+            Some(datacenter) if context.removed.load().contains(&datacenter) => {
+                if context.may_log(now, &format!("removed {datacenter}")) {
+                    tracing::info!(%from, datacenter, "refused a gateway of a removed datacenter; logged once a minute");
+                }
+                (CloseCode::Removed, format!("{datacenter} was removed from the federation"))
+            }
+            Some(datacenter) => return Some(datacenter),
+        };
+
+        new.transport.close(code);
+        if let Some((key, attempt)) = new.dial.clone() {
+            self.links.handle(now, Event::DialFailed { key, attempt, reason });
+        }
+        None
+    }
+
+    /// Whether there is room for another link with this datacenter. If not, closes the connection.
+    fn check_capacity(&mut self, now: Instant, new: &NewConnection, datacenter: &str, relays: &mut Relays) -> bool {
+        let theirs = self.active.values().filter(|active| active.link.datacenter == datacenter).count();
+        // The last tenth is reserved for datacenters without a link.
+        let limit = self.context.config.limits.connections;
+        let capacity = limit - if theirs > 0 { limit / 10 } else { 0 };
+        if theirs < LINKS_EACH && self.active.len() < capacity {
+            return true;
+        }
+
+        let transport = &new.transport;
+        let from = transport.remote();
+        transport.close(CloseCode::Full);
+        if theirs >= LINKS_EACH && new.dial.is_none() && transport.kind() != TransportKind::Relay {
+            self.context.slowed.refused(now, from.ip());
+        }
+
+        if let Some((key, attempt)) = new.dial.clone() {
+            // Without a failed attempt, the target would be dialled again at once.
+            let reason = "this gateway has as many links as it may have".to_owned();
+            match transport.via() {
+                Some(via) => relays.refused(now, datacenter, via, reason),
+                None => self.links.handle(now, Event::DialFailed { key, attempt, reason }),
+            }
+        }
+        self.context.limit_exceeded(now, datacenter, Bound::Links);
+        false
+    }
+
+    fn budget_or_new(&mut self, now: Instant, datacenter: &str) -> Arc<PeerBudget> {
+        let limits = &self.context.config.limits;
+        let budget = self.budgets.entry(datacenter.to_owned()).or_insert_with(|| {
+            let settings = LimitSettings {
+                streams: limits.streams_in,
+                calls: limits.calls_in,
+                views: limits.views_in,
+                relays: limits.relayed,
+                relayed_rate: limits.relayed_rate,
+            };
+            Arc::new(PeerBudget::new(now, datacenter, settings))
+        });
+        Arc::clone(budget)
+    }
+
+    /// Builds the handler for the calls that arrive over a link.
+    fn call_handler(&self, link: &Link, remote: SocketAddr, peer: Peer, budget: &Arc<PeerBudget>) -> CallHandler {
+        let context = &self.context;
+        let relay = (link.conn.kind() != TransportKind::Relay).then(|| RelayHandler {
+            config: Arc::clone(&context.config),
+            tls: context.tls.clone(),
+            context: context.dialler.context.clone(),
+            events: context.events.clone(),
+            routes: Arc::clone(&context.routes),
+            removed: Arc::clone(&context.removed),
+            from: link.datacenter.as_str().into(),
+            remote,
+            budget: Arc::clone(budget),
+        });
+
+        CallHandler {
+            own: context.config.datacenter.as_str().into(),
+            servers: context.servers.clone(),
+            peer,
+            from: link.datacenter.as_str().into(),
+            budget: Arc::clone(budget),
+            request_limit: context.config.limits.request_bytes,
+            flows: context.tunnel.clone(),
+            relay,
+            traffic: Arc::clone(&link.traffic),
+            secrets: Arc::clone(&context.secrets),
+        }
+    }
+
+    /// Lets calls use a link that has just been established.
+    pub(super) fn allow_calls(&mut self, id: ConnId) {
+        let Some(active) = self.active.get_mut(&id) else { return };
+        active.link.allow_calls();
+        if let Some(budget) = self.budgets.get(&active.link.datacenter) {
+            active.widen_window(budget, self.context.config.limits.receive_window);
+        }
+    }
+
+    /// Logs the end of a connection, before the state machine learns of it.
+    pub(super) fn log_closed(&self, now: Instant, id: ConnId, datacenter: &str, error: &DisconnectReason) {
+        // A connection that never worked is dialled over and over, so its end is logged once a minute only.
+        let is_distrust = matches!(error.end, End::Distrusted | End::Untimely);
+        let will_repeat =
+            self.links.gateway(id).is_none() || is_distrust || matches!(error.end, End::Refused | End::NameTaken);
+        if will_repeat && !self.context.may_log(now, &format!("closed {datacenter} {:?}", error.end)) {
+            return;
+        }
+
+        if is_distrust {
+            let not_after = self.context.tls.material().not_after();
+            let expiry = doctor::valid_until(not_after, SystemTime::now()).filter(|_| error.end == End::Untimely);
+            let to_do = doctor::rejected_certificate(&self.context.config.datacenter, expiry.as_deref());
+            tracing::warn!(datacenter, %error, to_do, "another datacenter rejects our certificate");
+        } else {
+            tracing::info!(datacenter, link = id, %error, "link closed");
+        }
+    }
+
+    /// Returns the time of the last poll, and the links on which packets were acknowledged since.
+    pub(super) fn poll_acknowledgements(&mut self, now: Instant) -> (Instant, Vec<ConnId>) {
+        let since = std::mem::replace(&mut self.polled_at, now);
+        (since, self.active.iter().filter(|(_, active)| active.link.acknowledged()).map(|(id, _)| *id).collect())
+    }
+
+    /// Reports a sign of life to the state machine. Returns whether the round trip changed enough to affect the choice of paths.
+    pub(super) fn record_round_trip(&mut self, now: Instant, id: ConnId, acknowledged_since: Option<Instant>) -> bool {
+        let Some(rtt) = self.active.get(&id).map(|active| active.link.cost()) else { return false };
+        let previous = self.links.up().find(|(up, ..)| *up == id).map(|(.., rtt)| rtt);
+        let event = match acknowledged_since {
+            Some(since) => Event::Acknowledged { conn: id, rtt, since },
+            None => Event::Heard { conn: id, rtt },
+        };
+        self.links.handle(now, event);
+        previous.is_some_and(|previous| !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous)))
+    }
+
+    /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that are about to be closed.
+    pub(super) fn report_transfers(&mut self, now: Instant, is_tick: bool) {
+        let due = self.active.iter_mut().filter(|(_, active)| is_tick || active.link.state() == State::Draining);
+        for (id, active) in due {
+            let bytes = active.link.conn.bytes();
+            if bytes.saturating_sub(active.bytes) >= MIN_TRANSFER_BYTES {
+                self.links.handle(now, Event::Transferring { conn: *id });
+            }
+            if is_tick {
+                active.bytes = bytes;
+            }
+        }
+    }
+
+    /// Reads the address and the metrics of each connection, and widens the windows that are still narrow.
+    pub(super) fn sample(&mut self) {
+        for (id, active) in &mut self.active {
+            // A replacement had to wait until the old link released its permit.
+            if self.links.state(*id) == State::Up
+                && let Some(budget) = self.budgets.get(&active.link.datacenter)
+            {
+                active.widen_window(budget, self.context.config.limits.receive_window);
+            }
+
+            let remote = active.link.conn.remote();
+            if remote != active.remote {
+                active.remote = remote;
+                active.address_changes += 1;
+            }
+            active.metrics = LinkMetrics::read(&active.link, active.address_changes);
+        }
+    }
+
+    /// Passes the gateways to dial to the state machine, if they have changed.
+    pub(super) fn update_targets(&mut self, now: Instant, directory: &Directory) {
+        if self.is_stopping {
+            return;
+        }
+
+        let config = &self.context.config;
+        let own = (config.datacenter.as_str(), config.node_name.as_str());
+        let is_dialable = !self.context.advertised.load().is_empty();
+        let targets = gossip::targets(own, is_dialable, &config.peers, directory, &self.context.removed.load());
+        if targets != self.targets {
+            self.targets.clone_from(&targets);
+            self.links.handle(now, Event::Targets(targets));
+        }
+    }
+
+    /// Carries out the effects of the state machine. Probes carry `digest`, the digest of our directory.
+    pub(super) fn run_effects(&mut self, digest: u64, transports: &mut TransportHistory) -> EffectsOutcome {
+        let mut outcome = EffectsOutcome::default();
+        for effect in self.links.effects() {
+            match effect {
+                Effect::Dial { key, attempt, addresses, expect, gateway, ways, deadline } => {
+                    self.dial(key, attempt, DialTarget { addresses, expect, gateway, ways, deadline });
+                }
+                // The datacenter is not at fault: if all its gateways are gone, there are many to dial.
+                Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
+                Effect::Probe(id) => {
+                    if let Some(active) = self.active.get(&id) {
+                        active.link.probe(digest);
+                    }
+                }
+                Effect::State(id, state) => self.apply_state(id, state, transports, &mut outcome),
+                Effect::Farewell(id) => {
+                    if let Some(active) = self.active.get(&id) {
+                        self.context.tasks.spawn(connection::send_drain(Arc::clone(&active.link)));
+                    }
+                }
+                Effect::Close(id, code) => {
+                    if let Some(active) = self.active.get(&id) {
+                        outcome.deferred_states.push((id, State::Closed));
+                        tracing::debug!(link = id, datacenter = active.link.datacenter, ?code, "closing a link");
+                        active.link.set_state(State::Closed);
+                        active.link.close(code);
+                    }
+                }
+            }
+        }
+        outcome
+    }
+
+    fn apply_state(&mut self, id: ConnId, state: State, history: &mut TransportHistory, outcome: &mut EffectsOutcome) {
+        // The end of a link that was never used changes no path.
+        outcome.links_changed |= !(self.newcomers.remove(&id) && state == State::Closed);
+        let Some(ActiveLink { link, .. }) = self.active.get(&id) else { return };
+        tracing::debug!(link = id, datacenter = link.datacenter, state = state.as_str(), "link state changed");
+
+        let reason = match state {
+            State::Suspected => Some("no answer to probes"),
+            State::Draining => Some("closing: replaced by another link, or the other gateway is stopping"),
+            _ => None,
+        };
+        if let Some((gateway, reason)) = self.links.gateway(id).zip(reason) {
+            let kind = link.conn.kind();
+            history.ended(&link.datacenter, gateway, kind, format!("{}: {reason}", kind.as_str()));
+        }
+
+        link.set_shares_address(self.links.may_be_forwarded(id));
+        // Calls learn of the end only when the table of routes no longer has the link.
+        if state < State::Draining {
+            link.set_state(state);
+        } else {
+            outcome.deferred_states.push((id, state));
+        }
+    }
+
+    /// Shows calls that these links are draining or closed, and forgets the closed ones.
+    pub(super) fn apply_deferred_states(&mut self, states: Vec<(ConnId, State)>) {
+        for (id, state) in states {
+            if state == State::Closed {
+                if let Some(active) = self.active.remove(&id) {
+                    active.link.set_state(state);
+                }
+            } else if let Some(active) = self.active.get(&id) {
+                active.link.set_state(state);
+            }
+        }
+    }
+
+    fn dial(&self, key: String, attempt: u64, target: DialTarget) {
+        let dialler = self.context.dialler.clone();
+        let events = self.context.events.clone();
+        let stop = self.context.stop.clone();
+        self.context.tasks.spawn(async move {
+            let dial = Box::pin(dialler.dial(&target));
+            let result = tokio::select! {
+                () = stop.cancelled() => return,
+                result = dial => result.map_err(|error| error.text),
+            };
+            // Sending fails when the gateway stops.
+            let _ = events.send(LinkEvent::Dialled { key, attempt, result }).await;
+        });
+    }
+
+    /// Replaces a link at the request of its peer, if the peer's budget allows it.
+    pub(super) fn renew_on_request(&mut self, now: Instant, id: ConnId) {
+        let budget = self.active.get(&id).and_then(|active| self.budgets.get(&active.link.datacenter));
+        if budget.is_some_and(|budget| budget.take_renewal(now)) {
+            self.links.handle(now, Event::Renew { conn: id });
+        }
+    }
+
+    /// Replaces the links whose transport matches. Calls finish on the old ones.
+    pub(super) fn renew_links(&mut self, matches: impl Fn(TransportKind) -> bool) {
+        let now = Instant::now();
+        for (id, active) in self.active.iter().filter(|(_, active)| matches(active.link.conn.kind())) {
+            if self.links.dialled(*id) {
+                self.links.handle(now, Event::Renew { conn: *id });
+            } else {
+                self.context.tasks.spawn(connection::ask_renewal(Arc::clone(&active.link)));
+            }
+        }
+    }
+
+    /// Replaces the QUIC links when tracing is switched on, since a trace begins with the handshake.
+    pub(super) fn apply_qlog_setting(&mut self) {
+        let on = self.context.dialler.qlog.on();
+        tracing::info!(on, "traces of QUIC connections (gateway.qlog_dir)");
+        if on {
+            self.renew_links(|kind| kind == TransportKind::Quic);
+        }
+    }
+
+    /// Stops dialling, and asks all peers for no new calls. Each is sent `last_frame`, if there is one.
+    pub(super) fn start_drain(&mut self, last_frame: Option<GossipFrame>, done: oneshot::Sender<()>) {
+        let links = self.active.values().map(|active| Arc::clone(&active.link));
+        let farewells =
+            links.map(|link| self.context.tasks.spawn(connection::drain(link, last_frame.clone()))).collect();
+        self.links.handle(Instant::now(), Event::Targets(Vec::new()));
+        self.targets.clear();
+        self.is_stopping = true;
+        self.drain = Some(Drain { done, farewells });
+    }
+
+    /// Completes the drain once the final messages are sent and no call is in flight.
+    pub(super) fn finish_drain_if_idle(&mut self) {
+        let finished = self.drain.take_if(|drain| {
+            drain.farewells.iter().all(JoinHandle::is_finished)
+                && self.active.values().all(|active| active.link.busy.load(Ordering::Relaxed) == 0)
+                && self.budgets.values().all(|budget| budget.is_idle())
+        });
+        if let Some(drain) = finished {
+            // The requester may have stopped waiting.
+            let _ = drain.done.send(());
+        }
+    }
+}

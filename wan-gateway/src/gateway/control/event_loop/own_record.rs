@@ -1,0 +1,105 @@
+#![allow(clippy::disallowed_methods, reason = "reads the clock")]
+//! Keeps our own record in step with the members of our datacenter, its catalog and our links.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use causeway_proto::federation::v1::{Gateway, Server};
+use causeway_proto::member::{Members, take_derived};
+use tokio::sync::watch;
+
+use super::connections::Connections;
+use super::context::Context;
+use super::records::Records;
+use crate::directory::catalog_summary::ExportedSummary;
+
+/// The facts about our datacenter from which our record is built.
+pub(super) struct OwnRecord {
+    context: Arc<Context>,
+    /// Remembers which version of the members our record reflects.
+    members: watch::Receiver<Members>,
+    /// Our servers that are alive.
+    servers: Vec<Server>,
+    /// Whether to announce the servers, which they must allow first.
+    announces_servers: bool,
+    /// Whether our datacenter has servers that know ACL tokens.
+    knows_tokens: bool,
+    /// Whether our servers replicate ACL tokens with their secrets, or `None` if that is not known yet.
+    copies_secrets: Option<bool>,
+}
+
+impl OwnRecord {
+    pub(super) fn new(context: Arc<Context>, knows_tokens: bool) -> Self {
+        let members = context.members.clone();
+        Self { context, members, servers: Vec::new(), announces_servers: false, knows_tokens, copies_secrets: None }
+    }
+
+    /// Our servers, whether or not they are announced.
+    pub(super) fn servers(&self) -> &[Server] {
+        &self.servers
+    }
+
+    /// Completes when the members have changed since the last refresh.
+    pub(super) async fn members_changed(&mut self) -> Result<(), watch::error::RecvError> {
+        self.members.changed().await
+    }
+
+    pub(super) fn set_copies_secrets(&mut self, copies_secrets: bool) {
+        self.copies_secrets = Some(copies_secrets);
+    }
+
+    /// Announces as much of our catalog and servers as other datacenters may know.
+    pub(super) fn announce_catalog(
+        &mut self,
+        now: Instant,
+        summary: ExportedSummary,
+        connections: &mut Connections,
+        records: &mut Records,
+    ) {
+        let announces_servers = summary != ExportedSummary::Nothing;
+        if self.announces_servers != announces_servers {
+            self.announces_servers = announces_servers;
+            self.refresh(connections, records);
+        }
+
+        let own = match summary {
+            ExportedSummary::Summary(catalog) => Some(records.directory.catalog(catalog)),
+            ExportedSummary::Servers | ExportedSummary::Nothing => records.directory.hide_catalog(),
+        };
+        records.queue_updates(now, None, own.into_iter().collect());
+    }
+
+    /// Updates our own record, and announces it if it changed.
+    pub(super) fn refresh(&mut self, connections: &mut Connections, records: &mut Records) {
+        let members = Arc::clone(&self.members.borrow_and_update());
+        let shares_address = {
+            let advertised = self.context.advertised.load();
+            let is_ours = |address: &str| advertised.iter().any(|ours| ours == address);
+            // Gateways that stopped just now count too, because the connections that they forwarded break next.
+            members.iter().any(|m| m.name != self.context.config.node_name && m.gateway_wan().any(is_ours))
+        };
+        connections.links.set_shares_address(shares_address);
+
+        let alive = || members.iter().filter(|m| m.is_alive());
+        self.servers = alive()
+            .filter(|m| m.is_server())
+            .map(|m| Server { name: m.name.clone(), address: m.rpc_addr().map_or_else(String::new, |a| a.to_string()) })
+            .collect();
+        let servers = if self.announces_servers { self.servers.clone() } else { Vec::new() };
+        let gateways = alive()
+            .filter(|m| m.gateway_addr().is_some())
+            .map(|m| Gateway { name: m.name.clone(), addresses: m.gateway_wan().map(str::to_owned).collect() })
+            .collect();
+        let takes_derived = self.copies_secrets == Some(false) && take_derived(&members);
+
+        let directory = &mut records.directory;
+        let mut changed = directory.update(servers, connections.links.neighbours());
+        changed |= directory.set_colleagues(gateways);
+        changed |= directory.set_takes_derived(takes_derived || !self.knows_tokens);
+        changed |= directory.set_round_trips(Instant::now(), &connections.round_trips());
+        if changed {
+            records.invalidate_topology();
+            records.own_record_changed(Instant::now());
+        }
+    }
+}

@@ -1,0 +1,157 @@
+#![allow(clippy::disallowed_methods, reason = "measures how long its computations take")]
+//! Computes and caches the paths to the other datacenters.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::connections::Connections;
+use super::context::{Context, MAX_ROUTES_INTERVAL, next_due};
+use super::records::Records;
+use crate::calls::relay::introductions::Introductions;
+use crate::directory::path::DirectLink;
+use crate::directory::{Directory, path};
+use crate::link::ConnId;
+
+/// How long paths are used while nothing changes. It is short enough for them to follow round trips.
+const PATHS_LIFETIME: Duration = Duration::from_millis(250);
+/// Shortest interval between recomputations for changed round trips, all of which seem to change at once on a busy machine.
+const MIN_REWEIGH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Established direct links, the graph of links between other datacenters, and the paths computed from both.
+pub(super) struct Paths {
+    pub(super) direct: Vec<(ConnId, String, Duration)>,
+    pub(super) topology: Arc<path::Topology>,
+    pub(super) table: path::Table,
+}
+
+struct CachedPaths {
+    paths: Arc<Paths>,
+    /// When they expire, unless [`Records::topology_version`] changes.
+    until: Instant,
+    topology_version: u64,
+}
+
+/// The current paths, and the graph in which they are searched.
+pub(super) struct PathCache {
+    context: Arc<Context>,
+    cached: Option<CachedPaths>,
+    /// When the paths may be recomputed after a change of the directory.
+    recompute_at: Instant,
+    /// When they were last discarded because a round trip had changed.
+    reweighed_at: Instant,
+    /// The graph, the [`Records::topology_version`] that it was built from, and when it may be rebuilt.
+    topology: Arc<path::Topology>,
+    topology_version: Option<u64>,
+    rebuild_at: Instant,
+    /// Datacenters known by hearsay only, to which a relayed link is to be opened for proof.
+    introductions: Introductions,
+}
+
+impl PathCache {
+    pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
+        Self {
+            context,
+            cached: None,
+            recompute_at: now,
+            reweighed_at: now,
+            topology: Arc::default(),
+            topology_version: None,
+            rebuild_at: now,
+            introductions: Introductions::default(),
+        }
+    }
+
+    /// Datacenters that are known by hearsay only, and whose turn it is to prove that they exist.
+    pub(super) fn due_introductions(&self) -> impl Iterator<Item = &str> {
+        self.introductions.due()
+    }
+
+    /// Discards the paths, after a link came or went.
+    pub(super) fn discard(&mut self) {
+        self.cached = None;
+    }
+
+    /// Discards the paths after a round trip changed, unless that happened a moment ago. Returns whether it did.
+    pub(super) fn discard_for_round_trip(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;
+        if is_due {
+            self.reweighed_at = now;
+            self.discard();
+        }
+        is_due
+    }
+
+    /// Whether [`PathCache::get`] would recompute the paths.
+    pub(super) fn is_expired(&self, now: Instant, records: &Records) -> bool {
+        self.unexpired(now, records).is_none()
+    }
+
+    fn unexpired(&self, now: Instant, records: &Records) -> Option<&Arc<Paths>> {
+        let cached = self.cached.as_ref()?;
+        let until =
+            if cached.topology_version == records.topology_version() { cached.until } else { self.recompute_at };
+        (now < until).then_some(&cached.paths)
+    }
+
+    /// The paths to other datacenters, which are recomputed if they have expired.
+    pub(super) fn get(&mut self, now: Instant, connections: &Connections, records: &Records) -> Arc<Paths> {
+        if let Some(paths) = self.unexpired(now, records) {
+            return Arc::clone(paths);
+        }
+
+        let direct = connections.direct_links();
+        let topology = self.refresh_topology(now, records);
+        let started = Instant::now();
+        let links: Vec<DirectLink<'_>> =
+            direct.iter().map(|(conn, dc, rtt)| DirectLink { conn: *conn, datacenter: dc, rtt: *rtt }).collect();
+        let mut table = topology.paths(&self.context.config.datacenter, &links, &[]);
+
+        // Datacenters known by hearsay may be invented. Only a few at a time have paths, so that real ones keep theirs.
+        let is_indirect = |routes: &Vec<path::Route>| routes.iter().all(|route| route.hops > 1);
+        let unproven = table.iter().filter(|(dc, routes)| is_indirect(routes) && !records.directory.is_proven(dc));
+        let unproven: BTreeSet<String> = unproven.map(|(dc, _)| dc.clone()).collect();
+        self.introductions.update(now, &unproven);
+        table.retain(|dc, _| !unproven.contains(dc) || self.introductions.is_due(dc));
+
+        let paths = Arc::new(Paths { direct, topology, table });
+        let mut until = now + PATHS_LIFETIME;
+        if self.is_topology_outdated(records) {
+            until = until.min(self.rebuild_at);
+        }
+        self.recompute_at = next_due(started, Duration::ZERO, MAX_ROUTES_INTERVAL);
+        self.cached = Some(CachedPaths {
+            paths: Arc::clone(&paths),
+            until: until.max(self.recompute_at),
+            topology_version: records.topology_version(),
+        });
+        paths
+    }
+
+    fn is_topology_outdated(&self, records: &Records) -> bool {
+        self.topology_version != Some(records.topology_version())
+    }
+
+    /// Returns the graph, which is rebuilt after changes. Rebuilding takes a tenth of our time at most, however large the graph is and
+    /// however often it changes.
+    fn refresh_topology(&mut self, now: Instant, records: &Records) -> Arc<path::Topology> {
+        if self.is_topology_outdated(records) && now >= self.rebuild_at {
+            let started = Instant::now();
+            self.topology = Arc::new(path::Topology::of(&self.graph_without_removed(&records.directory)));
+            self.topology_version = Some(records.topology_version());
+            let elapsed = started.elapsed();
+            self.rebuild_at = if elapsed < Duration::from_millis(1) { now } else { now + elapsed * 10 };
+        }
+        Arc::clone(&self.topology)
+    }
+
+    fn graph_without_removed(&self, directory: &Directory) -> path::Graph {
+        let removed = self.context.removed.load();
+        let mut graph = directory.graph();
+        graph.edges.retain(|dc, _| !removed.contains(dc));
+        for neighbours in graph.edges.values_mut() {
+            neighbours.retain(|dc, _| !removed.contains(dc));
+        }
+        graph
+    }
+}

@@ -1,0 +1,395 @@
+#![allow(clippy::disallowed_methods, reason = "reads the clock and starts the tasks that send records")]
+//! The records of all gateways: signs ours, sends records to peers, and saves the directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, SignedRecord};
+use causeway_proto::member::Member;
+use causeway_util::clock::unix_ms;
+
+use super::connections::{Connections, GossipState};
+use super::context::{BATCH_DELAY, Context, certificate_time};
+use super::name_proof::NameProof;
+use super::saving::SavedFile;
+use crate::directory::persistence::{self, SavedRecords};
+use crate::directory::{Directory, MergeResult, TOMBSTONE};
+use crate::federation::membership::GatewayError;
+use crate::federation::signed_record::{self, Fingerprint, RecordSigner};
+use crate::gateway::control::gossip;
+use crate::link::{ConnId, State, connection};
+
+/// Delay before changes are written to disk, so that several are written together.
+const SAVE_DELAY: Duration = Duration::from_secs(2);
+/// Age at which our record is signed anew.
+const RENEWAL_AGE: Duration = Duration::from_secs(6 * 3600);
+
+/// The datacenter and the name of a gateway.
+type GatewayKey = (String, String);
+
+fn key_of(record: &GatewayRecord) -> GatewayKey {
+    (record.datacenter.clone(), record.gateway.clone())
+}
+
+/// A changed record that waits to be sent.
+struct Update {
+    /// The link over which it arrived, or `None` if this gateway wrote it.
+    source: Option<ConnId>,
+    record: GatewayRecord,
+}
+
+/// The directory, and all that follows from a change of it: updates for peers, and a new file.
+pub(super) struct Records {
+    context: Arc<Context>,
+    pub(super) directory: Directory,
+    pub(super) signer: RecordSigner,
+    pub(super) name_proof: NameProof,
+    /// When the directory last changed. It distinguishes updates in flight from lost ones.
+    changed_at: Instant,
+    /// The updates to send, and when to send them.
+    updates: BTreeMap<GatewayKey, Update>,
+    updates_at: Option<Instant>,
+    routes_version: u64,
+    topology_version: u64,
+    /// The file of the directory, and when to write it.
+    file: SavedFile,
+    save_at: Option<Instant>,
+}
+
+impl Records {
+    pub(super) fn new(context: Arc<Context>, now: Instant, saved: SavedRecords) -> Self {
+        let config = &context.config;
+        let addresses = context.advertised.load().to_vec();
+        let mut directory =
+            Directory::new(&config.datacenter, &config.node_name, unix_ms(SystemTime::now()), addresses);
+        if !config.relay {
+            directory.disable_relay();
+        }
+
+        let restored = directory.restore(now, unix_ms(SystemTime::now()), saved.sites);
+        // A removal is saved at once and the directory later, so the file may predate it.
+        let is_outdated = directory.forget_hearsay_from(&context.removed.load());
+        // The file is rewritten without the records that were refused.
+        let needs_rewrite = is_outdated || restored.refused + restored.full + saved.skipped > 0;
+
+        Self {
+            directory,
+            signer: RecordSigner::new(context.tls.clone()),
+            name_proof: NameProof::default(),
+            changed_at: now,
+            updates: BTreeMap::new(),
+            updates_at: None,
+            routes_version: 0,
+            topology_version: 0,
+            file: SavedFile::new(false),
+            save_at: needs_rewrite.then(|| now + SAVE_DELAY),
+            context,
+        }
+    }
+
+    /// A number that grows whenever the table of routes needs to be rebuilt because of a record.
+    pub(super) fn routes_version(&self) -> u64 {
+        self.routes_version
+    }
+
+    /// A number that grows whenever the graph of datacenters needs to be rebuilt.
+    pub(super) fn topology_version(&self) -> u64 {
+        self.topology_version
+    }
+
+    /// Notes that the directory or the list of removed datacenters changed, so that paths are recomputed.
+    pub(super) fn invalidate_topology(&mut self) {
+        self.topology_version += 1;
+    }
+
+    /// Notes that the digest of the directory changed, so that peers have time to catch up before all records are sent again.
+    pub(super) fn mark_changed(&mut self, now: Instant) {
+        self.changed_at = now;
+    }
+
+    pub(super) fn schedule_save(&mut self, now: Instant) {
+        self.save_at.get_or_insert(now + SAVE_DELAY);
+    }
+
+    /// Notes that records of other gateways changed, which affects the digest, the paths and the file.
+    pub(super) fn other_records_changed(&mut self, now: Instant) {
+        self.mark_changed(now);
+        self.invalidate_topology();
+        self.schedule_save(now);
+    }
+
+    /// Notes that our own record changed, and queues it for all peers.
+    pub(super) fn own_record_changed(&mut self, now: Instant) {
+        self.mark_changed(now);
+        self.queue_updates(now, None, vec![self.directory.own().clone()]);
+    }
+
+    /// Saves and gossips the records that a merge changed. `source` is the link over which they arrived.
+    pub(super) fn announce_merged(&mut self, now: Instant, source: ConnId, merged: MergeResult) {
+        if merged.ways || merged.own {
+            self.other_records_changed(now);
+        }
+
+        let mut updates = merged.news;
+        updates.retain(|record| self.directory.is_proven(&record.datacenter));
+        if !updates.is_empty() {
+            self.queue_updates(now, Some(source), updates);
+        }
+        if merged.own {
+            self.queue_updates(now, None, vec![self.directory.own().clone()]);
+        }
+    }
+
+    /// Queues records for the peers that do not receive them from their author. `source` is the link over which they arrived, if any.
+    pub(super) fn queue_updates(&mut self, now: Instant, source: Option<ConnId>, records: Vec<GatewayRecord>) {
+        self.routes_version += 1;
+        for record in records {
+            self.updates.insert(key_of(&record), Update { source, record });
+        }
+        self.updates_at.get_or_insert(now + BATCH_DELAY);
+    }
+
+    pub(super) fn updates_due_at(&self) -> Option<Instant> {
+        self.updates_at
+    }
+
+    /// Sends the queued updates, once their delay is over.
+    pub(super) fn send_updates_if_due(&mut self, now: Instant, connections: &mut Connections) {
+        if self.updates_at.take_if(|at| now >= *at).is_none() {
+            return;
+        }
+        let updates = std::mem::take(&mut self.updates);
+
+        let is_signed = |Update { source, record }: &Update| {
+            source.is_none() || self.directory.proof(&record.datacenter, &record.gateway).is_some()
+        };
+        let unsigned =
+            if updates.values().all(is_signed) { BTreeSet::new() } else { self.directory.unsigned_to_forward() };
+
+        let Connections { active, links, .. } = connections;
+        for (id, active) in active.iter_mut().filter(|(id, _)| links.state(**id) == State::Up) {
+            let received = updates.values().filter(|update| update.source.is_some_and(|source| source != *id));
+            let received: Vec<GatewayRecord> = received.map(|update| update.record.clone()).collect();
+            let mut records = gossip::passed_on(&received, &active.link.datacenter);
+            let ours = updates.values().filter(|update| update.source.is_none());
+            records.extend(ours.map(|update| update.record.clone()));
+
+            for chunk in gossip::pieces(records) {
+                tracing::trace!(link = *id, records = chunk.len(), "sending updates");
+                let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
+                if frame.chains.is_empty() {
+                    self.context.tasks.spawn(connection::send_update(Arc::clone(&active.link), frame));
+                } else {
+                    // Peers reject the records without these certificates, so they must arrive.
+                    self.context.send_frames(&active.link, vec![frame]);
+                }
+            }
+        }
+    }
+
+    /// Sends our greeting, the first frame on a link. It holds nothing received from others, so that they cannot make it too long.
+    pub(super) fn greet(&mut self, id: ConnId, connections: &mut Connections) {
+        let frame = self.own_frame(connections);
+        if let Some(active) = connections.active.get_mut(&id) {
+            active.gossip.greeted = true;
+            self.context.send_frames(&active.link, vec![frame]);
+        }
+    }
+
+    /// Sends all notices of removal and the whole directory over a link, in several frames if necessary.
+    pub(super) fn send_directory(&mut self, now: Instant, id: ConnId, connections: &mut Connections) {
+        let Some(active) = connections.active.get_mut(&id) else { return };
+        let mut frames = self.context.notice_frames(&self.context.removals.notices());
+        active.gossip.sync.whole(now);
+        active.gossip.sent_certificates.clear();
+
+        let unsigned = self.directory.unsigned_to_forward();
+        for chunk in gossip::pieces(self.directory.gossiped()) {
+            frames.push(self.frame_for(&mut active.gossip, chunk, &unsigned));
+        }
+        self.context.send_frames(&active.link, frames);
+    }
+
+    /// Compares the digest in a peer's probe with ours, and sends the whole directory if an update seems to be lost.
+    pub(super) fn compare_digest(&mut self, now: Instant, id: ConnId, digest: u64, connections: &mut Connections) {
+        let is_same = digest == self.directory.digest();
+        let Some(active) = connections.active.get_mut(&id) else { return };
+        if active.gossip.sync.compare(now, is_same, self.changed_at, active.link.conn.rtt()) {
+            self.send_directory(now, id, connections);
+        }
+    }
+
+    /// Puts records into a frame for a peer. If the peer signs its records, each goes with its signature. It then receives a record
+    /// without a signature only if that belongs to our own datacenter or is in `unsigned`.
+    fn frame_for(
+        &mut self,
+        peer: &mut GossipState,
+        records: Vec<GatewayRecord>,
+        unsigned: &BTreeSet<GatewayKey>,
+    ) -> GossipFrame {
+        if !peer.peer_signs {
+            return self.context.frame(records);
+        }
+        let own = self.directory.own();
+        let proofs = records.iter().flat_map(|record| &record.claims).filter_map(|claim| claim.proof.as_ref());
+        let claim_signers: BTreeSet<Fingerprint> = proofs.map(|proof| proof.certificate.clone()).collect();
+
+        let mut signed = Vec::new();
+        let mut plain = Vec::new();
+        for record in records {
+            let is_ours = record.datacenter == own.datacenter && record.gateway == own.gateway;
+            let proof = if is_ours {
+                self.signer.sign(own)
+            } else {
+                self.directory.proof(&record.datacenter, &record.gateway).cloned()
+            };
+            match proof {
+                Some(proof) => signed.push(proof),
+                None => plain.push(record),
+            }
+        }
+        plain.retain(|record| record.datacenter == own.datacenter || unsigned.contains(&key_of(record)));
+
+        let signers = signed.iter().map(|record| &record.certificate).chain(&claim_signers);
+        let unsent: BTreeSet<Fingerprint> =
+            signers.filter(|signer| !peer.sent_certificates.contains(*signer)).cloned().collect();
+        let chains = if unsent.is_empty() { Vec::new() } else { self.signer.chains(&unsent) };
+        peer.sent_certificates.extend(unsent);
+
+        GossipFrame { signed, chains, ..self.context.frame(plain) }
+    }
+
+    /// A frame with the proof of our name and with our own record, both signed and plain. Gateways of older releases read the plain one.
+    fn own_frame(&mut self, connections: &Connections) -> GossipFrame {
+        let own = self.directory.own().clone();
+        let signed: Vec<SignedRecord> = self.signer.sign(&own).into_iter().collect();
+        let chains = self.signer.chains(&signed.iter().map(|record| record.certificate.clone()).collect());
+        let name = self.name_proof.sign(&own, connections.signing_time_ms(), &mut self.signer);
+        GossipFrame { chains, signed, name, ..self.context.frame(vec![own]) }
+    }
+
+    /// Sends our record to all peers again, after our identity or its proof changed.
+    pub(super) fn broadcast_own_record(&mut self, connections: &Connections) {
+        let frame = self.own_frame(connections);
+        for active in connections.active.values().filter(|active| active.gossip.greeted) {
+            self.context.send_frames(&active.link, vec![frame.clone()]);
+        }
+    }
+
+    /// Extends the validity of our record and announces it, if that is due or `force` is set.
+    pub(super) fn renew_own_record(&mut self, now: Instant, force: bool, connections: &Connections) {
+        let time_ms = connections.signing_time_ms();
+        let force = self.directory.renumber(time_ms) || force;
+        let time = time_ms / 1000;
+        let until = self.directory.own().until;
+        // A validity beyond a whole lifetime dates from before our clock was set back, and peers refuse it.
+        let is_fresh = until > time + (signed_record::LIFE - RENEWAL_AGE).as_secs()
+            && until <= time + signed_record::LIFE.as_secs();
+        if connections.is_stopping() || is_fresh && !force {
+            return;
+        }
+
+        self.directory.renew(time + signed_record::LIFE.as_secs());
+        self.own_record_changed(now);
+        self.broadcast_own_record(connections);
+    }
+
+    /// Sends a new proof of our name if the last one is due for renewal.
+    pub(super) fn renew_name_proof(&mut self, connections: &Connections) {
+        let time_ms = connections.signing_time_ms();
+        if !self.name_proof.take_renewal(time_ms) {
+            return;
+        }
+
+        let Some(proof) = self.name_proof.sign(self.directory.own(), time_ms, &mut self.signer) else { return };
+        let frame = GossipFrame { name: Some(proof), ..self.context.frame(Vec::new()) };
+        for active in connections.active.values().filter(|active| active.gossip.greeted && active.gossip.peer_signs) {
+            self.context.send_frames(&active.link, vec![frame.clone()]);
+        }
+    }
+
+    /// Turns our record into a tombstone, and returns the frame that announces it.
+    pub(super) fn leave(&mut self, connections: &Connections) -> GossipFrame {
+        self.directory.renew(connections.signing_time_ms() / 1000 + TOMBSTONE.as_secs());
+        self.directory.leave();
+        self.own_frame(connections)
+    }
+
+    /// Signs that another gateway of our datacenter left, since that one no longer can.
+    pub(super) fn remove_gateway(
+        &mut self,
+        now: Instant,
+        name: &str,
+        connections: &Connections,
+    ) -> Result<(), GatewayError> {
+        let config = &self.context.config;
+        if name == config.node_name {
+            return Err(GatewayError::Own(name.to_owned()));
+        }
+        let is_alive = |member: &Member| member.name == name && member.is_alive() && member.gateway_addr().is_some();
+        if self.context.members.borrow().iter().any(is_alive) {
+            return Err(GatewayError::Alive(name.to_owned()));
+        }
+        let incarnation = self.directory.incarnation(&config.datacenter, name);
+        let incarnation = incarnation.ok_or_else(|| GatewayError::Unknown(name.to_owned()))?;
+
+        let time_ms = connections.signing_time_ms();
+        let tombstone = GatewayRecord {
+            datacenter: config.datacenter.clone(),
+            gateway: name.to_owned(),
+            incarnation: time_ms.max(incarnation.saturating_add(1)),
+            version: 1,
+            left: true,
+            until: time_ms / 1000 + TOMBSTONE.as_secs(),
+            ..GatewayRecord::default()
+        };
+        let proof = self.signer.sign(&tombstone).ok_or(GatewayError::Unsigned)?;
+        let merged = self.directory.merge_signed(now, time_ms, vec![(tombstone, proof)]);
+        tracing::warn!(gateway = name, "removed the record of a gateway of this datacenter");
+
+        self.other_records_changed(now);
+        self.queue_updates(now, None, merged.news);
+        Ok(())
+    }
+
+    /// Deletes the records that have expired. Signed validity periods count only while our clock agrees with those of the peers.
+    pub(super) fn expire(&mut self, now: Instant, connections: &Connections) {
+        let time = certificate_time();
+        let skews = connections.active.values().filter_map(|active| active.link.skew_ms());
+        let clock_agrees = signed_record::clock_agrees(skews);
+        if self.directory.expire(now, |until| clock_agrees && signed_record::expired(until, time)) {
+            self.invalidate_topology();
+            self.schedule_save(now);
+        }
+    }
+
+    /// Schedules another save after a failed one, or after changes during a write.
+    pub(super) fn retry_save(&mut self, now: Instant) {
+        if self.file.is_due(now) {
+            self.schedule_save(now);
+        }
+    }
+
+    /// Saves the directory, once the delay of a scheduled save is over.
+    pub(super) fn save_if_due(&mut self, now: Instant, connections: &Connections) {
+        if self.save_at.take_if(|at| now >= *at).is_none() {
+            return;
+        }
+        let Some(dir) = self.context.config.data_dir.clone() else { return };
+
+        self.file.mark_outdated();
+        // If the file cannot be written now, `retry_save` tries again.
+        if self.file.is_due(now) {
+            let records = self.directory.saved();
+            let linked = connections.links.answered();
+            let path = dir.clone();
+            self.file.write(
+                move || persistence::save(&dir, records, linked),
+                move |error| {
+                    tracing::warn!(path = %path.display(), %error, "cannot save the known datacenters; after a restart this gateway needs gateway.peers; retrying");
+                },
+            );
+        }
+    }
+}
