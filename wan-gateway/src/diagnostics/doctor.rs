@@ -58,6 +58,11 @@ pub struct Finding {
     pub advice: String,
 }
 
+/// The checks were requested for a datacenter that this gateway does not know.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unknown datacenter {0}: `causeway federation list` shows the known ones")]
+pub struct UnknownDatacenter(pub String);
+
 impl Finding {
     fn new(verdict: CheckResult, check: &'static str, subject: &str, found: String, advice: &str) -> Self {
         Self { at: String::new(), verdict, check, subject: subject.to_owned(), found, advice: advice.to_owned() }

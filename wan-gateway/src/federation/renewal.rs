@@ -82,7 +82,8 @@ mod tests {
     fn what_is_still_good_is_renewed_where_the_key_is() {
         let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
         let authority = Arc::new(Authority::create(3650, &[], now - day * 300).unwrap());
-        let ca = std::env::temp_dir().join(format!("causeway-renewal-{}.pem", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, authority.cert_pem()).unwrap();
         let trust = || Material::load(Files { ca: vec![ca.clone()], cert: None, key: None }, "consul").unwrap();
         let of = |authority: &Option<Arc<Authority>>, removed: &[&str]| Renewal {
@@ -114,17 +115,16 @@ mod tests {
         let revoked = authority.revoke(&[CertificateDer::from(ask.certificate.clone())], authority.cert_pem(), now);
         std::fs::write(&ca, revoked.unwrap()).unwrap();
         assert_eq!(reason(&of(&Some(authority), &[]), &ask), Some(Reason::Denied));
-        std::fs::remove_file(&ca).unwrap();
     }
 
     #[test]
     fn a_certificate_of_the_old_authority_is_renewed_only_with_the_voucher_of_its_datacenter() {
         let now = SystemTime::now();
         let [old, new] = [(); 2].map(|()| Arc::new(Authority::create(30, &[], now).unwrap()));
-        let ca = std::env::temp_dir().join(format!("causeway-vouchers-{}.pem", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, [old.cert_pem(), new.cert_pem()].concat()).unwrap();
-        let material = Material::load(Files { ca: vec![ca.clone()], cert: None, key: None }, "consul").unwrap();
-        std::fs::remove_file(&ca).unwrap();
+        let material = Material::load(Files { ca: vec![ca], cert: None, key: None }, "consul").unwrap();
         let authority = Some(Arc::new(ArcSwap::new(Arc::clone(&new))));
         let renewal = Renewal { authority, material, removed: Arc::default() };
 

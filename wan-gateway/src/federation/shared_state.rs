@@ -7,6 +7,7 @@
 pub(crate) mod store;
 
 pub use store::SharedState;
+pub(crate) use store::StoreError;
 
 /// Prefix of the keys.
 pub const ROOT: &str = causeway_proto::name::FEDERATION_PREFIX;

@@ -232,23 +232,20 @@ mod tests {
 
     use super::*;
 
-    fn signers(datacenters: &[&str], name: &str) -> Vec<RecordSigner> {
-        let dir = std::env::temp_dir().join(format!("causeway-proof-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let issued = issue_for_dev(&dir, "consul", datacenters).unwrap();
-        let made = issued.into_iter().map(|files| {
+    fn signers(datacenters: &[&str]) -> Vec<RecordSigner> {
+        let dir = tempfile::tempdir().unwrap();
+        let issued = issue_for_dev(dir.path(), "consul", datacenters).unwrap();
+        let signers = issued.into_iter().map(|files| {
             let material = Material::load(files.gateway, "consul").unwrap();
             RecordSigner::new(Tls::new(material, "consul", None))
         });
-        let made = made.collect();
-        std::fs::remove_dir_all(dir).unwrap();
-        made
+        signers.collect()
     }
 
     #[test]
     fn a_record_is_proven_by_a_gateway_of_its_datacenter_and_for_a_time() {
-        let mut all = signers(&["a", "b", "c"], "own");
-        let mut stranger = signers(&["a"], "stranger");
+        let mut all = signers(&["a", "b", "c"]);
+        let mut stranger = signers(&["a"]);
         let now = UnixTime::now();
         let later = |time: Duration| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + time);
         let until = later(LIFE).as_secs();
@@ -330,7 +327,7 @@ mod tests {
 
     #[test]
     fn one_datacenter_has_a_share_of_the_certificates() {
-        let mut signer = signers(&["a"], "share").remove(0);
+        let mut signer = signers(&["a"]).remove(0);
         let author = |datacenter: &str, number| Author { datacenter: datacenter.into(), number, chain: Vec::new() };
         signer.authors.insert(vec![0; 4], author("b", 0));
         for number in 0..2 * MAX_EACH as u64 {

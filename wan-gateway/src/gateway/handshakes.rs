@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Age from which a handshake is slow: if each address has only one, the oldest slow one makes room for a new one.
@@ -57,14 +58,9 @@ impl Handshakes {
         Arc::new(Self { each, all, under_way: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, PendingHandshakes> {
-        // No code panics while it holds the lock.
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Handshakes in flight.
     pub(super) fn count(&self) -> usize {
-        self.lock().count
+        self.under_way.lock().count
     }
 
     /// Takes a slot for a handshake with this address; `None`: refused. `given_up` is cancelled if another address gets the slot.
@@ -75,7 +71,7 @@ impl Handshakes {
         given_up: CancellationToken,
     ) -> Option<HandshakeSlot> {
         let from = network(from);
-        let mut under_way = self.lock();
+        let mut under_way = self.under_way.lock();
         let own = under_way.by_address.get(&from).map_or(0, VecDeque::len);
         let is_full = under_way.count >= self.all;
         if own >= self.each || is_full {
@@ -137,7 +133,7 @@ impl HandshakeSlot {
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         // A displaced handshake has been removed already.
-        self.handshakes.lock().remove(self.from, self.number);
+        self.handshakes.under_way.lock().remove(self.from, self.number);
     }
 }
 
@@ -166,7 +162,11 @@ mod tests {
         assert!(!newcomer.given_up.is_cancelled());
         assert_eq!(handshakes.count(), 8);
         drop((greedy, newcomer));
-        assert_eq!((handshakes.count(), handshakes.lock().by_address.len()), (2, 2), "what ended is forgotten");
+        assert_eq!(
+            (handshakes.count(), handshakes.under_way.lock().by_address.len()),
+            (2, 2),
+            "what ended is forgotten"
+        );
     }
 
     #[test]

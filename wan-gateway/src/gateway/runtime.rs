@@ -302,7 +302,7 @@ impl Gateway {
     /// Checks the requirements of links to all known datacenters, or to one, from this end and, over existing links, from the other.
     /// Changes nothing.
     pub async fn doctor(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
-        self.examiner().examine(datacenter).await
+        self.examiner().examine(datacenter).await.map_err(|error| error.to_string())
     }
 
     fn examiner(&self) -> Examiner {

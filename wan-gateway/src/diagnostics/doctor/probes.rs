@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{Address, CheckResult, DialResult, Finding};
+use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::transport::connection::Transport;
@@ -51,7 +51,7 @@ pub(crate) struct Doctor {
 
 impl Doctor {
     /// Checks one datacenter or all; an error if it is unknown.
-    pub(crate) async fn examine(self, wanted: Option<String>) -> Result<Vec<Finding>, String> {
+    pub(crate) async fn examine(self, wanted: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
         let sites = self.sites.borrow().clone();
         let mut found = vec![self.own_certificate()];
         found.push(proxy(self.config.proxy.as_ref()).await);
@@ -97,9 +97,7 @@ impl Doctor {
         match &wanted {
             // For our own datacenter, only certificate and proxy are checked.
             Some(name) if *name == self.config.datacenter => {}
-            Some(name) if !known => {
-                return Err(format!("unknown datacenter {name}: `causeway federation list` shows the known ones"));
-            }
+            Some(name) if !known => return Err(UnknownDatacenter(name.clone())),
             Some(_) => {}
             None => {
                 for peer in &self.config.peers {

@@ -10,6 +10,11 @@ const MAX_TEXT: usize = 300;
 /// Checks whose results are sent to another datacenter.
 const REPORTED_CHECKS: [&str; 5] = ["udp", "tcp", "mtu", "certificate", "clock"];
 
+/// The other gateway refused to run the checks, for this reason.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct CheckRefused(String);
+
 /// Makes text from another datacenter safe for a terminal.
 fn clean(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(MAX_TEXT).collect()
@@ -33,9 +38,9 @@ impl Report {
     }
 
     /// Findings at that datacenter. Unknown results and checks are skipped.
-    pub(crate) fn findings(self, at: &str) -> Result<Vec<Finding>, String> {
+    pub(crate) fn findings(self, at: &str) -> Result<Vec<Finding>, CheckRefused> {
         if !self.error.is_empty() {
-            return Err(clean(&self.error));
+            return Err(CheckRefused(clean(&self.error)));
         }
         let of = |t: ReportedFinding| {
             let verdict = [CheckResult::Pass, CheckResult::Fail, CheckResult::Skip]
@@ -77,7 +82,7 @@ mod tests {
         assert_eq!(report.clone().findings("dc2"), Ok(vec![told]));
         report.findings[0].check = "new".into();
         assert_eq!(report.findings("dc2"), Ok(vec![]));
-        assert_eq!(Report::refused(7, "too often").findings("dc2"), Err("too often".into()));
+        assert_eq!(Report::refused(7, "too often").findings("dc2"), Err(CheckRefused("too often".into())));
     }
 
     /// Older gateways send details, and a peer may send any text.

@@ -110,7 +110,8 @@ mod tests {
 
     #[tokio::test]
     async fn kept_over_a_restart_and_damage_is_survived() {
-        let dir = std::env::temp_dir().join(format!("causeway-history-{}-{}", std::process::id(), line!()));
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("data");
         assert_eq!(load(&dir).changes(9), (vec![], 0));
         let (history, seen) = watch::channel(History::default());
         let stop = CancellationToken::new();
@@ -131,6 +132,5 @@ mod tests {
         assert_eq!((changes.len(), changes[0].datacenter.as_str(), since), (1, "dc2", 1000));
         std::fs::write(dir.join(FILE), b"\xff\xff\xff").unwrap();
         assert_eq!(load(&dir).changes(9), (vec![], 0));
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Names;
-use crate::federation::shared_state::{ROOT, SharedState, StoredEntry};
+use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
 
 /// Longest wait of a blocking query.
 const WAIT: Duration = Duration::from_secs(60);
@@ -20,6 +20,18 @@ const PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// Shortest pause between queries for claims. There are hardly ever any, and then any write to the store may end the query.
 const PAUSE_CLAIMS: Duration = Duration::from_secs(2);
+
+/// Why the identity of our datacenter could not be read.
+#[derive(Debug, thiserror::Error)]
+enum IdentityError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Encoding(#[from] std::string::FromUtf8Error),
+    /// Another gateway wrote an identity first, but that is gone.
+    #[error("it was deleted again")]
+    Deleted,
+}
 
 fn names(dir: &Path) -> PathBuf {
     dir.join("federation").join("names")
@@ -56,7 +68,10 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
                 (known, after, failures) = (Some(identity), index, 0);
             }
             Some(Err(error)) => {
-                tracing::debug!(error, "cannot get the identity of this datacenter from the servers");
+                tracing::debug!(
+                    error = error.to_string(),
+                    "cannot get the identity of this datacenter from the servers"
+                );
                 (after, failures) = (0, failures + 1);
             }
         }
@@ -74,18 +89,17 @@ async fn read_identity(
     key: &str,
     known: Option<&str>,
     after: u64,
-) -> Result<(String, u64), String> {
-    let read = |value| String::from_utf8(value).map_err(|error| error.to_string());
+) -> Result<(String, u64), IdentityError> {
     let (kept, index) = shared_state.list(key, after, WAIT).await?;
     if let Some(kept) = kept.into_iter().find(|kept| kept.key == key) {
-        return Ok((read(kept.value)?, index));
+        return Ok((String::from_utf8(kept.value)?, index));
     }
     let identity = known.map_or_else(|| format!("{:032x}", rand::random::<u128>()), str::to_owned);
     if shared_state.put(key, identity.clone().into_bytes(), 0).await? {
         return Ok((identity, 0));
     }
-    let kept = shared_state.get(key).await?.ok_or("it was deleted again")?;
-    Ok((read(kept.value)?, 0))
+    let kept = shared_state.get(key).await?.ok_or(IdentityError::Deleted)?;
+    Ok((String::from_utf8(kept.value)?, 0))
 }
 
 /// Exchanges claims of disputed names with the other gateways of our datacenter, each in a record of its own. These gateways have no links
@@ -128,7 +142,10 @@ pub(crate) async fn share<F: Future<Output = bool>>(
                 (after, failures) = (index, 0);
             }
             Err(error) => {
-                tracing::debug!(error, "cannot ask the servers what other gateways say of disputed names");
+                tracing::debug!(
+                    error = error.to_string(),
+                    "cannot ask the servers what other gateways say of disputed names"
+                );
                 (after, failures) = (0, failures + 1);
             }
         }
@@ -146,7 +163,7 @@ async fn exchange(
     prefix: &str,
     own: &GatewayRecord,
     after: u64,
-) -> Result<(Vec<GatewayRecord>, u64), String> {
+) -> Result<(Vec<GatewayRecord>, u64), StoreError> {
     let (kept, index) = shared_state.list(prefix, after, WAIT).await?;
     let place = format!("{prefix}{}", own.gateway);
     let (ours, others): (Vec<StoredEntry>, Vec<StoredEntry>) = kept.into_iter().partition(|entry| entry.key == place);

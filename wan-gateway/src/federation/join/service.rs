@@ -8,7 +8,7 @@ pub(crate) mod redeem;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -25,6 +25,7 @@ use causeway_proto::member::{Members, tag};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, is_acl_disabled};
 use causeway_util::clock::unix_ms;
+use parking_lot::Mutex;
 use prost::Message;
 use quinn::{Connection, VarInt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -38,7 +39,7 @@ use super::token_record::{AclTokenCleanup, JoinDecision, TokenRecord};
 use super::wire::{JoinReply, JoinRequest, Kind, Refusal};
 use super::{CERTIFICATE_DAYS, CreateError, CreatedToken, MAX_LIFETIME, Secret, token_record};
 use crate::config::Config;
-use crate::federation::shared_state::SharedState;
+use crate::federation::shared_state::{SharedState, StoreError};
 use crate::transport::happy_eyeballs::is_private;
 
 /// Largest request, in bytes.
@@ -95,6 +96,23 @@ pub(crate) struct JoinServiceParts {
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     pub(crate) servers: Channel,
     pub(crate) shared_state: SharedState,
+}
+
+/// Why the ACL tokens of an unused join token were not deleted.
+#[derive(Debug, thiserror::Error)]
+enum CleanupError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Acl(Status),
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
+    #[error("the servers keep an unused ACL token: they may run release 0.1.0")]
+    NotDeleted,
+}
+
+fn not_stored(error: StoreError) -> CreateError {
+    CreateError::Servers(error.to_string())
 }
 
 fn unix_now() -> u64 {
@@ -183,8 +201,7 @@ impl JoinService {
         self.make_room(now).await?;
         let seal = self.seal();
         let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).sealed(&seal);
-        let kept =
-            self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(CreateError::Servers)?;
+        let kept = self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(not_stored)?;
         if !kept {
             return Err(CreateError::Servers("its place is taken".to_owned()));
         }
@@ -201,7 +218,10 @@ impl JoinService {
                 None => return,
                 Some(Ok(next)) => (after, wait) = next,
                 Some(Err(error)) => {
-                    tracing::debug!(error, "cannot delete the ACL tokens of unused join tokens; retrying");
+                    tracing::debug!(
+                        error = error.to_string(),
+                        "cannot delete the ACL tokens of unused join tokens; retrying"
+                    );
                     after = 0;
                     if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
                         return;
@@ -212,7 +232,7 @@ impl JoinService {
     }
 
     /// Waits for a change of the join tokens since this index, and handles those that are due. Returns the next index and wait.
-    async fn expire_acl_tokens(&self, after: u64, wait: Duration) -> Result<(u64, Duration), String> {
+    async fn expire_acl_tokens(&self, after: u64, wait: Duration) -> Result<(u64, Duration), CleanupError> {
         let (kept, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
         let (now, seal) = (unix_now(), self.seal());
         let mut wait = LOOK;
@@ -241,7 +261,7 @@ impl JoinService {
     }
 
     /// Deletes an ACL token.
-    async fn delete_acl_token(&self, token: Secret) -> Result<(), String> {
+    async fn delete_acl_token(&self, token: Secret) -> Result<(), CleanupError> {
         let mut client = AclClient::new(self.servers.clone());
         let meta = Meta { token: Some(token.0), ..Meta::default() };
         let is_denied = |status: &Status| Reason::of(status) == Reason::Denied;
@@ -250,24 +270,24 @@ impl JoinService {
                 Ok(_) => return Ok(()),
                 // Access control was switched off.
                 Err(status) if is_acl_disabled(&status) => return Ok(()),
-                Err(status) if !is_denied(&status) => return Err(status.to_string()),
+                Err(status) if !is_denied(&status) => return Err(CleanupError::Acl(status)),
                 // Either it was deleted already, or it exists and the servers run 0.1.0, which deletes only tokens of logins.
                 Err(_) => {}
             }
             match client.own(meta.request(OwnRequest {})).await {
-                Ok(_) => Err("the servers keep an unused ACL token: they may run release 0.1.0".to_owned()),
+                Ok(_) => Err(CleanupError::NotDeleted),
                 Err(status) if is_denied(&status) => Ok(()),
-                Err(status) => Err(status.to_string()),
+                Err(status) => Err(CleanupError::Acl(status)),
             }
         };
-        tokio::time::timeout(TIME, work).await.unwrap_or_else(|late| Err(late.to_string()))
+        tokio::time::timeout(TIME, work).await?
     }
 
     /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers do not answer.
     pub(crate) async fn has_certified(&self, datacenter: &str) -> bool {
         let kept = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await;
         let (kept, _) = kept
-            .inspect_err(|error| tracing::warn!(error, "cannot read which join tokens were used"))
+            .inspect_err(|error| tracing::warn!(error = error.to_string(), "cannot read which join tokens were used"))
             .unwrap_or_default();
         kept.iter()
             .filter_map(|kept| TokenRecord::opened(&kept.value, &self.seal()))
@@ -276,8 +296,7 @@ impl JoinService {
 
     /// Deletes old token records, and invalid ones.
     async fn make_room(&self, now: u64) -> Result<(), CreateError> {
-        let servers = CreateError::Servers;
-        let (kept, _) = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(servers)?;
+        let (kept, _) = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(not_stored)?;
         let (mut open, mut over) = (0, Vec::new());
         for kept in kept {
             match TokenRecord::opened(&kept.value, &self.seal()) {
@@ -294,7 +313,7 @@ impl JoinService {
         for (i, (old, _, kept)) in over.iter().enumerate() {
             if *old || i < excess {
                 // Fails if it has changed; then it is no longer old.
-                self.shared_state.delete(&kept.key, kept.index).await.map_err(servers)?;
+                self.shared_state.delete(&kept.key, kept.index).await.map_err(not_stored)?;
             }
         }
         Ok(())
@@ -400,7 +419,7 @@ impl JoinService {
                 Err(reason) => {
                     tracing::warn!(
                         datacenter = request.datacenter,
-                        why = reason,
+                        why = reason.to_string(),
                         "cannot admit a datacenter: the servers that keep join tokens do not answer"
                     );
                     return JoinReply::refused(
@@ -413,7 +432,7 @@ impl JoinService {
         JoinReply::refused(Refusal::Busy, "the token is being used by another request")
     }
 
-    async fn redeem(&self, request: &JoinRequest, keys: &[u8], place: &str) -> Result<Option<JoinReply>, String> {
+    async fn redeem(&self, request: &JoinRequest, keys: &[u8], place: &str) -> Result<Option<JoinReply>, StoreError> {
         let now = unix_now();
         let kept = self.shared_state.get(place).await?;
         let found = kept.and_then(|kept| Some((TokenRecord::opened(&kept.value, &self.seal())?, kept.index)));
@@ -463,11 +482,11 @@ impl JoinService {
     }
 
     fn allows(&self, from: IpAddr) -> bool {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).allows(Instant::now(), from)
+        self.attempts.lock().allows(Instant::now(), from)
     }
 
     fn failed(&self, from: IpAddr) {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).failed(Instant::now(), from);
+        self.attempts.lock().failed(Instant::now(), from);
     }
 
     /// Takes a permit for a request.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -12,6 +12,7 @@ use causeway_certs::material::Material;
 use causeway_certs::signed_statement::{self, Signature};
 use causeway_util::clock::unix_ms;
 use causeway_util::files;
+use parking_lot::Mutex;
 use prost::Message;
 use rand::RngExt;
 use rustls_pki_types::CertificateDer;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{BOUND_PURPOSE, Membership, Notice, PURPOSE, Readmission, RemoveError, body, bound_body};
-use crate::federation::shared_state::{ROOT, SharedState, StoredEntry};
+use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
 
 /// Forged notices in one frame after which the rest is not read.
 const FORGED: usize = 16;
@@ -102,7 +103,7 @@ impl RemovedDatacenters {
 
     /// Whether an operator ever removed or readmitted a datacenter.
     pub(crate) fn remembers(&self, datacenter: &str) -> bool {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner).remembers(datacenter)
+        self.all.lock().remembers(datacenter)
     }
 
     /// Notifies of changes.
@@ -112,7 +113,7 @@ impl RemovedDatacenters {
 
     /// All signed notices.
     pub(crate) fn notices(&self) -> Vec<Notice> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner).notices.clone()
+        self.all.lock().notices.clone()
     }
 
     fn publish(&self, all: &Membership) {
@@ -124,7 +125,7 @@ impl RemovedDatacenters {
 
     /// Applies received notices. Call [`RemovedDatacenters::save`] if any was new.
     pub(crate) fn take(&self, told: &[Notice]) -> NoticeOutcome {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock();
         let (mut news, mut forged) = (false, 0);
         for notice in told {
             if forged >= FORGED {
@@ -187,7 +188,7 @@ impl RemovedDatacenters {
                 }
             }
         }
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock();
         let renewed = signed.iter().filter(|notice| all.take(notice, |_| true)).count();
         if renewed == 0 {
             return;
@@ -200,8 +201,8 @@ impl RemovedDatacenters {
 
     /// Saves the notices. Blocks.
     pub(crate) fn save(&self) -> std::io::Result<()> {
-        let _one = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let _one = self.disk.lock();
+        let all = self.all.lock().clone();
         self.write(&all)
     }
 
@@ -225,8 +226,8 @@ impl RemovedDatacenters {
         readmission: Option<Readmission>,
         known: bool,
     ) -> Result<bool, RemoveError> {
-        let _one = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = self.all.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let _one = self.disk.lock();
+        let mut next = self.all.lock().clone();
         let (remove, now) = (readmission.is_none(), unix_ms(SystemTime::now()));
         let was = next.removed().contains(datacenter);
         if !was && !known && !next.remembers(datacenter) {
@@ -269,7 +270,7 @@ impl RemovedDatacenters {
         self.write(&next)
             .map_err(|e| RemoveError::Disk(format!("the list of removed datacenters cannot be written: {e}")))?;
         tracing::warn!(datacenter, remove, signed, "an operator changed the federation's datacenters");
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock();
         *all = next;
         self.publish(&all);
         Ok(signed)
@@ -339,7 +340,7 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
                 }
             }
             Err(error) => {
-                tracing::debug!(error, "cannot ask the servers for the removed datacenters");
+                tracing::debug!(error = error.to_string(), "cannot ask the servers for the removed datacenters");
                 after = 0;
             }
         }
@@ -355,7 +356,7 @@ async fn exchange(
     removals: &Arc<RemovedDatacenters>,
     shared_state: &SharedState,
     kept: Vec<StoredEntry>,
-) -> Result<bool, String> {
+) -> Result<bool, StoreError> {
     let mut wrote = false;
     let told: Vec<(Notice, StoredEntry)> =
         kept.into_iter().filter_map(|k| Some((Notice::decode(k.value.as_slice()).ok()?, k))).collect();
@@ -388,33 +389,33 @@ mod tests {
     #[test]
     fn removals_are_signed_anew_after_the_authority_was_replaced() {
         let [old, new] = [(); 2].map(|()| Arc::new(Authority::create(30, &[], SystemTime::now()).unwrap()));
-        let trusting = |name: &str, all: &[&Authority]| {
-            let file = std::env::temp_dir().join(format!("causeway-removals-{name}-{}.pem", std::process::id()));
-            std::fs::write(&file, all.iter().map(|authority| authority.cert_pem()).collect::<String>()).unwrap();
-            let material = Material::load(Files { ca: vec![file.clone()], cert: None, key: None }, "consul").unwrap();
-            std::fs::remove_file(file).unwrap();
-            material
+        let trusting = |authorities: &[&Authority]| {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("ca.pem");
+            std::fs::write(&file, authorities.iter().map(|authority| authority.cert_pem()).collect::<String>())
+                .unwrap();
+            Material::load(Files { ca: vec![file], cert: None, key: None }, "consul").unwrap()
         };
         let gateway =
             |material, authority| RemovedDatacenters::new("a", Membership::default(), None, material, authority);
         let current: CurrentAuthority = Arc::new(ArcSwap::new(Arc::clone(&old)));
-        let signs = gateway(trusting("both", &[&old, &new]), Some(Arc::clone(&current)));
+        let signs = gateway(trusting(&[&old, &new]), Some(Arc::clone(&current)));
         assert!(signs.set("b", None, true).unwrap() && signs.set("c", None, true).unwrap());
         assert!(signs.set("c", Some(Readmission::NewCertificates), true).unwrap());
         let before = signs.notices();
         signs.renew_signatures();
         assert_eq!(signs.notices(), before, "they are of this authority");
-        let newcomer = gateway(trusting("new", &[&new]), None);
+        let newcomer = gateway(trusting(&[&new]), None);
         assert_eq!(newcomer.take(&before), NoticeOutcome { news: false, forged: 2 });
 
         current.store(Arc::clone(&new));
         signs.renew_signatures();
         assert_eq!(newcomer.take(&signs.notices()), NoticeOutcome { news: true, forged: 0 });
         assert_eq!(**newcomer.removed().load(), BTreeSet::from(["b".to_owned()]));
-        let bounds = |gateway: &RemovedDatacenters| gateway.all.lock().unwrap().bounds();
+        let bounds = |gateway: &RemovedDatacenters| gateway.all.lock().bounds();
         assert!(bounds(&newcomer).contains_key("c") && bounds(&newcomer) == bounds(&signs));
         // A gateway that knows the old signatures replaces them, and forwards the new ones.
-        let neighbour = gateway(trusting("old and new", &[&old, &new]), None);
+        let neighbour = gateway(trusting(&[&old, &new]), None);
         assert!(neighbour.take(&before).news && neighbour.take(&signs.notices()).news);
         assert_eq!(neighbour.notices(), signs.notices());
     }

@@ -2,19 +2,31 @@
 //! Reads and writes shared state in the key/value store of our servers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, ListRequest, Verb};
 use causeway_proto::meta::{AnswerMeta, Meta};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::StoredEntry;
 
 /// Timeout for a request.
 const TIME: Duration = Duration::from_secs(5);
+
+/// Why the shared state could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StoreError {
+    /// The servers did not answer in time. A write may still have been applied.
+    #[error("no answer within {} s", TIME.as_secs())]
+    Timeout,
+    /// The request failed.
+    #[error("{}", describe(.0))]
+    Request(#[from] tonic::Status),
+}
 
 #[derive(Default)]
 struct Memory {
@@ -54,16 +66,16 @@ impl SharedState {
     }
 
     /// Reads an entry.
-    pub(crate) async fn get(&self, key: &str) -> Result<Option<StoredEntry>, String> {
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<StoredEntry>, StoreError> {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
                 let ask = client.get(Meta::default().request(GetRequest { key: key.to_owned() }));
-                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| late())?.map_err(|s| words(&s))?;
+                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().entry.map(stored_entry))
             }
             Backend::Memory(memory, _) => {
-                let memory = memory.lock().unwrap_or_else(PoisonError::into_inner);
+                let memory = memory.lock();
                 let of = |(value, index): &(Vec<u8>, u64)| StoredEntry {
                     key: key.to_owned(),
                     value: value.clone(),
@@ -75,27 +87,27 @@ impl SharedState {
     }
 
     /// Writes an entry if its index is unchanged (0: if it does not exist); `false`: it has changed, and nothing was written.
-    pub(crate) async fn put(&self, key: &str, value: Vec<u8>, index: u64) -> Result<bool, String> {
+    pub(crate) async fn put(&self, key: &str, value: Vec<u8>, index: u64) -> Result<bool, StoreError> {
         self.apply(Verb::Cas, key, value, index).await
     }
 
     /// Deletes an entry if its index is unchanged.
-    pub(crate) async fn delete(&self, key: &str, index: u64) -> Result<bool, String> {
+    pub(crate) async fn delete(&self, key: &str, index: u64) -> Result<bool, StoreError> {
         self.apply(Verb::DeleteCas, key, Vec::new(), index).await
     }
 
-    async fn apply(&self, verb: Verb, key: &str, value: Vec<u8>, index: u64) -> Result<bool, String> {
+    async fn apply(&self, verb: Verb, key: &str, value: Vec<u8>, index: u64) -> Result<bool, StoreError> {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
                 let request =
                     ApplyRequest { verb: verb.into(), key: key.to_owned(), value, index, ..ApplyRequest::default() };
                 let ask = client.apply(Meta::default().request(request));
-                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| late())?.map_err(|s| words(&s))?;
+                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().done)
             }
             Backend::Memory(memory, changes) => {
-                let mut memory = memory.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut memory = memory.lock();
                 if memory.entries.get(key).map_or(0, |(_, index)| *index) != index {
                     return Ok(false);
                 }
@@ -119,14 +131,14 @@ impl SharedState {
         prefix: &str,
         after: u64,
         wait: Duration,
-    ) -> Result<(Vec<StoredEntry>, u64), String> {
+    ) -> Result<(Vec<StoredEntry>, u64), StoreError> {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
                 let meta = Meta { min_index: after, wait: (after > 0).then_some(wait), ..Meta::default() };
                 let ask = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
                 let limit = if after > 0 { wait + wait / 8 + TIME } else { TIME };
-                let reply = tokio::time::timeout(limit, ask).await.map_err(|_| late())?.map_err(|s| words(&s))?;
+                let reply = tokio::time::timeout(limit, ask).await.map_err(|_| StoreError::Timeout)??;
                 let index = AnswerMeta::of(&reply).index;
                 Ok((reply.into_inner().entries.into_iter().map(stored_entry).collect(), index))
             }
@@ -136,7 +148,7 @@ impl SharedState {
                     // Without a change, the current entries are returned.
                     let _ = tokio::time::timeout(wait, news.wait_for(|index| *index > after)).await;
                 }
-                let memory = memory.lock().unwrap_or_else(PoisonError::into_inner);
+                let memory = memory.lock();
                 let found = memory.entries.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
                 let of = |(key, (value, index)): (&String, &(Vec<u8>, u64))| StoredEntry {
                     key: key.clone(),
@@ -149,10 +161,6 @@ impl SharedState {
     }
 }
 
-fn late() -> String {
-    format!("no answer within {} s", TIME.as_secs())
-}
-
-fn words(status: &tonic::Status) -> String {
+fn describe(status: &tonic::Status) -> String {
     if status.message().is_empty() { status.code().to_string() } else { status.message().to_owned() }
 }

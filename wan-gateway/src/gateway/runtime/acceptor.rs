@@ -188,7 +188,7 @@ impl Acceptor {
                     Some(Ok(Ok(AcceptedConnection::ForAnother(stream, addr)))) => {
                         acceptor.forward(stream, from, addr).await
                     }
-                    Some(Ok(Err(error))) => refused(from, &error),
+                    Some(Ok(Err(error))) => refused(from, &error.to_string()),
                     Some(Err(_)) => tracing::debug!(%from, "TLS handshake timed out"),
                     None => {}
                 }
@@ -229,8 +229,8 @@ impl Acceptor {
         tls: &TlsAcceptor,
         stream: TcpStream,
         from: SocketAddr,
-    ) -> Result<AcceptedConnection, String> {
-        let stream = tls.accept(stream).await.map_err(|e| e.to_string())?;
+    ) -> Result<AcceptedConnection, HandshakeError> {
+        let stream = tls.accept(stream).await?;
         let (_, session) = stream.get_ref();
         let carries_flows = session.alpn_protocol() == Some(FLOWS_ALPN);
         match (session.alpn_protocol(), &self.join) {
@@ -239,15 +239,28 @@ impl Acceptor {
             (Some(JOIN_ALPN), Some(service)) => {
                 return Ok(AcceptedConnection::Join(Arc::clone(service), Box::new(stream)));
             }
-            _ => return Err("the client is not a gateway".to_owned()),
+            _ => return Err(HandshakeError::NotGateway),
         }
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let made =
             TcpPeer { remote: from, kind: TransportKind::Tcp, via: None, dialler: false, handshake_time: None, chain };
         let TcpContext { settings, tasks, stop } = &self.context;
-        let tcp = Box::new(Tcp::start(stream, made, settings, tasks, stop).await?);
+        let tcp = Tcp::start(stream, made, settings, tasks, stop).await;
+        let tcp = Box::new(tcp.map_err(|error| HandshakeError::Streams(error.into()))?);
         Ok(if carries_flows { AcceptedConnection::Flows(tcp) } else { AcceptedConnection::Link(tcp) })
     }
+}
+
+/// Why the handshake of an accepted TCP connection failed.
+#[derive(Debug, thiserror::Error)]
+enum HandshakeError {
+    #[error(transparent)]
+    Tls(#[from] std::io::Error),
+    #[error("the client is not a gateway")]
+    NotGateway,
+    /// TLS succeeded, but the streams on top of it could not be set up.
+    #[error(transparent)]
+    Streams(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// An accepted TCP connection, by its purpose.

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::config::Config;
 use crate::diagnostics::doctor::probes::Doctor;
-use crate::diagnostics::doctor::{CheckResult, Finding};
+use crate::diagnostics::doctor::{CheckResult, Finding, UnknownDatacenter};
 use crate::diagnostics::history::History;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
@@ -46,7 +46,7 @@ pub(super) struct Examiner {
 
 impl Examiner {
     /// Checks from here and, over existing links, from the other ends.
-    pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
+    pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let sites = self.sites.borrow().clone();
         let named = |s: &SiteStatus| s.site.as_ref().map(|s| s.datacenter.clone());
@@ -90,7 +90,7 @@ impl Examiner {
         let reason = match report {
             Ok(Ok(report)) => match report.findings(datacenter) {
                 Ok(found) => return found,
-                Err(reason) => reason,
+                Err(refusal) => refusal.to_string(),
             },
             Ok(Err(_)) => "no link to ask it over".to_owned(),
             Err(_) => format!(
@@ -163,7 +163,7 @@ impl Directory for DirectoryService {
         };
         Ok(Response::new(match Box::pin(self.examiner.examine(datacenter)).await {
             Ok(found) => ExamineReply { findings: found.into_iter().map(tell).collect(), unknown: String::new() },
-            Err(unknown) => ExamineReply { findings: Vec::new(), unknown },
+            Err(unknown) => ExamineReply { findings: Vec::new(), unknown: unknown.to_string() },
         }))
     }
 

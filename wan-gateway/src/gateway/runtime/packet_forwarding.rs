@@ -28,7 +28,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Longest node name, in bytes.
 const MAX_NAME: usize = 256;
 
-/// Tunnels to the gateways that share an address with this one.
+/// Why no connection to a sibling was made.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Tls(#[from] quinn::crypto::rustls::NoInitialCipherSuite),
+    #[error(transparent)]
+    Connect(#[from] quinn::ConnectError),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+    #[error(transparent)]
+    Finish(#[from] quinn::ClosedStream),
+}
+
+/// The connections over which gateways that share an address forward packets to each other.
 #[derive(Clone, Debug)]
 pub(super) struct Tunnels {
     pub(super) own: Arc<str>,
@@ -94,7 +109,7 @@ impl Tunnels {
                     self.lan.run(ServerId::of(name), &conn).await;
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(gateway = name, %addr, error, "cannot open a tunnel to a gateway behind the same address")
+                    tracing::debug!(gateway = name, %addr, error = error.to_string(), "cannot open a tunnel to a gateway behind the same address")
                 }
                 Err(_) => {
                     tracing::debug!(gateway = name, %addr, "opening a tunnel to a gateway behind the same address timed out")
@@ -105,16 +120,16 @@ impl Tunnels {
         }
     }
 
-    async fn dial(&self, addr: SocketAddr) -> Result<Connection, String> {
-        let crypto = QuicClientConfig::try_from(self.tls.lan_client(&self.datacenter)).map_err(|e| e.to_string())?;
+    async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
+        let crypto = QuicClientConfig::try_from(self.tls.lan_client(&self.datacenter))?;
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(quic::endpoint::connection(&self.context.settings, None));
         let name = format!("gateway.{}.{}", self.datacenter, self.context.settings.domain);
-        let connecting = self.endpoint.connect_with(client, addr, &name).map_err(|e| e.to_string())?;
-        let conn = connecting.await.map_err(|e| e.to_string())?;
-        let mut say = conn.open_uni().await.map_err(|e| e.to_string())?;
-        say.write_all(self.own.as_bytes()).await.map_err(|e| e.to_string())?;
-        say.finish().map_err(|e| e.to_string())?;
+        let connecting = self.endpoint.connect_with(client, addr, &name)?;
+        let conn = connecting.await?;
+        let mut say = conn.open_uni().await?;
+        say.write_all(self.own.as_bytes()).await?;
+        say.finish()?;
         Ok(conn)
     }
 

@@ -76,7 +76,7 @@ fn unreachable(e: impl std::fmt::Display) -> RedeemError {
 
 /// Parameters of all attempts.
 struct RedeemAttempt {
-    endpoint: Result<Endpoint, String>,
+    endpoint: std::io::Result<Endpoint>,
     quic: quinn::ClientConfig,
     tls: Arc<rustls::ClientConfig>,
     name: String,
@@ -107,8 +107,7 @@ pub async fn redeem_through(
     quic.transport_config(Arc::new(transport));
     // TCP may work even without a UDP socket.
     let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
-        .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))
-        .map_err(|e| format!("no UDP socket can be opened: {e}"));
+        .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))));
     let request = JoinRequest {
         secret: token.secret().to_vec(),
         datacenter: datacenter.to_owned(),
@@ -254,7 +253,7 @@ fn decoded(bytes: &[u8]) -> Result<JoinReply, RedeemError> {
 
 impl RedeemAttempt {
     async fn by_quic(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        let endpoint = self.endpoint.as_ref().map_err(|e| RedeemError::Unreachable(e.clone()))?;
+        let endpoint = self.endpoint.as_ref().map_err(|e| unreachable(format!("no UDP socket can be opened: {e}")))?;
         let connecting = endpoint.connect_with(self.quic.clone(), addr, &self.name).map_err(unreachable)?;
         let conn = connecting.await.map_err(|e| match &e {
             ConnectionError::TimedOut => unreachable("no response over UDP"),
