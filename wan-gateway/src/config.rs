@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::transport::{Congestion, Proxy, Settings};
 
-/// Limits on what other datacenters and own servers can take up in a gateway.
+/// Limits on the resources that other datacenters and our own servers can use in a gateway.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Calls in flight to one datacenter; further ones are refused as overloaded.
@@ -17,7 +17,7 @@ pub struct Limits {
     pub views_in: usize,
     /// Open streams of one datacenter, over all its links.
     pub streams_in: usize,
-    /// Open streams of one datacenter for connections of programs, over all connections that carry them.
+    /// Open streams of one datacenter for flows of the tunnel, over all connections that carry them.
     pub flow_streams: usize,
     /// Size of a request's body, in bytes.
     pub request_bytes: usize,

@@ -36,13 +36,11 @@ pub fn frames(data: &[u8]) {
     match kind % 5 {
         0 => {
             let whole = call([rest].into_iter());
-            assert_eq!(call(rest.chunks(cut)), whole, "cut into pieces of {cut} it says the same");
+            assert_eq!(call(rest.chunks(cut)), whole, "chunks of {cut} bytes decode to the same");
         }
-        1 => assert_eq!(
-            events(rest.chunks(cut)),
-            events([rest].into_iter()),
-            "cut into pieces of {cut} it says the same"
-        ),
+        1 => {
+            assert_eq!(events(rest.chunks(cut)), events([rest].into_iter()), "chunks of {cut} bytes decode to the same")
+        }
         2 => gossip(rest),
         3 => removed(rest),
         _ => {
@@ -66,7 +64,8 @@ struct Call {
 }
 
 fn call<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Call {
-    let (mut decoder, mut call) = (Decoder::default(), Call::default());
+    let mut decoder = Decoder::default();
+    let mut call = Call::default();
     for piece in pieces {
         let mut input = Bytes::copy_from_slice(piece);
         loop {
@@ -98,14 +97,16 @@ fn call<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Call {
 type Events = (Vec<((bool, bool, bool), Bytes)>, Option<WireError>);
 
 fn events<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Events {
-    let (mut splitter, mut all) = (Splitter::default(), Vec::new());
+    let mut splitter = Splitter::default();
+    let mut all = Vec::new();
     for piece in pieces {
         splitter.push(piece);
         loop {
             match splitter.take() {
                 Ok(None) => break,
                 Ok(Some(event)) => {
-                    let (mark, mut again) = (event.mark, Splitter::default());
+                    let mark = event.mark;
+                    let mut again = Splitter::default();
                     again.push(&with_complete(&event.bytes, !mark.complete));
                     let other = again.take().map(|e| e.map(|e| e.mark));
                     let wanted = crate::calls::views::wire::EventFlags { complete: !mark.complete, ..mark };
@@ -128,15 +129,18 @@ fn gossip(data: &[u8]) {
     assert!(merged.news.len() <= frame.sites.len());
     let own = directory.own();
     assert_eq!((own.datacenter.as_str(), own.gateway.as_str(), own.left), ("dc1", "gw", false), "nobody speaks for us");
-    // What was heard once is no news.
+
+    // A record that was merged before is no update.
     let digest = directory.digest();
     let again = directory.merge(now, from("dc3"), merged.news.clone());
     assert!(again.news.is_empty() && !again.own && directory.digest() == digest);
-    // Another that hears it from us knows the same.
+
+    // The same holds for another gateway that receives the records from us.
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
     other.merge(now, from("dc1"), directory.sites());
     let heard: Vec<_> = directory.sites();
     assert!(other.merge(now, from("dc1"), heard).news.is_empty());
+
     for (datacenter, _) in directory.datacenters() {
         assert!(causeway_proto::name::datacenter(datacenter).is_ok(), "{datacenter:?}");
     }
@@ -149,9 +153,9 @@ fn removed(data: &[u8]) {
     let Ok(told) = Membership::decode(data) else { return };
     let mut known = Membership::default();
     for notice in &told.notices {
-        assert!(!known.take(notice, |_| false), "what is not believed is not taken up");
+        assert!(!known.take(notice, |_| false), "an unverified notice is not applied");
         known.take(notice, |_| true);
-        assert!(!known.take(notice, |_| true), "twice the same is no news");
+        assert!(!known.take(notice, |_| true), "the same notice is applied only once");
     }
     assert_eq!(Membership::decode(known.encode_to_vec().as_slice()), Ok(known));
 }

@@ -32,7 +32,7 @@ pub struct Extras {
     pub authority: Option<Arc<causeway_certs::authority::Authority>>,
     /// State shared by the datacenter's gateways; `None`: this gateway shares nothing.
     pub shared_state: Option<crate::federation::shared_state::SharedState>,
-    /// Takes connections of programs in other datacenters (see `causeway_proto::flow`); `None`: they are refused.
+    /// Takes the flows that arrive through the tunnel (see `causeway_proto::tunnel`). Without it, they are refused.
     pub services: Option<Channel>,
 }
 

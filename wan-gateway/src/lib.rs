@@ -8,10 +8,10 @@
 //!
 //! ```text
 //! gateway       starts and stops; connections that come in; the loop that owns the state machines
-//! calls         forwarded, accepted and relayed calls; shared streams; flows of programs
+//! calls         forwarded, accepted and relayed calls; shared streams; the tunnel
 //! federation    joining, removal, signed records, state that a datacenter's gateways share
 //! diagnostics   link status, connectivity checks
-//! link          the life of connections and of dialling
+//! link          the state of connections and of dialling
 //! config        settings
 //! transport     QUIC, TCP, HTTP proxies, TLS, dialling
 //! directory     records of all gateways, and the path to each datacenter

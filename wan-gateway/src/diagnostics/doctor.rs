@@ -94,12 +94,18 @@ fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
 }
 
 /// Checks our certificate; `notice`: advice on its expiry.
-fn certificate(subject: &str, names: &[String], wanted: &str, left: Option<Duration>, notice: Option<&str>) -> Finding {
+fn certificate(
+    subject: &str,
+    names: &[String],
+    expected: &str,
+    left: Option<Duration>,
+    notice: Option<&str>,
+) -> Finding {
     let days = left.map(|l| l.as_secs() / 86_400);
     let (verdict, found, advice) = match days {
-        _ if !names.iter().any(|n| n == wanted) => (
+        _ if !names.iter().any(|n| n == expected) => (
             CheckResult::Fail,
-            format!("speaks for [{}] and not for {wanted}", names.join(", ")),
+            format!("speaks for [{}] and not for {expected}", names.join(", ")),
             format!("issue one with `causeway tls cert create -gateway -dc {subject}`, or join anew"),
         ),
         None => (
@@ -111,7 +117,7 @@ fn certificate(subject: &str, names: &[String], wanted: &str, left: Option<Durat
         ),
         Some(days) => {
             let result = if notice.is_some() { CheckResult::Fail } else { CheckResult::Pass };
-            (result, format!("{wanted}, {days} days left"), notice.unwrap_or_default().to_owned())
+            (result, format!("{expected}, {days} days left"), notice.unwrap_or_default().to_owned())
         }
     };
     Finding::new(verdict, "certificate", subject, found, &advice)
@@ -184,7 +190,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// Whether a dial may fail in a healthy federation: a private address is for its own network, and its datacenter is linked another way.
+    /// Whether a dial may fail in a healthy federation: a private address is for its own network, and its datacenter is linked at another address.
     fn is_optional(&self) -> bool {
         self.private && self.is_linked && !self.is_proven && !self.is_requested
     }
@@ -307,6 +313,7 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
         }
         SiteState::Unreachable | SiteState::Unspecified => {}
     }
+
     let since = duration::format(Duration::from_secs(status.since_ms / 1000));
     let ways: Vec<Result<(), Fault>> =
         dialled.iter().filter(|(of, _)| of.as_deref() == Some(dc)).map(|(_, way)| *way).collect();
@@ -316,6 +323,7 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
             format!("look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?");
         return finding(CheckResult::Fail, found, &advice);
     }
+
     let is_silent = |way: &Result<(), Fault>| way.is_err_and(|fault| is_network_fault(fault) || fault == Fault::Mute);
     let is_silent = !ways.is_empty() && ways.iter().all(is_silent);
     let others = Vec::from_iter(linked.iter().map(String::as_str)).join(", ");
@@ -330,6 +338,7 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
         };
         return finding(CheckResult::Fail, found, &advice);
     }
+
     let advice = if ways.contains(&Ok(())) {
         format!("its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`")
     } else {
@@ -361,7 +370,7 @@ fn name_taken(datacenter: &str, text: &str) -> Finding {
     Finding::new(CheckResult::Fail, "name", datacenter, found.to_owned(), NAME_TAKEN)
 }
 
-/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter was asked for: `wanted`.
+/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter was requested by name, which `wanted` says.
 fn removed(datacenter: &str, wanted: bool) -> Finding {
     let advice =
         format!("`causeway federation remove -undo {datacenter}` takes that back; it needs new certificates then");
@@ -499,7 +508,8 @@ mod tests {
         let is_old = |has_links| peer(has_links).advice("UDP", Fault::Silent).contains("gateway.peers");
         assert!(is_old(true) && !is_old(false));
         let advice = |from: &str| {
-            let (text, datacenter) = ("10.2.0.1:443".into(), Some("dc2".into()));
+            let text = "10.2.0.1:443".into();
+            let datacenter = Some("dc2".into());
             Address { text, datacenter, private: true, from: from.into(), ..Address::default() }
                 .advice("TCP", Fault::Refused)
         };
@@ -553,7 +563,8 @@ mod tests {
             let address = Address { own: "dc1".into(), valid_until, ..Address::default() };
             udp(&address, &Err(DialError::new(fault, "why"))).advice
         };
-        let (valid, expired) = (1_690_000_000, 1_700_000_001);
+        let valid = 1_690_000_000;
+        let expired = 1_700_000_001;
         let renew = needs_certificate("dc1");
         assert!(renew.contains("token create -renew -datacenter dc1") && !renew.contains("clock"), "{renew}");
         assert_eq!([advice(expired, Fault::Untimely), advice(valid, Fault::Distrusted)], [renew.clone(), renew]);
@@ -631,7 +642,8 @@ mod tests {
         let of = |ways: &[Result<(), Fault>]| -> Vec<DialResult> {
             ways.iter().map(|way| (Some("dc2".to_owned()), *way)).collect()
         };
-        let (nobody, dark) = (BTreeSet::new(), of(&[Err(Fault::Silent), Err(Fault::NoRoute)]));
+        let nobody = BTreeSet::new();
+        let dark = of(&[Err(Fault::Silent), Err(Fault::NoRoute)]);
         assert!(uplink(&dark, &nobody).is_some_and(|f| f.advice.contains("cable")));
         for answers in [Err(Fault::Refused), Err(Fault::Mute), Ok(())] {
             assert_eq!(uplink(&of(&[Err(Fault::Silent), answers]), &nobody), None);

@@ -57,16 +57,19 @@ impl History {
         if digest == self.digest {
             return false;
         }
+
         self.digest = digest;
         // Based on the time, so that it also grows across restarts.
         self.index = unix_ms.max(self.index + 1);
         if self.since == 0 {
             self.since = unix_ms;
         }
+
         for status in sites.iter().filter(|status| !status.local) {
             self.record_change(unix_ms, status);
         }
         self.resumed = false;
+
         let shown: BTreeSet<&str> = sites.iter().filter_map(|s| Some(s.site.as_ref()?.datacenter.as_str())).collect();
         self.ways.retain(|name, _| shown.contains(name.as_str()));
         while self.changes.len() > MAX || self.changes.front().is_some_and(|first| first.time_ms + KEPT < unix_ms) {
@@ -79,9 +82,12 @@ impl History {
 
     fn record_change(&mut self, unix_ms: u64, status: &SiteStatus) {
         let Some(site) = &status.site else { return };
-        let (state, path, reason) = (status.state(), path(status), reason(status));
+        let state = status.state();
+        let path = path(status);
+        let reason = reason(status);
         let way = LastSeen { state, path: path.to_owned(), explained: !reason.is_empty() };
         let before = self.ways.get(&site.datacenter);
+
         if let Some(before) = before.filter(|before| before.state == way.state && before.path == way.path) {
             // The reason for a lost link is often known a moment later.
             if !before.explained && way.explained {
@@ -95,6 +101,7 @@ impl History {
             }
             return;
         }
+
         let restarted = self.resumed && reason.is_empty() && state == SiteState::Unreachable;
         self.revision += 1;
         self.changes.push_back(SiteChange {
@@ -198,7 +205,8 @@ mod tests {
     #[test]
     fn an_outage_is_still_to_be_read_when_it_is_over() {
         let mut history = History::default();
-        let (linked, cut) = (SiteState::Linked, SiteState::Unreachable);
+        let linked = SiteState::Linked;
+        let cut = SiteState::Unreachable;
         let shown = [
             (1000, site(linked, "quic", "")),
             (2000, site(linked, "tcp", "no answer to probes")),

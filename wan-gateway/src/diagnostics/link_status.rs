@@ -188,6 +188,7 @@ impl TransportHistory {
             history.worse = None;
             return None;
         };
+
         let before = match history.kind {
             Some(kind) => kind,
             // A relayed link from the start is no fallback: the datacenter may be unreachable by design.
@@ -199,6 +200,7 @@ impl TransportHistory {
             history.kind = Some(*best);
             return (best.class() < before.class()).then_some(Change::Return { from: before, to: *best });
         }
+
         let reason = history.left.get(&before).map_or(*origin, String::as_str);
         let worse = match history.worse.take() {
             Some(worse) if worse.to == *best => worse,
@@ -249,6 +251,7 @@ impl TransportHistory {
         let last = history.and_then(|t| t.last.as_ref());
         let packets = metrics.packets;
         let traffic = |(sent, received)| Some(LinkTraffic { sent, received });
+
         LinkStatus {
             id: link.id,
             gateway: link.gateway.to_owned(),
@@ -318,7 +321,8 @@ mod tests {
 
     #[test]
     fn a_fallback_is_counted_once_with_its_reason_and_left_again() {
-        let (t0, mut t) = (start(), TransportHistory::default());
+        let t0 = start();
+        let mut t = TransportHistory::default();
         let at = |s: f64| t0 + Duration::from_secs_f64(s);
         assert_eq!(t.record(at(0.0), "b", "g", &[QUIC]), None);
         assert_eq!(t.record(at(1.0), "b", "g", &[TCP, QUIC]), None);
@@ -346,7 +350,8 @@ mod tests {
 
     #[test]
     fn what_ends_one_by_one_is_no_fallback_and_a_gap_hides_none() {
-        let (t0, mut t) = (start(), TransportHistory::default());
+        let t0 = start();
+        let mut t = TransportHistory::default();
         let at = |ms: u64| t0 + Duration::from_millis(ms);
         t.record(at(0), "b", "g", &[QUIC, TCP]);
         t.record(at(100), "b", "g", &[TCP]);
@@ -367,7 +372,8 @@ mod tests {
 
     #[test]
     fn tcp_from_the_first_is_a_fallback_and_a_relayed_link_is_none() {
-        let (t0, mut t) = (start(), TransportHistory::default());
+        let t0 = start();
+        let mut t = TransportHistory::default();
         for s in 0..3 {
             t.record(t0 + Duration::from_secs(s), "b", "g", &[(TransportKind::Tcp, "quic: blocked; tcp answered")]);
             t.record(t0 + Duration::from_secs(s), "c", "g", &[RELAY]);
@@ -380,7 +386,8 @@ mod tests {
 
     #[test]
     fn what_is_not_known_is_missing() {
-        let (now, t) = (start(), TransportHistory::default());
+        let now = start();
+        let t = TransportHistory::default();
         let metrics = LinkMetrics { rpc: (1, 2), ..LinkMetrics::default() };
         let link = LinkSnapshot {
             id: 7,

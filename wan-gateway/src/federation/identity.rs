@@ -2,7 +2,7 @@
 //!
 //! Certificates contain the name, and two clusters may have certificates for the same one: a copied test environment, or a rebuilt
 //! datacenter whose old cluster still runs. So each datacenter also has an identity, generated once, and stored by its servers and in their
-//! snapshots. While the holder of a name is linked, here or with another datacenter, gateways with another identity are refused, and told
+//! snapshots. While the holder of a name is linked, here or with another datacenter, gateways with another identity are refused, and learn
 //! why. Once the holder is gone the name is free, so that a datacenter that lost its data can return.
 //!
 //! If two such datacenters were linked before the ones between them connected, the neighbours in the gateways' records reveal it. Then each
@@ -216,11 +216,11 @@ impl Presence {
 }
 
 /// The questions that our proof answers. A peer may ask a new one each second, and each new proof is gossiped to all gateways, so changes
-/// back off. After a pause the next change is immediate.
+/// back off. After a quiet period the next change is immediate.
 #[derive(Debug, Default)]
 pub(crate) struct Answers {
     given: Vec<u32>,
-    /// Earliest time of the next change, and the number of changes without a pause.
+    /// Earliest time of the next change, and the number of changes without a quiet period.
     hold: Option<(Instant, u32)>,
 }
 
@@ -365,7 +365,8 @@ mod tests {
             is_there: true,
         };
         let found = |holders: &[Holder]| BTreeMap::from([("dc2".to_owned(), holders.to_vec())]);
-        let (one, two) = (holder(10, "one", "dc1"), holder(20, "two", "dc3"));
+        let one = holder(10, "one", "dc1");
+        let two = holder(20, "two", "dc3");
         let mut contests = Contests::default();
         // One datacenter that several others know is no conflict.
         contests.update(now, found(&[one.clone(), holder(5, "one", "dc4")]));
@@ -388,7 +389,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn a_name_is_disputed_for_a_while() {
-        let (now, mut disputes) = (Instant::now(), Disputes::default());
+        let now = Instant::now();
+        let mut disputes = Disputes::default();
         let mut look = |seconds, names: &[&str]| {
             let names = names.iter().map(|name| (*name).to_owned());
             Vec::from_iter(disputes.update(now + Duration::from_secs(seconds), names)).join(" ")
@@ -400,7 +402,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn who_asks_something_else_each_second_is_answered_seldom() {
-        let (now, mut answers) = (Instant::now(), Answers::default());
+        let now = Instant::now();
+        let mut answers = Answers::default();
         let mut changes = 0;
         for second in 0..60 {
             answers.update(now + Duration::from_secs(second.into()), vec![second]);
@@ -416,7 +419,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn an_old_proof_cuts_nobody_off() {
-        let (now, time) = (Instant::now(), 1_800_000_123);
+        let now = Instant::now();
+        let time = 1_800_000_123;
         let proven = |until, since, identity: &str, by: &str| Holder {
             since,
             identity: identity.to_owned(),

@@ -176,7 +176,7 @@ impl Membership {
         all
     }
 
-    /// Applies a notice if it is newer and `believed`; returns whether it was applied.
+    /// Applies a notice if it is newer and `believed` holds for it; returns whether it was applied.
     pub fn take(&mut self, notice: &Notice, believed: impl FnOnce(&Notice) -> bool) -> bool {
         let named = causeway_proto::name::datacenter(&notice.datacenter).is_ok_and(|name| name == notice.datacenter);
         let known = (self.version(&notice.datacenter), self.bound(&notice.datacenter).issued_after);

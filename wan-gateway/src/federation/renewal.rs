@@ -32,11 +32,13 @@ impl Renewal {
             let text = "no gateway here has the authority's key (\"gateway.ca_key_file\")";
             return Err(Reason::NoPath.status(text));
         };
+
         let certificate = CertificateDer::from(request.certificate.as_slice());
         if !self.material.accepts(&certificate, now) {
             let text = "the certificate is not accepted any more: it was revoked, has expired, is of another authority, or is from before its datacenter was readmitted";
             return Err(Reason::Denied.status(text));
         }
+
         let domain = self.material.domain();
         let datacenters = datacenters_of(&certificate, domain);
         let removed = self.removed.load();
@@ -80,7 +82,8 @@ mod tests {
 
     #[test]
     fn what_is_still_good_is_renewed_where_the_key_is() {
-        let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
+        let now = SystemTime::now();
+        let day = Duration::from_secs(24 * 3600);
         let authority = Arc::new(Authority::create(3650, &[], now - day * 300).unwrap());
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca.pem");

@@ -70,6 +70,7 @@ pub(crate) fn times_of_records<'a>(
     else {
         return [our_ms; 2];
     };
+
     let theirs = our_ms.saturating_add_signed(*skew);
     let is_later = |ms: u64| Duration::from_millis(ms.saturating_sub(our_ms)) > TOLERANCE;
     let follows = *skew < 0
@@ -81,7 +82,7 @@ pub(crate) fn times_of_records<'a>(
 /// A gateway with its certificate chain.
 struct Author {
     datacenter: String,
-    /// Order in which certificates were learnt.
+    /// Order in which certificates were added.
     number: u64,
     chain: Vec<CertificateDer<'static>>,
 }
@@ -90,7 +91,7 @@ struct Author {
 pub(crate) struct RecordSigner {
     tls: Tls,
     authors: BTreeMap<Fingerprint, Author>,
-    /// Number of certificates learnt so far.
+    /// Number of certificates added so far.
     learnt: u64,
     /// The latest signatures, as records are sent more often than they change.
     last: VecDeque<(Fingerprint, GatewayRecord, SignedRecord)>,
@@ -119,6 +120,7 @@ impl RecordSigner {
         if let Some((.., signed)) = self.last.iter().find(|(by, last, _)| *by == certificate && last == site) {
             return Some(signed.clone());
         }
+
         let body = site.encode_to_vec();
         let Signature { scheme, bytes } = signed_statement::sign_as_self(material, PURPOSE, &body)?;
         let signed =
@@ -139,6 +141,7 @@ impl RecordSigner {
             if invalid >= MAX_INVALID || self.authors.len() >= MAX_CERTIFICATES {
                 break;
             }
+
             let chain: Vec<CertificateDer<'static>> =
                 chain.certificates.into_iter().map(CertificateDer::from).collect();
             match self.tls.datacenter_of(&self.tls.identities(&chain)) {
@@ -187,8 +190,8 @@ impl RecordSigner {
         found.into_values().collect()
     }
 
-    /// Decodes a signed record, and verifies it if it is `wanted`, since a verification takes a tenth of a millisecond. `Ok(None)`: not
-    /// wanted. `times`: the record must be valid at one of them.
+    /// Decodes a signed record, and verifies it if `wanted` holds for it, since a verification takes a tenth of a millisecond. `Ok(None)`: not
+    /// needed. `times`: the record must be valid at one of them.
     pub(crate) fn read(
         &self,
         signed: &SignedRecord,
@@ -260,10 +263,12 @@ mod tests {
         assert_eq!(all[2].learn(chains, now), 0);
         assert_eq!(all[2].read(&signed, &[now], |_| true), Ok(Some(site("a"))));
         assert_eq!(all[2].read(&signed, &[now], |_| false), Ok(None));
+
         // A gateway that forwards a record also forwards its certificate.
         let passed_on = certificates(&all[2], &signed);
         all[1].learn(passed_on, now);
         assert_eq!(all[1].read(&signed, &[now], |_| true), Ok(Some(site("a"))));
+
         // Altered, signed by another datacenter, or with a certificate of another authority.
         let altered =
             SignedRecord { site: GatewayRecord { left: true, ..site("a") }.encode_to_vec(), ..signed.clone() };
@@ -273,9 +278,11 @@ mod tests {
         for forged in [altered, other] {
             assert_eq!(all[2].read(&forged, &[now], |_| true), Err(RecordError::Forged));
         }
+
         let strange = stranger[0].sign(&site("a")).unwrap();
         assert_eq!(all[2].learn(certificates(&stranger[0], &strange), now), 1);
         assert_eq!(all[2].read(&strange, &[now], |_| true), Err(RecordError::Unknown));
+
         // Expired, or valid for too long.
         assert!(all[2].read(&signed, &[later(LIFE + TOLERANCE / 2)], |_| true).is_ok());
         assert_eq!(all[2].read(&signed, &[later(LIFE + TOLERANCE * 2)], |_| true), Err(RecordError::Time));

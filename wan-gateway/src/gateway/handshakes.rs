@@ -74,6 +74,7 @@ impl Handshakes {
         let mut under_way = self.under_way.lock();
         let own = under_way.by_address.get(&from).map_or(0, VecDeque::len);
         let is_full = under_way.count >= self.all;
+
         if own >= self.each || is_full {
             // Either this handshake is refused or it displaces another.
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
@@ -82,6 +83,7 @@ impl Handshakes {
         if own >= self.each || (is_full && !under_way.make_room(now, own)) {
             return None;
         }
+
         let number = under_way.next;
         under_way.next += 1;
         under_way.count += 1;
@@ -103,6 +105,7 @@ impl PendingHandshakes {
         if most.len() <= own + 1 && (own > 0 || !is_slow) {
             return false;
         }
+
         let Some(number) = most.front().map(|handshake| handshake.number) else { return false };
         let address = *address;
         if let Some(handshake) = self.remove(address, number) {
@@ -148,7 +151,8 @@ mod tests {
 
     #[test]
     fn greedy_addresses_leave_room_for_one_that_behaves() {
-        let (now, handshakes) = (Instant::now(), Handshakes::new(6, 8));
+        let now = Instant::now();
+        let handshakes = Handshakes::new(6, 8);
         let take = |last| handshakes.take(now, address(last), CancellationToken::new());
         let greedy = [1, 1, 1, 1, 1, 1, 2, 2].map(|last| take(last).unwrap());
         let given_up = || greedy.iter().map(|place| place.given_up.is_cancelled()).collect::<Vec<_>>();
@@ -179,7 +183,8 @@ mod tests {
 
     #[test]
     fn of_many_addresses_the_slowest_handshake_gives_way() {
-        let (now, handshakes) = (Instant::now(), Handshakes::new(2, 3));
+        let now = Instant::now();
+        let handshakes = Handshakes::new(2, 3);
         let take = |last, at| handshakes.take(at, address(last), CancellationToken::new());
         let places = [3, 2, 1].map(|last| take(last, now + SLOW / u32::from(last)).unwrap());
         assert!(take(4, now + SLOW).is_none(), "they are under way");

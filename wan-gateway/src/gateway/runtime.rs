@@ -152,7 +152,8 @@ impl Gateway {
         let removed = self.removals.removed();
         let remote =
             remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
-        let (views, flows) = (self.views.clone(), self.flows.clone());
+        let views = self.views.clone();
+        let flows = self.flows.clone();
         let config = Arc::clone(&self.config);
         let directory = DirectoryServer::new(DirectoryService {
             sites: self.sites.clone(),
@@ -169,9 +170,13 @@ impl Gateway {
             commands: self.commands.clone(),
             context: self.dialler.context.clone(),
         });
+
         Channel::from_fn(move |request: Request| {
             let sibling_service = Arc::clone(&sibling_service);
-            let (remote, views, flows, config) = (remote.clone(), views.clone(), flows.clone(), Arc::clone(&config));
+            let remote = remote.clone();
+            let views = views.clone();
+            let flows = flows.clone();
+            let config = Arc::clone(&config);
             let mut directory = directory.clone();
             async move {
                 if request.uri().path() == causeway_proto::tunnel::OPEN {
@@ -180,14 +185,17 @@ impl Gateway {
                 if matches!(request.uri().path(), causeway_proto::tunnel::ATTACH | causeway_proto::tunnel::TAKE) {
                     return flows.end_here(request).await;
                 }
+
                 if SiblingService::serves(request.uri().path()) {
                     return Ok(Box::pin(sibling_service.call(request)).await);
                 }
+
                 // A sibling shares its view itself. If it joined one here that we follow through it, each would wait for the other.
                 let is_view = method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream);
                 if is_view && !is_from_sibling(request.headers(), &config.datacenter) {
                     return Ok(Box::pin(views.call(request)).await);
                 }
+
                 if is_for_directory(&request, &config.datacenter) {
                     return match tower::Service::call(&mut directory, request).await {
                         Ok(response) => Ok(response),
@@ -244,6 +252,7 @@ impl Gateway {
             tracing::info!("the gateway has another certificate authority");
         }
         authority.store(new);
+
         let removals = Arc::clone(&self.removals);
         self.tasks.spawn_blocking(move || removals.renew_signatures());
     }
@@ -282,11 +291,13 @@ impl Gateway {
         if datacenter == self.config.datacenter {
             return Err(RemoveError::Own(datacenter));
         }
+
         let mut known = self.sites.borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter);
         // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
         if let (false, None, Some(join)) = (known, readmission, &self.join) {
             known = join.has_certified(&datacenter).await;
         }
+
         let removals = Arc::clone(&self.removals);
         let set = tokio::task::spawn_blocking(move || removals.set(&datacenter, readmission, known)).await;
         set.unwrap_or_else(|dead| Err(RemoveError::Disk(dead.to_string())))
@@ -372,6 +383,7 @@ impl Gateway {
         if self.commands.send(Command::Drain { leave, done }).await.is_ok() {
             let _ = tokio::time::timeout(DRAIN, wait).await;
         }
+
         self.stop.cancel();
         self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
         self.tasks.close();
@@ -404,11 +416,14 @@ fn remote_channel(
         let removed = removed.load();
         let is_removed = !removed.is_empty()
             && Meta::read(request.headers()).datacenter.is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
-        let (routes, config, secrets) = (Arc::clone(&routes), Arc::clone(&config), Arc::clone(&secrets));
+        let routes = Arc::clone(&routes);
+        let config = Arc::clone(&config);
+        let secrets = Arc::clone(&secrets);
         async move {
             if is_removed {
                 return Ok(rejection::removed().into_http());
             }
+
             let limit = config.limits.request_bytes;
             let siblings_for = |datacenter: &str| routes.load().siblings(datacenter).to_vec();
             let routed = Box::pin(siblings::client::call(siblings_for, &config.datacenter, limit, request));
@@ -416,6 +431,7 @@ fn remote_channel(
                 Routed::Answered(response) => return Ok(response),
                 Routed::Unsent(request) => request,
             };
+
             credentials::derive(request.headers_mut(), &secrets.load());
             Ok(Box::pin(crate::calls::forward::call(&routes, &config.datacenter, limit, request)).await)
         }

@@ -50,7 +50,7 @@ pub(crate) struct Doctor {
 }
 
 impl Doctor {
-    /// Checks one datacenter or all; an error if it is unknown.
+    /// Checks one datacenter, or all of them.
     pub(crate) async fn examine(self, wanted: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
         let sites = self.sites.borrow().clone();
         let mut found = vec![self.own_certificate()];
@@ -59,6 +59,7 @@ impl Doctor {
         let removed = self.removed.iter().filter(|dc| is_wanted(dc));
         found.extend(removed.map(|dc| super::removed(dc, wanted.is_some())));
         let mut known = found.len() > 2;
+
         let mut addresses: Vec<Address> = Vec::new();
         for status in sites.iter().filter(|s| !s.name_taken.is_empty()) {
             let name = status.site.as_ref().map_or("", |site| site.datacenter.as_str());
@@ -66,6 +67,7 @@ impl Doctor {
                 found.push(super::name_taken(name, &status.name_taken));
             }
         }
+
         for status in sites.iter().filter(|s| !s.local) {
             let Some(site) = status.site.as_ref().filter(|site| is_wanted(&site.datacenter)) else { continue };
             let dc = &site.datacenter;
@@ -76,6 +78,7 @@ impl Doctor {
             let linked = status.state() == SiteState::Linked;
             found.push(super::clock(dc, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
             found.extend(self.anomalies.split.get(dc).map(|clusters| super::split(dc, clusters)));
+
             let before = addresses.len();
             for gateway in &site.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
@@ -94,6 +97,7 @@ impl Doctor {
                 found.push(Finding::new(CheckResult::Skip, "udp", dc, text, ""));
             }
         }
+
         match &wanted {
             // For our own datacenter, only certificate and proxy are checked.
             Some(name) if *name == self.config.datacenter => {}
@@ -108,6 +112,7 @@ impl Doctor {
             }
         }
         addresses.truncate(MAX);
+
         let is_shared = |address: &&Address| addresses.iter().filter(|other| other.text == address.text).count() > 1;
         let shared_by: Vec<Option<String>> =
             addresses.iter().map(|address| Some(address).filter(is_shared)?.gateway.clone()).collect();
@@ -121,10 +126,12 @@ impl Doctor {
             let Some(gateway) = gateway else { continue };
             found.iter_mut().for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
         }
+
         // General findings come first.
         let mut ways: Vec<DialResult> = ways.into_iter().flatten().collect();
         // Read the state again: links that had just failed at the start are reported as down by now.
-        let (sites, linked) = (self.sites.borrow().clone(), self.linked());
+        let sites = self.sites.borrow().clone();
+        let linked = self.linked();
         let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|site| is_wanted(&site.datacenter));
         let others: Vec<&SiteStatus> = sites.iter().filter(|status| !status.local).filter(named).collect();
         for site in others.iter().filter_map(|status| status.site.as_ref()) {
@@ -140,6 +147,7 @@ impl Doctor {
                 ways.push((Some(dc.clone()), Err(reason.fault)));
             }
         }
+
         let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &ways, &linked));
         found.splice(0..0, super::uplink(&ways, &linked).into_iter().chain(links));
         found.extend(findings.into_iter().flatten());
@@ -156,7 +164,7 @@ impl Doctor {
         linked.filter_map(|status| Some(status.site.as_ref()?.datacenter.clone())).collect()
     }
 
-    /// Checks the way to a datacenter at the request of its gateway. The requester advertises the addresses, and could use this to scan our
+    /// Checks the path to a datacenter at the request of its gateway. The requester advertises the addresses, and could use this to scan our
     /// network (SSRF), so only addresses with which links were established are checked.
     pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
         let mut found = vec![self.own_certificate()];
@@ -165,14 +173,16 @@ impl Doctor {
         let Some(status) = sites.iter().find(of) else { return found };
         let linked = status.state() == SiteState::Linked;
         found.push(super::clock(datacenter, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
-        let mut told: Vec<(&String, bool)> = Vec::new();
+
+        let mut advertised: Vec<(&String, bool)> = Vec::new();
         for gateway in status.site.iter().flat_map(|site| &site.gateways) {
             let dials_us = super::dials_us(status, &gateway.name);
-            told.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
+            advertised.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
         }
-        told.truncate(MAX_FOR_OTHERS);
+        advertised.truncate(MAX_FOR_OTHERS);
+
         let mut addresses: Vec<(&String, String, bool)> = Vec::new();
-        for (address, dials_us) in told {
+        for (address, dials_us) in advertised {
             let resolved = match address.parse::<SocketAddr>() {
                 Ok(addr) => Some(addr),
                 Err(_) => match tokio::time::timeout(TIME, tokio::net::lookup_host(address)).await {
@@ -184,9 +194,11 @@ impl Doctor {
                 addresses.push((address, addr.to_string(), dials_us));
             }
         }
+
         let this = &self;
         let looks = addresses.iter().map(|(told, address, dials_us)| async move {
-            let (text, datacenter) = (address.clone(), Some(datacenter.to_owned()));
+            let text = address.clone();
+            let datacenter = Some(datacenter.to_owned());
             let address = Address { text, datacenter, dials_us: *dials_us, ..Address::default() };
             let (mut found, _) = this.check_address(address).await;
             found.iter_mut().for_each(|f| f.subject.clone_from(told));
@@ -204,11 +216,11 @@ impl Doctor {
     fn own_certificate(&self) -> Finding {
         let names: Vec<String> =
             self.material.identities().iter().map(causeway_proto::peer::Identity::dns_name).collect();
-        let wanted = format!("gateway.{}.{}", self.config.datacenter, self.config.domain);
+        let expected = format!("gateway.{}.{}", self.config.datacenter, self.config.domain);
         let now = SystemTime::now();
         let left = self.material.not_after().duration_since(now).ok();
         let notice = self.material.expiry_notice(now);
-        super::certificate(&self.config.datacenter, &names, &wanted, left, notice.as_deref())
+        super::certificate(&self.config.datacenter, &names, &expected, left, notice.as_deref())
     }
 
     async fn check_address(&self, mut address: Address) -> AddressReport {
@@ -234,6 +246,7 @@ impl Doctor {
                 }
             }
         };
+
         let ip = to.map(|addr| addr.ip());
         address.own.clone_from(&self.config.datacenter);
         address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
@@ -247,6 +260,7 @@ impl Doctor {
         if let Some(to) = to {
             address.from = source_address(to).await;
         }
+
         let one = |kind| self.dial(&address, kind);
         let through = self.config.proxy.as_ref().filter(|p| p.serves(&address.text));
         let (quic, tcp, proxied) = tokio::join!(one(TransportKind::Quic), one(TransportKind::Tcp), async {
@@ -255,6 +269,7 @@ impl Doctor {
                 None => None,
             }
         });
+
         let (quic, mtu) = match quic {
             Ok((took, mtu)) => (Ok(took), mtu),
             // QUIC reports a certificate error as a number, TLS over TCP as a detailed reason.
@@ -272,6 +287,7 @@ impl Doctor {
         if let Some(mtu) = mtu {
             found.push(super::mtu(&address.text, mtu));
         }
+
         let tcp = tcp.map(|(took, _)| took);
         let proxied = proxied.map(|dialled| dialled.map(|(took, _)| took));
         let passes = quic.is_ok() || address.dials_us || proxied.as_ref().is_some_and(Result::is_ok);
@@ -288,6 +304,7 @@ impl Doctor {
         if let (Some(proxy), Some(dialled)) = (through, &proxied) {
             found.push(super::proxy(&address, proxy.address(), dialled, !direct));
         }
+
         let is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
         if address.private && is_linked {
             // An address in another private network says nothing about our own connection.
@@ -308,6 +325,7 @@ impl Doctor {
             ways: vec![DelayedTransport { kind, after: Duration::ZERO }],
             deadline: TIME,
         };
+
         let began = Instant::now();
         let known = format!("{}: {}: ", kind.as_str(), address.text);
         let won = Box::pin(self.dialler.dial(&aim)).await.map_err(|error| match error.text.strip_prefix(&known) {
@@ -317,6 +335,7 @@ impl Doctor {
         });
         let conn = won?.transport;
         let took = began.elapsed();
+
         // The peer sends its greeting, or refuses us.
         if let Ok(Err(closed)) = tokio::time::timeout(FIRST, conn.receive_message(MAX_FIRST, FIRST)).await {
             let fault = match closed.end {
@@ -330,6 +349,7 @@ impl Doctor {
             };
             return Err(DialError::new(fault, closed.reason));
         }
+
         let mtu = match &conn {
             Transport::Quic(conn) => Some(conn.stats().path.current_mtu),
             Transport::Tcp(_) => None,

@@ -42,6 +42,7 @@ impl Report {
         if !self.error.is_empty() {
             return Err(CheckRefused(clean(&self.error)));
         }
+
         let of = |t: ReportedFinding| {
             let verdict = [CheckResult::Pass, CheckResult::Fail, CheckResult::Skip]
                 .into_iter()

@@ -72,6 +72,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
             () = stop.cancelled() => true,
             changed = history.wait_for(|history| history.revision() != saved) => changed.is_err(),
         };
+
         let (revision, (changes, changes_since_ms)) = {
             let history = history.borrow();
             (history.revision(), history.changes(usize::MAX))
@@ -80,6 +81,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
             continue;
         }
         let path = dir.join(FILE);
+
         let write = move || {
             let kept = SitesReply { changes, changes_since_ms, ..SitesReply::default() };
             files::replace(&path, kept.encode_to_vec(), files::PRIVATE)
@@ -92,6 +94,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
             }
             Err(_) => {}
         }
+
         let now = Instant::now();
         retries.record(now, written.is_ok());
         let next = retries.due_at().map_or(now + BETWEEN, |next| next.max(now + BETWEEN));

@@ -10,7 +10,8 @@ use crate::transport::TransportKind;
 impl LinkMetrics {
     /// Reads the current values. `moved`: number of changes of the peer's address.
     pub(crate) fn read(link: &Link, moved: u64) -> Self {
-        let (counts, remote) = (link.conn.counts(), link.conn.remote());
+        let counts = link.conn.counts();
+        let remote = link.conn.remote();
         Self {
             remote: SocketAddr::new(remote.ip().to_canonical(), remote.port()).to_string(),
             rtt: link.conn.measured(),
@@ -50,6 +51,7 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
     if let Some(rtt) = of.rtt {
         metrics::gauge!("causeway_gateway_link_rtt_seconds", &labels).set(rtt.as_secs_f64());
     }
+
     // Unknown values are not set: over TCP the kernel counts packets.
     if let Some(packets) = of.packets {
         metrics::gauge!("causeway_gateway_link_lost_packets", &labels).set(packets.lost as f64);
@@ -59,12 +61,14 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
         metrics::gauge!("causeway_gateway_link_cwnd_bytes", &labels).set(packets.cwnd as f64);
         metrics::gauge!("causeway_gateway_link_mtu_bytes", &labels).set(packets.mtu as f64);
     }
+
     if let Some(migrations) = of.migrations {
         metrics::gauge!("causeway_gateway_link_migrations", &labels).set(migrations as f64);
     }
     if let Some(skew) = of.skew_ms {
         metrics::gauge!("causeway_gateway_link_clock_skew_seconds", &labels).set(skew as f64 / 1000.0);
     }
+
     for (class, (sent, received)) in [("rpc", of.rpc), ("gossip", of.gossip), ("relay", of.relay)] {
         for (direction, bytes) in [("sent", sent), ("received", received)] {
             let mut labels = labels.to_vec();
@@ -87,7 +91,8 @@ pub(crate) fn changed(datacenter: &str, gateway: &str, change: &Change) {
                 ("to", fallback.to.as_str().to_owned()),
             ];
             metrics::counter!("causeway_gateway_fallbacks_total", &labels).increment(1);
-            let (from, to) = (fallback.from.as_str(), fallback.to.as_str());
+            let from = fallback.from.as_str();
+            let to = fallback.to.as_str();
             tracing::warn!(
                 datacenter,
                 gateway,
@@ -98,7 +103,8 @@ pub(crate) fn changed(datacenter: &str, gateway: &str, change: &Change) {
             );
         }
         Change::Return { from, to } => {
-            let (from, to) = (from.as_str(), to.as_str());
+            let from = from.as_str();
+            let to = to.as_str();
             tracing::info!(datacenter, gateway, from, to, "calls use the better transport again");
         }
     }

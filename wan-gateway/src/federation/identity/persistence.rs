@@ -15,10 +15,10 @@ use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry
 
 /// Longest wait of a blocking query.
 const WAIT: Duration = Duration::from_secs(60);
-/// Shortest pause between queries; it grows up to the longest after failures.
+/// Shortest delay between queries. It grows up to the longest after failures.
 const PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// Shortest pause between queries for claims. There are hardly ever any, and then any write to the store may end the query.
+/// Shortest delay between queries for claims. There are hardly ever any, and then any write to the store may end the query.
 const PAUSE_CLAIMS: Duration = Duration::from_secs(2);
 
 /// Why the identity of our datacenter could not be read.
@@ -33,19 +33,19 @@ enum IdentityError {
     Deleted,
 }
 
-fn names(dir: &Path) -> PathBuf {
+fn names_file(dir: &Path) -> PathBuf {
     dir.join("federation").join("names")
 }
 
-/// Loads the names of others. Unreadable ones are learnt anew. Blocks.
+/// Loads the names of others. Unreadable ones are discovered anew. Blocks.
 pub(crate) fn load(dir: &Path) -> Names {
-    let read = std::fs::read(names(dir)).unwrap_or_default();
+    let read = std::fs::read(names_file(dir)).unwrap_or_default();
     Names::decode(read.as_slice()).unwrap_or_default()
 }
 
 /// Saves the names. Blocks.
 pub(crate) fn save(dir: &Path, all: &Names) -> std::io::Result<()> {
-    files::replace(&names(dir), all.encode_to_vec(), files::PRIVATE)
+    files::replace(&names_file(dir), all.encode_to_vec(), files::PRIVATE)
 }
 
 /// Reports the identity of our datacenter, and its changes. Restored state may contain another identity, which all gateways have to
@@ -56,7 +56,9 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     stop: CancellationToken,
 ) {
     let key = format!("{ROOT}identity");
-    let (mut known, mut after, mut failures) = (None, 0, 0);
+    let mut known = None;
+    let mut after = 0;
+    let mut failures = 0;
     loop {
         let looked = stop.run_until_cancelled(read_identity(&shared_state, &key, known.as_deref(), after)).await;
         match looked {
@@ -65,16 +67,20 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
                 if known.as_ref() != Some(&identity) && !tell(identity.clone()).await {
                     return;
                 }
-                (known, after, failures) = (Some(identity), index, 0);
+                known = Some(identity);
+                after = index;
+                failures = 0;
             }
             Some(Err(error)) => {
                 tracing::debug!(
                     error = error.to_string(),
                     "cannot get the identity of this datacenter from the servers"
                 );
-                (after, failures) = (0, failures + 1);
+                after = 0;
+                failures += 1;
             }
         }
+
         let pause = backoff::doubled(PAUSE, MAX_PAUSE, failures + 1);
         if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return;
@@ -90,10 +96,11 @@ async fn read_identity(
     known: Option<&str>,
     after: u64,
 ) -> Result<(String, u64), IdentityError> {
-    let (kept, index) = shared_state.list(key, after, WAIT).await?;
-    if let Some(kept) = kept.into_iter().find(|kept| kept.key == key) {
+    let (entries, index) = shared_state.list(key, after, WAIT).await?;
+    if let Some(kept) = entries.into_iter().find(|entry| entry.key == key) {
         return Ok((String::from_utf8(kept.value)?, index));
     }
+
     let identity = known.map_or_else(|| format!("{:032x}", rand::random::<u128>()), str::to_owned);
     if shared_state.put(key, identity.clone().into_bytes(), 0).await? {
         return Ok((identity, 0));
@@ -111,7 +118,9 @@ pub(crate) async fn share<F: Future<Output = bool>>(
     tell: impl Fn(Vec<GatewayRecord>) -> F,
     stop: CancellationToken,
 ) {
-    let (prefix, mut after, mut failures) = (format!("{ROOT}claims/"), 0, 0);
+    let prefix = format!("{ROOT}claims/");
+    let mut after = 0;
+    let mut failures = 0;
     let mut told: Vec<GatewayRecord> = Vec::new();
     loop {
         let own = GatewayRecord {
@@ -119,6 +128,7 @@ pub(crate) async fn share<F: Future<Output = bool>>(
             claims: claims.borrow_and_update().clone(),
             ..GatewayRecord::default()
         };
+
         let round = tokio::select! {
             () = stop.cancelled() => return,
             // Our claims have changed: write them at once.
@@ -131,6 +141,7 @@ pub(crate) async fn share<F: Future<Output = bool>>(
             },
             round = exchange(&shared_state, &prefix, &own, after) => round,
         };
+
         match round {
             Ok((others, index)) => {
                 if others != told {
@@ -139,16 +150,19 @@ pub(crate) async fn share<F: Future<Output = bool>>(
                         return;
                     }
                 }
-                (after, failures) = (index, 0);
+                after = index;
+                failures = 0;
             }
             Err(error) => {
                 tracing::debug!(
                     error = error.to_string(),
                     "cannot ask the servers what other gateways say of disputed names"
                 );
-                (after, failures) = (0, failures + 1);
+                after = 0;
+                failures += 1;
             }
         }
+
         let pause = backoff::doubled(PAUSE_CLAIMS, MAX_PAUSE, failures + 1);
         if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return;
@@ -164,9 +178,11 @@ async fn exchange(
     own: &GatewayRecord,
     after: u64,
 ) -> Result<(Vec<GatewayRecord>, u64), StoreError> {
-    let (kept, index) = shared_state.list(prefix, after, WAIT).await?;
+    let (entries, index) = shared_state.list(prefix, after, WAIT).await?;
     let place = format!("{prefix}{}", own.gateway);
-    let (ours, others): (Vec<StoredEntry>, Vec<StoredEntry>) = kept.into_iter().partition(|entry| entry.key == place);
+    let (ours, others): (Vec<StoredEntry>, Vec<StoredEntry>) =
+        entries.into_iter().partition(|entry| entry.key == place);
+
     // If another gateway with this name was faster, the next round shows it.
     match (own.claims.is_empty(), ours.first()) {
         (true, Some(old)) => {
@@ -177,6 +193,7 @@ async fn exchange(
         }
         _ => {}
     }
+
     // Undecodable claims come from a later release.
     Ok((others.iter().filter_map(|entry| GatewayRecord::decode(entry.value.as_slice()).ok()).collect(), index))
 }

@@ -72,7 +72,8 @@ mod tests {
     fn who_fails_often_waits_and_others_do_not() {
         let now = Instant::now();
         let mut pace = AttemptLimit::default();
-        let (bad, good) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        let bad = IpAddr::from([192, 0, 2, 1]);
+        let good = IpAddr::from([192, 0, 2, 2]);
         for _ in 0..ALLOWED {
             assert!(pace.allows(now, bad));
             pace.failed(now, bad);

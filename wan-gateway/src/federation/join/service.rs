@@ -56,7 +56,7 @@ const NAMES: Duration = Duration::from_secs(1);
 const AT_ONCE: usize = 8;
 /// Interval between checks for expired join tokens, unless one changes or expires earlier.
 const LOOK: Duration = Duration::from_secs(600);
-/// Pause after the servers did not answer.
+/// Delay after the servers did not answer.
 const RETRY: Duration = Duration::from_secs(10);
 /// Attempts if another gateway redeems the same token at the same time.
 const ROUNDS: usize = 4;
@@ -132,7 +132,8 @@ impl JoinService {
             servers,
             shared_state,
         } = parts;
-        let (attempts, at_once) = (Mutex::default(), Semaphore::new(AT_ONCE));
+        let attempts = Mutex::default();
+        let at_once = Semaphore::new(AT_ONCE);
         Self {
             authority,
             material,
@@ -172,6 +173,7 @@ impl JoinService {
         if lifetime < Duration::from_secs(1) || lifetime > MAX_LIFETIME {
             return Err(CreateError::Lifetime);
         }
+
         let mut addresses = if addresses.is_empty() { self.peers() } else { addresses };
         if addresses.is_empty() {
             return Err(CreateError::NoAddress);
@@ -183,10 +185,12 @@ impl JoinService {
         if let Some(bad) = addresses.iter().find(|a| !shaped(a)).or(addresses.get(token::MAX_ADDRESSES)) {
             return Err(CreateError::Address(bad.clone()));
         }
+
         // The new datacenter may have no DNS for these names.
         let numbers = tokio::time::timeout(NAMES, resolve(&addresses)).await.unwrap_or_default();
         addresses.extend(numbers);
         addresses.truncate(token::MAX_ADDRESSES);
+
         let now = unix_now();
         let expires = now.saturating_add(lifetime.as_secs());
         let secret = token_record::secret(purpose, rand::random());
@@ -198,20 +202,23 @@ impl JoinService {
             purpose: purpose.into(),
             ..Token::new(secret, causeway_certs::tls_config::join::pin(self.authority.load().der()), addresses.clone())
         };
+
         self.make_room(now).await?;
         let seal = self.seal();
         let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).sealed(&seal);
-        let kept = self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(not_stored)?;
-        if !kept {
+        let is_stored = self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(not_stored)?;
+        if !is_stored {
             return Err(CreateError::Servers("its place is taken".to_owned()));
         }
+
         tracing::info!(datacenter, expires, "created a join token");
         Ok(CreatedToken { text: Secret(made.render()), datacenter, expires, addresses })
     }
 
     /// Deletes the ACL tokens of join tokens that expired unused, until stopped.
     pub(crate) async fn expire_unused(self: Arc<Self>, stop: CancellationToken) {
-        let (mut after, mut wait) = (0, Duration::ZERO);
+        let mut after = 0;
+        let mut wait = Duration::ZERO;
         loop {
             let looked = stop.run_until_cancelled(self.expire_acl_tokens(after, wait)).await;
             match looked {
@@ -233,10 +240,11 @@ impl JoinService {
 
     /// Waits for a change of the join tokens since this index, and handles those that are due. Returns the next index and wait.
     async fn expire_acl_tokens(&self, after: u64, wait: Duration) -> Result<(u64, Duration), CleanupError> {
-        let (kept, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
-        let (now, seal) = (unix_now(), self.seal());
+        let (entries, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
+        let now = unix_now();
+        let seal = self.seal();
         let mut wait = LOOK;
-        for kept in kept {
+        for kept in entries {
             let Some(entry) = TokenRecord::opened(&kept.value, &seal) else { continue };
             let next = match entry.acl_token_cleanup(now, &seal) {
                 AclTokenCleanup::None => continue,
@@ -253,9 +261,11 @@ impl JoinService {
                     next
                 }
             };
+
             // If it was changed meanwhile, the next call sees that.
             self.shared_state.put(&kept.key, next.sealed(&seal), kept.index).await?;
         }
+
         // With an index or wait of zero the next call would not block.
         Ok((index.max(1), wait.max(Duration::from_secs(1))))
     }
@@ -265,6 +275,7 @@ impl JoinService {
         let mut client = AclClient::new(self.servers.clone());
         let meta = Meta { token: Some(token.0), ..Meta::default() };
         let is_denied = |status: &Status| Reason::of(status) == Reason::Denied;
+
         let work = async {
             match client.logout(meta.request(LogoutRequest { any: true })).await {
                 Ok(_) => return Ok(()),
@@ -285,20 +296,23 @@ impl JoinService {
 
     /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers do not answer.
     pub(crate) async fn has_certified(&self, datacenter: &str) -> bool {
-        let kept = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await;
-        let (kept, _) = kept
+        let listed = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await;
+        let (entries, _) = listed
             .inspect_err(|error| tracing::warn!(error = error.to_string(), "cannot read which join tokens were used"))
             .unwrap_or_default();
-        kept.iter()
+        entries
+            .iter()
             .filter_map(|kept| TokenRecord::opened(&kept.value, &self.seal()))
             .any(|entry| entry.was_used_by(datacenter))
     }
 
     /// Deletes old token records, and invalid ones.
     async fn make_room(&self, now: u64) -> Result<(), CreateError> {
-        let (kept, _) = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(not_stored)?;
-        let (mut open, mut over) = (0, Vec::new());
-        for kept in kept {
+        let (entries, _) =
+            self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(not_stored)?;
+        let mut open = 0;
+        let mut over = Vec::new();
+        for kept in entries {
             match TokenRecord::opened(&kept.value, &self.seal()) {
                 Some(entry) if entry.is_open(now) => open += 1,
                 Some(entry) => over.push((entry.is_old(now), entry.end(), kept)),
@@ -308,6 +322,7 @@ impl JoinService {
         if open >= token_record::MAX_OPEN {
             return Err(CreateError::Full);
         }
+
         over.sort_by_key(|(_, end, _)| *end);
         let excess = (open + over.len() + 1).saturating_sub(token_record::MAX_KEPT);
         for (i, (old, _, kept)) in over.iter().enumerate() {
@@ -332,6 +347,7 @@ impl JoinService {
                 peers.push(address);
             }
         }
+
         // Public addresses must not be cut off by many private ones.
         peers.sort_by_key(|address| address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip())));
         peers.truncate(token::MAX_ADDRESSES);
@@ -390,9 +406,9 @@ impl JoinService {
     async fn primary(&self) -> Option<String> {
         let mut client = AclClient::new(self.servers.clone());
         let ask = client.replication(Meta::default().request(ReplicationRequest {}));
-        let says = tokio::time::timeout(PRIMARY, ask).await.ok()?;
-        let says = says.inspect_err(|error| tracing::warn!(%error, "cannot read the primary datacenter; sending the configured one to a joining datacenter")).ok()?;
-        Some(says.into_inner().primary).filter(|primary| !primary.is_empty())
+        let reply = tokio::time::timeout(PRIMARY, ask).await.ok()?;
+        let reply = reply.inspect_err(|error| tracing::warn!(%error, "cannot read the primary datacenter; sending the configured one to a joining datacenter")).ok()?;
+        Some(reply.into_inner().primary).filter(|primary| !primary.is_empty())
     }
 
     async fn decide(&self, request: &[u8]) -> JoinReply {
@@ -402,6 +418,7 @@ impl JoinService {
         if request.requests.len() != Kind::ALL.len() {
             return malformed("three keys are required, for gateway, server and agent");
         }
+
         let mut keys = Vec::new();
         for csr in &request.requests {
             match requests::public_key(csr) {
@@ -411,6 +428,7 @@ impl JoinService {
         }
         let keys = token_record::hash(&keys);
         let place = token_record::key_of(&request.secret);
+
         for _ in 0..ROUNDS {
             match self.redeem(&request, &keys, &place).await {
                 Ok(Some(reply)) => return reply,
@@ -441,6 +459,7 @@ impl JoinService {
             None => token_record::unknown(),
         };
         let tokens = found.as_ref().map(|(entry, _)| entry.tokens(&request.secret)).unwrap_or_default();
+
         let reply = match (verdict, found) {
             (JoinDecision::Refuse(refusal, text), _) => {
                 tracing::warn!(datacenter = request.datacenter, ?refusal, "refused a joining datacenter");
@@ -469,6 +488,7 @@ impl JoinService {
                     peers: self.peers_of(&request.datacenter),
                     ..JoinReply::default()
                 };
+
                 let spent = entry.used(now, keys, reply.encode_to_vec()).sealed(&self.seal());
                 if !self.shared_state.put(place, spent, index).await? {
                     return Ok(None);
@@ -478,6 +498,7 @@ impl JoinService {
             }
             (JoinDecision::Issue, None) => return Ok(None),
         };
+
         Ok(Some(if reply.refusal() == Refusal::None { JoinReply { tokens, ..reply } } else { reply }))
     }
 
@@ -539,6 +560,7 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
         Ok(permit) => permit,
         Err(reason) => return conn.close(VarInt::from_u32(reason.code()), reason.text().as_bytes()),
     };
+
     let work = async {
         let request = async {
             let (send, mut recv) = conn.accept_bi().await.ok()?;
@@ -552,6 +574,7 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
         let _ = send.stopped().await;
         Some(())
     };
+
     let done = tokio::time::timeout(TIME, work).await;
     if !matches!(done, Ok(Some(()))) {
         service.failed(from);
@@ -574,6 +597,7 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
             return;
         }
     };
+
     let work = async {
         let request = read_message(&mut stream, MAX_REQUEST);
         let bytes = tokio::time::timeout(SAY, request).await.ok()?.ok()?;
@@ -581,6 +605,7 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
         write_message(&mut stream, &reply.encode_to_vec()).await.ok()?;
         stream.shutdown().await.ok()
     };
+
     let done = tokio::time::timeout(TIME, work).await;
     if !matches!(done, Ok(Some(()))) {
         service.failed(from);

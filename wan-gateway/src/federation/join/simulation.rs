@@ -137,6 +137,7 @@ fn check(seed: u64) -> bool {
     for _ in 0..world.rng.random_range(1..60) {
         world.step();
     }
+
     // The faults end: clocks are right, and datacenters without a response retry.
     for gateway in &mut world.gateways {
         *gateway = (0, Vec::new());
@@ -148,6 +149,7 @@ fn check(seed: u64) -> bool {
             world.kept(0);
         }
     }
+
     let holders: Vec<usize> = (0..world.sites.len()).filter(|i| world.sites[*i].answer.is_some()).collect();
     assert!(holders.iter().all(|i| *i < 2), "seed {seed}: {holders:?} hold certificates");
     if in_time {
@@ -155,6 +157,7 @@ fn check(seed: u64) -> bool {
         let other = 1 - holders[0];
         assert!(world.sites[other].refusals.contains("Used"), "seed {seed}: the second was not told that it is used");
     }
+
     let told = |site: usize| world.sites[site].refusals.iter().map(String::as_str).collect::<Vec<_>>();
     assert_eq!(told(2), ["Unknown"], "seed {seed}");
     assert_eq!(told(3), ["OtherName"], "seed {seed}");

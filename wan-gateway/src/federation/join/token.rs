@@ -116,17 +116,20 @@ impl Token {
         if text.len() > MAX_TEXT {
             return Err(TokenError::Altered);
         }
+
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Altered)?;
         let (message, checksum) =
             bytes.len().checked_sub(SUM).map(|at| bytes.split_at(at)).ok_or(TokenError::Altered)?;
         if checksum != sum(message) {
             return Err(TokenError::Altered);
         }
+
         let token = Self::decode(message).map_err(|_| TokenError::Altered)?;
         // A later release may change the other fields as well, so check this first.
         if Purpose::try_from(token.purpose).is_err() {
             return Err(TokenError::Later);
         }
+
         let whole = token.secret.len() == 32
             && token.pin.len() == 32
             && (1..=MAX_ADDRESSES).contains(&token.addresses.len())

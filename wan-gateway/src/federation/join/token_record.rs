@@ -236,6 +236,7 @@ impl TokenRecord {
                 ),
             );
         }
+
         let expired = now >= self.expires;
         if self.used > 0 {
             if !expired && self.keys == keys {
@@ -249,6 +250,7 @@ impl TokenRecord {
                 ),
             );
         }
+
         if expired {
             return refuse(
                 Refusal::Expired,
@@ -317,7 +319,8 @@ mod tests {
 
     #[test]
     fn tokens_of_access_control_end_where_nobody_came_for_them() {
-        let (due, key) = (NOW + 900 + GRACE, key(b"k"));
+        let due = NOW + 900 + GRACE;
+        let key = key(b"k");
         let tokens = ["9f2b7c1e-0000", "5e0b7a52-0001"].map(|text| Secret(text.to_owned()));
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900).with_tokens(b"secret", &key, &tokens);
         assert!(!entry.encode_to_vec().windows(8).any(|w| w == b"9f2b7c1e"));

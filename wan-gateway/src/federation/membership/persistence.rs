@@ -26,7 +26,7 @@ use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry
 const FORGED: usize = 16;
 /// Longest wait of a blocking query.
 const WAIT: Duration = Duration::from_secs(60);
-/// Pause after a failed query.
+/// Average delay after a failed query.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// The removed datacenters known to this gateway.
@@ -82,9 +82,10 @@ impl RemovedDatacenters {
         authority: Option<CurrentAuthority>,
     ) -> Self {
         let removed = Arc::new(ArcSwap::from_pointee(all.removed()));
-        let (own, changes) = (own.to_owned(), watch::Sender::new(0));
-        let (disk, kept) = (Mutex::new(()), Mutex::new(all.clone()));
-        let new = Self { own, material, authority, dir, all: kept, disk, removed, changes };
+        let own = own.to_owned();
+        let changes = watch::Sender::new(0);
+        let disk = Mutex::new(());
+        let new = Self { own, material, authority, dir, all: Mutex::new(all.clone()), disk, removed, changes };
         new.set_readmission_bounds(&all);
         new
     }
@@ -124,13 +125,15 @@ impl RemovedDatacenters {
     }
 
     /// Applies received notices. Call [`RemovedDatacenters::save`] if any was new.
-    pub(crate) fn take(&self, told: &[Notice]) -> NoticeOutcome {
+    pub(crate) fn take(&self, notices: &[Notice]) -> NoticeOutcome {
         let mut all = self.all.lock();
-        let (mut news, mut forged) = (false, 0);
-        for notice in told {
+        let mut news = false;
+        let mut forged = 0;
+        for notice in notices {
             if forged >= FORGED {
                 break;
             }
+
             let believed = |n: &Notice| {
                 let good = self.is_signed(n);
                 forged += usize::from(!good);
@@ -151,6 +154,7 @@ impl RemovedDatacenters {
                 );
             }
         }
+
         if forged > 0 {
             metrics::counter!("causeway_gateway_notices_refused_total").increment(u64::try_from(forged).unwrap_or(0));
         }
@@ -188,6 +192,7 @@ impl RemovedDatacenters {
                 }
             }
         }
+
         let mut all = self.all.lock();
         let renewed = signed.iter().filter(|notice| all.take(notice, |_| true)).count();
         if renewed == 0 {
@@ -228,7 +233,9 @@ impl RemovedDatacenters {
     ) -> Result<bool, RemoveError> {
         let _one = self.disk.lock();
         let mut next = self.all.lock().clone();
-        let (remove, now) = (readmission.is_none(), unix_ms(SystemTime::now()));
+        let remove = readmission.is_none();
+        let now = unix_ms(SystemTime::now());
+
         let was = next.removed().contains(datacenter);
         if !was && !known && !next.remembers(datacenter) {
             return Err(RemoveError::Unknown(datacenter.to_owned()));
@@ -237,12 +244,14 @@ impl RemovedDatacenters {
         if !was && readmission == Some(Readmission::NewCertificates) {
             return Err(RemoveError::Member(datacenter.to_owned()));
         }
+
         let takes_back = !was && !remove;
         let local = next.set_local(datacenter, remove && self.authority.is_none());
         if takes_back || self.authority.is_none() {
             let bound = next.local_bound(datacenter).after(readmission, was, now / 1000);
             next.set_local_bound(datacenter, bound);
         }
+
         let bound = next.bound(datacenter).after(readmission, was, now / 1000);
         let mut signed = false;
         match &self.authority {
@@ -264,9 +273,11 @@ impl RemovedDatacenters {
             Some(_) => signed = true,
             None => {}
         }
+
         if next.removed().contains(datacenter) != remove || takes_back && next.bound(datacenter) != bound {
             return Err(RemoveError::Signed(datacenter.to_owned()));
         }
+
         self.write(&next)
             .map_err(|e| RemoveError::Disk(format!("the list of removed datacenters cannot be written: {e}")))?;
         tracing::warn!(datacenter, remove, signed, "an operator changed the federation's datacenters");
@@ -297,7 +308,8 @@ fn is_signed_by(authority: &Authority, notice: &Notice) -> bool {
 /// Signs all parts of a notice.
 fn sign(authority: &Authority, mut notice: Notice) -> Result<Notice, causeway_certs::authority::IssueError> {
     let made = signed_statement::sign(authority, PURPOSE, &body(&notice))?;
-    (notice.scheme, notice.signature) = (u32::from(made.scheme), made.bytes);
+    notice.scheme = u32::from(made.scheme);
+    notice.signature = made.bytes;
     if notice.issued_after.max(notice.issued_after_before) > 0 {
         notice.bound_signature = signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
     }
@@ -311,7 +323,8 @@ fn key_of(datacenter: &str) -> String {
 /// Exchanges notices with the other gateways of this datacenter, through its servers, until stopped.
 pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: SharedState, stop: CancellationToken) {
     let mut changes = removals.changes();
-    let (mut after, mut written) = (0, 0);
+    let mut after = 0;
+    let mut written = 0;
     loop {
         changes.mark_unchanged();
         let round = async {
@@ -330,6 +343,7 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
             }
             result = round => result,
         };
+
         match result {
             Ok((wrote, index)) => {
                 after = index;
@@ -344,6 +358,7 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
                 after = 0;
             }
         }
+
         let pause = PAUSE.mul_f64(rand::rng().random_range(0.5..1.5));
         if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return;
@@ -367,6 +382,7 @@ async fn exchange(
         // A panic has been logged already.
         let _ = tokio::task::spawn_blocking(move || saved.save_or_log()).await;
     }
+
     for ours in removals.notices() {
         let key = key_of(&ours.datacenter);
         let there = told.iter().find(|(_, k)| k.key == key);

@@ -111,6 +111,7 @@ impl SharedState {
                 if memory.entries.get(key).map_or(0, |(_, index)| *index) != index {
                     return Ok(false);
                 }
+
                 memory.index += 1;
                 let now = memory.index;
                 if verb == Verb::DeleteCas {
@@ -149,6 +150,7 @@ impl SharedState {
                     let _ = tokio::time::timeout(wait, news.wait_for(|index| *index > after)).await;
                 }
                 let memory = memory.lock();
+
                 let found = memory.entries.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
                 let of = |(key, (value, index)): (&String, &(Vec<u8>, u64))| StoredEntry {
                     key: key.clone(),

@@ -11,7 +11,7 @@ use crate::link::{Target, learnt_key};
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
 const PIECE: usize = 256 << 10;
 
-/// Splits records into pieces, each for a frame of its own.
+/// Splits records into chunks, each for a frame of its own.
 pub(crate) fn pieces(sites: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
     let mut pieces: Vec<Vec<GatewayRecord>> = Vec::new();
     let mut room = 0_usize;
@@ -45,7 +45,7 @@ pub fn passed_on(news: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord>
     news.iter().filter(hears).cloned().collect()
 }
 
-/// Targets to dial: configured peers, and gateways learnt from gossip. `own`: datacenter and gateway; `dialable`: whether others can dial
+/// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and gateway; `dialable`: whether others can dial
 /// us.
 pub fn targets(
     own: (&str, &str),
@@ -59,6 +59,7 @@ pub fn targets(
         addresses: vec![address.clone()],
         ..Target::default()
     });
+
     let learnt = directory.dialable().filter(|found| !removed.contains(found.datacenter)).map(|found| Target {
         key: learnt_key(found.datacenter, found.gateway),
         learnt: Some((found.datacenter.to_owned(), found.gateway.to_owned())),

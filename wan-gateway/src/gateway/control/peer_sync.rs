@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// Shortest interval between two whole directories over the same link.
 const RESEND: Duration = Duration::from_secs(1);
-/// Doublings of that interval at most. It doubles while resending does not help, as when one end keeps records that the other refuses.
+/// Most doublings of that interval. It doubles while resending does not help, as when one end keeps records that the other refuses.
 const DOUBLED: u32 = 6;
 /// Time on top of a round trip before the peer's probes can reflect an update.
 const SETTLE: Duration = Duration::from_millis(100);
@@ -12,7 +12,8 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// State of synchronisation over one link.
 #[derive(Debug, Default)]
 pub struct PeerSync {
-    whole: Option<Instant>,
+    /// When the whole directory was last sent.
+    sent_at: Option<Instant>,
     /// Digests in a row that differed from ours; one may differ while an update is in flight.
     differs: u32,
     /// Directories sent in a row without the digests becoming equal.
@@ -22,7 +23,7 @@ pub struct PeerSync {
 impl PeerSync {
     /// Notes that the whole directory is being sent.
     pub fn whole(&mut self, now: Instant) {
-        self.whole = Some(now);
+        self.sent_at = Some(now);
         self.differs = 0;
         self.vain += 1;
     }
@@ -30,16 +31,17 @@ impl PeerSync {
     /// Compares digests; returns whether to send the whole directory. `changed`: when our directory last changed.
     pub fn compare(&mut self, now: Instant, same: bool, changed: Instant, rtt: Duration) -> bool {
         if same {
-            (self.differs, self.vain) = (0, 0);
+            self.differs = 0;
+            self.vain = 0;
             return false;
         }
         self.differs = self.differs.saturating_add(1);
         let news_is_over = now.saturating_duration_since(changed) > rtt + SETTLE;
         let pause = |sent| {
-            let vain = if changed > sent { 0 } else { self.vain.saturating_sub(1).min(DOUBLED) };
-            RESEND * 2_u32.pow(vain)
+            let doublings = if changed > sent { 0 } else { self.vain.saturating_sub(1).min(DOUBLED) };
+            RESEND * 2_u32.pow(doublings)
         };
-        (self.differs >= 2 || news_is_over) && self.whole.is_none_or(|sent| now >= sent + pause(sent))
+        (self.differs >= 2 || news_is_over) && self.sent_at.is_none_or(|sent| now >= sent + pause(sent))
     }
 }
 
@@ -54,12 +56,12 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let rtt = Duration::from_millis(80);
         let mut told = PeerSync::default();
-        assert!(!told.compare(at(100), false, at(0), rtt), "news may be under way");
+        assert!(!told.compare(at(100), false, at(0), rtt), "an update may be in flight");
         assert!(told.compare(at(150), false, at(0), rtt), "twice");
         told.whole(at(150));
         assert!(!told.compare(at(900), false, at(0), rtt), "not again so soon");
         assert!(!told.compare(at(1200), true, at(0), rtt));
-        assert!(told.compare(at(1300), false, at(0), rtt), "news was over long ago");
+        assert!(told.compare(at(1300), false, at(0), rtt), "the last update had time to arrive");
         // While resending does not help, the interval grows, until there is an update.
         let mut sent = 0;
         for ms in (1300..601_300).step_by(300) {

@@ -1,5 +1,5 @@
 #![allow(clippy::disallowed_methods, reason = "accepts connections, under deadlines")]
-//! Accepts QUIC and TCP connections. Those of other gateways become links or carry flows; those of joining datacenters go to the join
+//! Accepts QUIC and TCP connections. Those of other gateways become links or carry the tunnel; those of joining datacenters go to the join
 //! service. ALPN tells them apart.
 
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +34,7 @@ const HANDSHAKE: Duration = Duration::from_secs(5);
 const MAX_HELLO: usize = 4096;
 /// Concurrent TCP connections forwarded to other gateways; one client address may have a quarter.
 const MAX_FORWARDED: usize = 1024;
-/// Pause after a failure to accept, most likely for lack of file descriptors.
+/// Delay after a failure to accept, most likely for lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections.
@@ -64,6 +64,7 @@ impl Acceptor {
         let acceptor = Arc::new(self);
         // Limited by address: a flood from one must not delay the links and calls of others.
         let in_flight = Handshakes::new(handshakes.saturating_mul(2), handshakes.saturating_mul(4));
+
         loop {
             let incoming = tokio::select! {
                 () = acceptor.context.stop.cancelled() => return,
@@ -72,6 +73,7 @@ impl Acceptor {
                     None => return,
                 },
             };
+
             if in_flight.count() >= handshakes
                 && incoming.may_retry()
                 && quic::lan::Via::may_retry(incoming.remote_address())
@@ -80,19 +82,23 @@ impl Acceptor {
                 let _ = incoming.retry();
                 continue;
             }
+
             let from = quic::lan::client(incoming.remote_address());
             let Some(slot) = in_flight.take(Instant::now(), from.ip(), acceptor.context.stop.child_token()) else {
                 // Refused at once, so that the client need not wait for a timeout; gateways retry.
                 incoming.refuse();
                 continue;
             };
-            let (acceptor, server) = (Arc::clone(&acceptor), server.clone());
+
+            let acceptor = Arc::clone(&acceptor);
+            let server = server.clone();
             let tasks = acceptor.context.tasks.clone();
             tasks.spawn(async move {
                 let handshake = async {
                     acceptor.wait_for_turn(from.ip()).await;
                     tokio::time::timeout(HANDSHAKE, acceptor.handshake_quic(incoming, server)).await
                 };
+
                 match slot.run(Box::pin(handshake)).await {
                     Some(Ok(Ok(conn))) => acceptor.dispatch_quic(conn).await,
                     Some(Ok(Err(error))) => refused(from, &error.to_string()),
@@ -147,6 +153,7 @@ impl Acceptor {
         let in_flight = Handshakes::new(handshakes.saturating_mul(3), handshakes.saturating_mul(4));
         let tls = TlsAcceptor::from(self.tls.tcp_server());
         let acceptor = Arc::new(self);
+
         loop {
             let accepted = tokio::select! {
                 () = listening.cancelled() => return,
@@ -163,9 +170,12 @@ impl Acceptor {
             let Some(slot) = in_flight.take(Instant::now(), from.ip(), acceptor.context.stop.child_token()) else {
                 continue;
             };
+
             tune(&SockRef::from(&stream));
-            let (acceptor, tls) = (Arc::clone(&acceptor), tls.clone());
-            let (tasks, stop) = (acceptor.context.tasks.clone(), acceptor.context.stop.clone());
+            let acceptor = Arc::clone(&acceptor);
+            let tls = tls.clone();
+            let tasks = acceptor.context.tasks.clone();
+            let stop = acceptor.context.stop.clone();
             tasks.spawn(async move {
                 let handshake = async {
                     if acceptor.colleagues.any()
@@ -176,6 +186,7 @@ impl Acceptor {
                     acceptor.wait_for_turn(from.ip()).await;
                     tokio::time::timeout(HANDSHAKE, acceptor.handshake_tcp(&tls, stream, from)).await
                 };
+
                 match slot.run(Box::pin(handshake)).await {
                     Some(Ok(Ok(AcceptedConnection::Link(tcp)))) => {
                         // Fails when the gateway stops.
@@ -203,7 +214,7 @@ impl Acceptor {
         let length = stream.peek(&mut hello).await.ok()?;
         let mut reader = rustls::server::Acceptor::default();
         reader.read_tls(&mut hello.get(..length)?).ok()?;
-        // A ClientHello in several pieces is treated as ours; if it was not, the client notices and retries.
+        // A ClientHello in several segments is treated as ours; if it was not, the client notices and retries.
         let accepted = reader.accept().ok()??;
         let hello = accepted.client_hello();
         let (gateway, _) = hello.server_name()?.split_once(".gateway.")?;
@@ -241,6 +252,7 @@ impl Acceptor {
             }
             _ => return Err(HandshakeError::NotGateway),
         }
+
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let made =
             TcpPeer { remote: from, kind: TransportKind::Tcp, via: None, dialler: false, handshake_time: None, chain };

@@ -52,6 +52,7 @@ impl Examiner {
         let named = |s: &SiteStatus| s.site.as_ref().map(|s| s.datacenter.clone());
         let wanted = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
         let others: Vec<String> = sites.iter().filter(|s| !s.local).filter_map(named).filter(wanted).collect();
+
         let doctor = Doctor {
             config: Arc::clone(&self.config),
             dialler: self.dialler.clone(),
@@ -61,6 +62,7 @@ impl Examiner {
             removed: self.removals.removed().load_full(),
             met: self.met().await,
         };
+
         let far = futures::future::join_all(others.iter().map(|dc| self.far_end(dc)));
         let (here, there) = tokio::join!(Box::pin(doctor.examine(datacenter.clone())), far);
         let mut found = here?;
@@ -86,6 +88,7 @@ impl Examiner {
             Ok(()) => tokio::time::timeout(FAR_END, wait).await,
             Err(_) => return Vec::new(),
         };
+
         let own = &self.config.datacenter;
         let reason = match report {
             Ok(Ok(report)) => match report.findings(datacenter) {
@@ -98,6 +101,7 @@ impl Examiner {
                 FAR_END.as_secs()
             ),
         };
+
         let advice = format!("in {datacenter}: causeway federation doctor {own}");
         vec![Finding {
             at: datacenter.to_owned(),
@@ -136,6 +140,7 @@ impl DirectoryService {
             // On timeout the current state is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
         }
+
         let (index, (changes, changes_since_ms)) = {
             let history = history.borrow();
             (history.index(), history.changes(changes))
@@ -152,6 +157,7 @@ impl Directory for DirectoryService {
         let Ok(_turn) = self.examinations.try_acquire() else {
             return Err(Reason::Overloaded.status("the gateway looks already; ask again in a few seconds"));
         };
+
         let datacenter = Some(request.into_inner().datacenter).filter(|name| !name.is_empty());
         let tell = |f: Finding| wire::Finding {
             at: f.at,
@@ -161,6 +167,7 @@ impl Directory for DirectoryService {
             found: f.found,
             advice: f.advice,
         };
+
         Ok(Response::new(match Box::pin(self.examiner.examine(datacenter)).await {
             Ok(found) => ExamineReply { findings: found.into_iter().map(tell).collect(), unknown: String::new() },
             Err(unknown) => ExamineReply { findings: Vec::new(), unknown: unknown.to_string() },
@@ -176,12 +183,14 @@ impl Directory for DirectoryService {
         if request.get_ref().links {
             return Ok(self.links(&meta, request.get_ref().changes as usize).await);
         }
+
         let mut seen = self.sites.clone();
         if meta.min_index > 0 {
             let news = seen.wait_for(|sites| directory::index(sites) != meta.min_index);
             // On timeout the current state is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
         }
+
         let mut sites = seen.borrow().as_ref().clone();
         let index = directory::index(&sites);
         for site in &mut sites {

@@ -1,5 +1,5 @@
 #![allow(clippy::disallowed_methods, reason = "dials the other gateways, and waits between dials")]
-//! Keeps a tunnel to each gateway of our datacenter that shares an address with this one.
+//! Keeps a connection for forwarded packets to each gateway of our datacenter that shares an address with this one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::transport::tls::Tls;
 
 /// Timeout for a dial, and for the name that the dialling gateway sends first.
 const TIME: Duration = Duration::from_secs(3);
-/// Shortest and longest pause between failed dials.
+/// Shortest and longest delay between failed dials.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Longest node name, in bytes.
@@ -81,17 +81,21 @@ impl Tunnels {
             let wanted = members.iter().filter(|m| *m.name > *self.own);
             let wanted: BTreeMap<&str, SocketAddr> =
                 wanted.filter_map(|m| Some((m.name.as_str(), self.sharing(m)?))).collect();
+
             tunnels.retain(|name, (addr, _)| wanted.get(name.as_str()) == Some(addr));
             for (name, addr) in wanted {
                 tunnels.entry(name.to_owned()).or_insert_with(|| {
                     let stop = self.context.stop.child_token();
-                    let (this, name, until) = (self.clone(), name.to_owned(), stop.clone());
+                    let this = self.clone();
+                    let name = name.to_owned();
+                    let until = stop.clone();
                     self.context
                         .tasks
                         .spawn(async move { until.run_until_cancelled(this.maintain(&name, addr)).await });
                     (addr, stop.drop_guard())
                 });
             }
+
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
                 changed = self.members.changed() => if changed.is_err() { return },
@@ -115,6 +119,7 @@ impl Tunnels {
                     tracing::debug!(gateway = name, %addr, "opening a tunnel to a gateway behind the same address timed out")
                 }
             }
+
             failures += 1;
             tokio::time::sleep(backoff::pause(PAUSE_MIN, PAUSE_MAX, failures, rand::random())).await;
         }
@@ -124,22 +129,25 @@ impl Tunnels {
         let crypto = QuicClientConfig::try_from(self.tls.lan_client(&self.datacenter))?;
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(quic::endpoint::connection(&self.context.settings, None));
+
         let name = format!("gateway.{}.{}", self.datacenter, self.context.settings.domain);
         let connecting = self.endpoint.connect_with(client, addr, &name)?;
         let conn = connecting.await?;
+
         let mut say = conn.open_uni().await?;
         say.write_all(self.own.as_bytes()).await?;
         say.finish()?;
         Ok(conn)
     }
 
-    /// Accepts a tunnel: the dialling gateway must be of our datacenter, and sends its name first.
+    /// Accepts a connection for forwarded packets. The dialling gateway must be of our datacenter, and sends its name first.
     pub(super) async fn accepted(&self, conn: Connection) {
         let chain = crate::transport::connection::chain(&conn);
         if self.tls.datacenter_of(&self.tls.identities(&chain)).as_deref() != Some(&*self.datacenter) {
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
             return;
         }
+
         let name = async { conn.accept_uni().await.ok()?.read_to_end(MAX_NAME).await.ok() };
         let Ok(Some(name)) = tokio::time::timeout(TIME, name).await else { return };
         let Ok(name) = String::from_utf8(name) else { return };

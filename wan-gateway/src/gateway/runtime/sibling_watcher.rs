@@ -33,7 +33,7 @@ use crate::transport::happy_eyeballs::race::TcpContext;
 const WAIT: Duration = Duration::from_secs(5);
 /// Timeout of a query. The connection detects a dead sibling sooner.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Pause between two queries. It doubles after each failure, up to [`PAUSE_MAX`].
+/// Delay between two queries. It doubles after each failure, up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Failures in a row that are logged as a warning. Gossip reports a dead sibling before that, which ends the queries.
@@ -80,7 +80,8 @@ impl SiblingWatcher {
     /// Follows a sibling until the returned guard is dropped.
     fn spawn(&self, name: String, address: SocketAddr) -> DropGuard {
         let stop = self.context.stop.child_token();
-        let (watcher, until) = (self.clone(), stop.clone());
+        let watcher = self.clone();
+        let until = stop.clone();
         self.context
             .tasks
             .spawn(async move { until.run_until_cancelled(Box::pin(watcher.follow(name, address))).await });
@@ -90,16 +91,19 @@ impl SiblingWatcher {
     async fn follow(&self, name: String, address: SocketAddr) {
         let sibling = Sibling::new(&name, &self.config.datacenter, || self.dialer.separate(address, Role::Gateway));
         let channel = self.dialer.separate(address, Role::Gateway);
-        let (mut known, mut failures) = (Known::default(), 0_u32);
+        let mut known = Known::default();
+        let mut failures = 0_u32;
         loop {
             let answer = tokio::time::timeout(TIMEOUT, Box::pin(query(&channel, known))).await;
             let command = match answer.unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out"))) {
                 Ok((index, report)) => {
-                    (known, failures) = (Known { index, digest: report.digest }, 0);
+                    known = Known { index, digest: report.digest };
+                    failures = 0;
                     Command::SiblingReported(Arc::clone(&sibling), report)
                 }
                 Err(status) => {
-                    (known, failures) = (Known::default(), failures.saturating_add(1));
+                    known = Known::default();
+                    failures = failures.saturating_add(1);
                     let error = status.message().to_owned();
                     if failures == WARN_AT {
                         tracing::warn!(

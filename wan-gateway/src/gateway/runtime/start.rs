@@ -69,6 +69,7 @@ impl Gateway {
         let authority: Option<CurrentAuthority> = authority.map(|authority| Arc::new(ArcSwap::new(authority)));
         causeway_proto::name::own_datacenter(&config.datacenter)?;
         causeway_proto::name::node(&config.node_name)?;
+
         let Dependencies { material, servers, members } = dependencies;
         let tls = Tls::new(material.clone(), &config.domain, authority.clone());
         let saved = SavedState::load(config.data_dir.clone()).await;
@@ -78,6 +79,7 @@ impl Gateway {
             None => None,
         };
         let sockets = Sockets::open(&config.node_name, config.listen, server, &saved.reset_key)?;
+
         let membership = load_membership(config.data_dir.clone()).await?;
         let removals = RemovedDatacenters::new(
             &config.datacenter,
@@ -106,11 +108,13 @@ impl Gateway {
             sites,
             commands,
         };
+
         let join = common.join_service(shared_state.clone());
         let flows = common.flows(services, &sockets.udp);
         let dialler = common.dialler();
         let (events_sender, events) = mpsc::channel(EVENTS);
         let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &flows, &events_sender);
+
         let history = common.follow_sites(saved.history);
         let knows_tokens = shared_state.is_some();
         let (claims, own_claims) = watch::channel(Vec::new());
@@ -145,9 +149,11 @@ impl Gateway {
             InitialState { records: saved.records, names: saved.names, claims, releases: saved.releases, knows_tokens };
         let control = ControlLoop::new(context, initial);
         common.context.tasks.spawn(control.run(events, commands_receiver));
+
         // The authority may have been replaced while this gateway was stopped.
         let removals = Arc::clone(&common.removals);
         common.context.tasks.spawn_blocking(move || removals.renew_signatures());
+
         Ok(Self {
             views: common.views(&secrets),
             renewal: common.renewal(),
@@ -191,6 +197,7 @@ impl Gateway {
                 qlog: Qlog::new(&config.node_name, None),
                 guard: Arc::new(Guard::new(&[], None, &config.peers)),
             };
+
             let doctor = Doctor {
                 config: Arc::new(config),
                 dialler,
@@ -286,6 +293,7 @@ impl Sockets {
         };
         let failed = |source| StartError::Bind { addr: listen, source };
         let (mut endpoint, mut lan, mut udp, mut local_addr) = open_udp().map_err(failed)?;
+
         let mut listener = None;
         if let Some(listen) = listen {
             // With port 0, the port that UDP got may be taken for TCP.
@@ -302,6 +310,7 @@ impl Sockets {
                 }
             }
         }
+
         Ok(Self { endpoint, lan, udp, local_addr, server, listener })
     }
 }
@@ -421,6 +430,7 @@ impl Common {
             join,
             flows: flows.clone(),
         };
+
         let listeners = Listeners { tcp: self.context.stop.child_token(), colleagues: colleagues.clone() };
         if let Some(listener) = sockets.listener {
             self.context.tasks.spawn(acceptor.clone().tcp(listener, listeners.tcp.clone()));

@@ -35,7 +35,7 @@ const TIME: Duration = Duration::from_secs(20);
 const NAMES: Duration = Duration::from_secs(3);
 /// Largest response, in bytes.
 const MAX_ANSWER: usize = 256 << 10;
-/// Pause between rounds over all addresses.
+/// Delay between rounds over all addresses.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Head starts in the first round: of QUIC over TCP, of both over a proxy, and of each address over the next.
 const BEFORE_TCP: Duration = Duration::from_millis(300);
@@ -105,9 +105,11 @@ pub async fn redeem_through(
     let mut transport = quinn::TransportConfig::default();
     transport.max_concurrent_bidi_streams(VarInt::from_u32(0)).max_concurrent_uni_streams(VarInt::from_u32(0));
     quic.transport_config(Arc::new(transport));
+
     // TCP may work even without a UDP socket.
     let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
         .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))));
+
     let request = JoinRequest {
         secret: token.secret().to_vec(),
         datacenter: datacenter.to_owned(),
@@ -117,6 +119,7 @@ pub async fn redeem_through(
     .encode_to_vec();
     let setup =
         RedeemAttempt { endpoint, quic, tls, name: format!("gateway.{}.{}", token.issuer, token.domain), request };
+
     let until = Instant::now() + TIME;
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
     let mut first = true;
@@ -130,6 +133,7 @@ pub async fn redeem_through(
                     // Lets the last acknowledgement go out.
                     let _ = tokio::time::timeout(Duration::from_millis(300), endpoint.wait_idle()).await;
                 }
+
                 // Gateways of one datacenter do not link to each other.
                 if datacenter == token.issuer {
                     return Ok(granted);
@@ -146,9 +150,11 @@ pub async fn redeem_through(
             Ok(None) => {}
             Err(error) => return Err(error),
         }
+
         first = false;
         tokio::time::sleep(PAUSE).await;
     }
+
     let all: Vec<String> = failed.into_iter().map(|(what, reason)| format!("{what}: {reason}")).collect();
     Err(JoinError::Unreachable(all.join("; ")))
 }
@@ -174,9 +180,11 @@ async fn round(
             }
         }
     }
+
     let mut seen = std::collections::BTreeSet::new();
     resolved.retain(|(_, addr)| seen.insert(*addr));
     resolved.truncate(MAX_DIALLED);
+
     let lead = |of: Duration, i: usize| {
         let of = if first { of } else { Duration::ZERO };
         of + STAGGER * u32::try_from(i).unwrap_or(u32::MAX)
@@ -191,6 +199,7 @@ async fn round(
             tries.push(attempt(lead(BEFORE_PROXY, i), TransportKind::Proxy, address, setup.by_proxy(proxy, address)));
         }
     }
+
     while let Some((path, address, result)) = tries.next().await {
         match result {
             Ok(done) => return Ok(Some(done)),
@@ -259,6 +268,7 @@ impl RedeemAttempt {
             ConnectionError::TimedOut => unreachable("no response over UDP"),
             other => failed(other.clone().into()),
         })?;
+
         let (mut send, mut recv) = conn.open_bi().await.map_err(|e| closed(&e))?;
         send.write_all(&self.request).await.map_err(unreachable)?;
         send.finish().map_err(unreachable)?;
@@ -286,6 +296,7 @@ impl RedeemAttempt {
         if stream.get_ref().1.alpn_protocol() != Some(causeway_certs::tls_config::join::JOIN_ALPN) {
             return Err(unreachable("the server at this address is not a gateway"));
         }
+
         write_message(&mut stream, &self.request).await.map_err(unreachable)?;
         decoded(&read_message(&mut stream, MAX_ANSWER).await.map_err(unreachable)?)
     }

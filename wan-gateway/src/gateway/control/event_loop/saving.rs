@@ -28,7 +28,7 @@ impl SavedFile {
         self.is_outdated = true;
     }
 
-    /// Whether to write the file now: it is out of date, no write is in progress, and the pause after a failed one is over.
+    /// Whether to write the file now: it is out of date, no write is in progress, and the delay after a failed one is over.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if let Some(writing) = &mut self.writing {
             let Some(result) = writing.now_or_never() else { return false };
@@ -73,7 +73,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_write_is_repeated_and_logged_once() {
-        let (mut file, logged, start) = (SavedFile::new(true), Arc::new(AtomicU32::new(0)), Instant::now());
+        let mut file = SavedFile::new(true);
+        let logged = Arc::new(AtomicU32::new(0));
+        let start = Instant::now();
         let mut now = start;
         let writes: [fn() -> io::Result<()>; 3] =
             [|| panic!("a defect"), || Err(io::Error::other("the disk is full")), || Ok(())];
