@@ -63,11 +63,11 @@ struct Call {
     end: Option<FrameError>,
 }
 
-fn call<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Call {
+fn call<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Call {
     let mut decoder = Decoder::default();
     let mut call = Call::default();
-    for piece in pieces {
-        let mut input = Bytes::copy_from_slice(piece);
+    for chunk in chunks {
+        let mut input = Bytes::copy_from_slice(chunk);
         loop {
             match decoder.next(&mut input) {
                 Ok(None) => break,
@@ -96,11 +96,11 @@ fn call<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Call {
 
 type Events = (Vec<((bool, bool, bool), Bytes)>, Option<WireError>);
 
-fn events<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Events {
+fn events<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Events {
     let mut splitter = Splitter::default();
     let mut all = Vec::new();
-    for piece in pieces {
-        splitter.push(piece);
+    for chunk in chunks {
+        splitter.push(chunk);
         loop {
             match splitter.take() {
                 Ok(None) => break,
@@ -109,8 +109,8 @@ fn events<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Events {
                     let mut again = Splitter::default();
                     again.push(&with_complete(&event.bytes, !mark.complete));
                     let other = again.take().map(|e| e.map(|e| e.mark));
-                    let wanted = crate::calls::views::wire::EventFlags { complete: !mark.complete, ..mark };
-                    assert_eq!(other, Ok(Some(wanted)), "only what is changed is changed");
+                    let expected = crate::calls::views::wire::EventFlags { complete: !mark.complete, ..mark };
+                    assert_eq!(other, Ok(Some(expected)), "only what is changed is changed");
                     all.push(((mark.reset, mark.complete, mark.heartbeat.is_some()), event.bytes));
                 }
                 Err(error) => return (all, Some(error)),
@@ -138,8 +138,8 @@ fn gossip(data: &[u8]) {
     // The same holds for another gateway that receives the records from us.
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
     other.merge(now, from("dc1"), directory.sites());
-    let heard: Vec<_> = directory.sites();
-    assert!(other.merge(now, from("dc1"), heard).news.is_empty());
+    let received_records: Vec<_> = directory.sites();
+    assert!(other.merge(now, from("dc1"), received_records).news.is_empty());
 
     for (datacenter, _) in directory.datacenters() {
         assert!(causeway_proto::name::datacenter(datacenter).is_ok(), "{datacenter:?}");
@@ -150,9 +150,9 @@ fn gossip(data: &[u8]) {
 }
 
 fn removed(data: &[u8]) {
-    let Ok(told) = Membership::decode(data) else { return };
+    let Ok(received) = Membership::decode(data) else { return };
     let mut known = Membership::default();
-    for notice in &told.notices {
+    for notice in &received.notices {
         assert!(!known.take(notice, |_| false), "an unverified notice is not applied");
         known.take(notice, |_| true);
         assert!(!known.take(notice, |_| true), "the same notice is applied only once");

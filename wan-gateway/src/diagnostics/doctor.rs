@@ -70,9 +70,9 @@ impl Finding {
 }
 
 /// Clock difference from which the check fails; certificates tolerate an hour.
-const SKEW: Duration = Duration::from_secs(300);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Smallest MTU that QUIC requires of a path (RFC 9000, 14.1).
-const LEAST_MTU: u16 = 1200;
+const MIN_MTU: u16 = 1200;
 
 /// Checks a datacenter's clock; `skew_ms`: its clock minus ours, if linked.
 fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
@@ -80,7 +80,7 @@ fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
         return Finding::new(CheckResult::Skip, "clock", subject, "no link to measure it on".to_owned(), "");
     };
     let text = format!("{} ms {} ours", skew.unsigned_abs(), if skew < 0 { "behind" } else { "ahead of" });
-    if Duration::from_millis(skew.unsigned_abs()) < SKEW {
+    if Duration::from_millis(skew.unsigned_abs()) < MAX_CLOCK_SKEW {
         Finding::new(CheckResult::Pass, "clock", subject, text, "")
     } else {
         Finding::new(
@@ -217,7 +217,7 @@ impl Address {
                 "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose gateway has the authority's key; then {0} needs new certificates",
                 self.own
             ),
-            Fault::NameTaken => NAME_TAKEN.to_owned(),
+            Fault::NameTaken => NAME_TAKEN_ADVICE.to_owned(),
             Fault::Distrusted => needs_certificate(&self.own),
             Fault::Untimely => rejected_certificate(&self.own, self.valid_until.as_deref()),
             Fault::Readmitted => renewed(),
@@ -302,8 +302,8 @@ type DialResult = (Option<String>, Result<(), Fault>);
 /// Checks the link to another datacenter, and combines the results of all transports into advice. `own`: our datacenter; `linked`: the
 /// datacenters linked now.
 fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
-    let site = status.site.as_ref()?;
-    let dc = site.datacenter.as_str();
+    let record = status.site.as_ref()?;
+    let dc = record.datacenter.as_str();
     let finding = |verdict, found: String, advice: &str| Some(Finding::new(verdict, "link", dc, found, advice));
     match status.state() {
         SiteState::Linked => return finding(CheckResult::Pass, format!("up, by {}", status.path), ""),
@@ -315,21 +315,22 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
     }
 
     let since = duration::format(Duration::from_secs(status.since_ms / 1000));
-    let ways: Vec<Result<(), Fault>> =
-        dialled.iter().filter(|(of, _)| of.as_deref() == Some(dc)).map(|(_, way)| *way).collect();
-    if ways.is_empty() && site.gateways.iter().all(|gateway| gateway.addresses.is_empty()) {
+    let results: Vec<Result<(), Fault>> =
+        dialled.iter().filter(|(of, _)| of.as_deref() == Some(dc)).map(|(_, result)| *result).collect();
+    if results.is_empty() && record.gateways.iter().all(|gateway| gateway.addresses.is_empty()) {
         let found = format!("none for {since}; it tells no address, so that only it can dial");
         let advice =
             format!("look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?");
         return finding(CheckResult::Fail, found, &advice);
     }
 
-    let is_silent = |way: &Result<(), Fault>| way.is_err_and(|fault| is_network_fault(fault) || fault == Fault::Mute);
-    let is_silent = !ways.is_empty() && ways.iter().all(is_silent);
+    let is_silent =
+        |result: &Result<(), Fault>| result.is_err_and(|fault| is_network_fault(fault) || fault == Fault::Mute);
+    let is_silent = !results.is_empty() && results.iter().all(is_silent);
     let others = Vec::from_iter(linked.iter().map(String::as_str)).join(", ");
     if is_silent && !linked.is_empty() {
         let found = format!("none for {since}: its gateway does not answer, while links to {others} are up");
-        let advice = if ways.contains(&Err(Fault::Mute)) {
+        let advice = if results.contains(&Err(Fault::Mute)) {
             format!("this machine's line works. Look in {dc} whether its gateway hangs, and restart it")
         } else {
             format!(
@@ -339,7 +340,7 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
         return finding(CheckResult::Fail, found, &advice);
     }
 
-    let advice = if ways.contains(&Ok(())) {
+    let advice = if results.contains(&Ok(())) {
         format!("its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`")
     } else {
         "the other checks say what is in the way".to_owned()
@@ -350,7 +351,8 @@ fn link(own: &str, status: &SiteStatus, dialled: &[DialResult], linked: &BTreeSe
 /// Checks our own network connection: fails if no dial succeeds, which no single firewall rule explains. `None`: a dial succeeded, or there
 /// is a link.
 fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
-    if !linked.is_empty() || dialled.len() < 2 || !dialled.iter().all(|(_, way)| way.is_err_and(is_network_fault)) {
+    if !linked.is_empty() || dialled.len() < 2 || !dialled.iter().all(|(_, result)| result.is_err_and(is_network_fault))
+    {
         return None;
     }
     let found = format!("none of {} ways to other gateways answers", dialled.len());
@@ -360,22 +362,22 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
 }
 
 /// Advice at the end of a conflict between two datacenters of one name.
-pub(crate) const RENAME: &str = "Give one of them another name, or stop it";
-const NAME_TAKEN: &str =
+pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
+const NAME_TAKEN_ADVICE: &str =
     "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
 
-/// Reports a datacenter whose name another one uses; `text` ends with [`RENAME`].
+/// Reports a datacenter whose name another one uses; `text` ends with [`RENAME_ADVICE`].
 fn name_taken(datacenter: &str, text: &str) -> Finding {
-    let found = text.strip_suffix(RENAME).unwrap_or(text).trim_end_matches([' ', '.']);
-    Finding::new(CheckResult::Fail, "name", datacenter, found.to_owned(), NAME_TAKEN)
+    let found = text.strip_suffix(RENAME_ADVICE).unwrap_or(text).trim_end_matches([' ', '.']);
+    Finding::new(CheckResult::Fail, "name", datacenter, found.to_owned(), NAME_TAKEN_ADVICE)
 }
 
-/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter was requested by name, which `wanted` says.
-fn removed(datacenter: &str, wanted: bool) -> Finding {
+/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter was requested by name, which `is_requested` says.
+fn removed(datacenter: &str, is_requested: bool) -> Finding {
     let advice =
         format!("`causeway federation remove -undo {datacenter}` takes that back; it needs new certificates then");
     let found = "it was removed from the federation: its certificates are refused".to_owned();
-    let verdict = if wanted { CheckResult::Fail } else { CheckResult::Skip };
+    let verdict = if is_requested { CheckResult::Fail } else { CheckResult::Skip };
     Finding::new(verdict, "membership", datacenter, found, &advice)
 }
 
@@ -488,7 +490,7 @@ fn proxy(address: &Address, proxy: &str, dialled: &Result<Duration, DialError>, 
 }
 
 fn mtu(address: &str, bytes: u16) -> Finding {
-    if bytes >= LEAST_MTU {
+    if bytes >= MIN_MTU {
         return Finding::new(CheckResult::Pass, "mtu", address, format!("packets of {bytes} bytes pass"), "");
     }
     let advice = "let packets of 1280 bytes pass on the way, or ICMP type 3 code 4";
@@ -537,8 +539,8 @@ mod tests {
         assert_eq!(udp(&at("a:1"), &Ok(day)).verdict, Pass);
         assert_eq!(udp(&at("a:1"), &failed(Fault::Silent)).check, "udp");
         let far = Address { from: "10.1.0.2".into(), ..at("198.51.100.2:443") };
-        let asked = udp(&far, &failed(Fault::Silent)).advice;
-        assert!(asked.contains("UDP out from this gateway (10.1.0.2) to 198.51.100.2 port 443"), "{asked}");
+        let advice_text = udp(&far, &failed(Fault::Silent)).advice;
+        assert!(advice_text.contains("UDP out from this gateway (10.1.0.2) to 198.51.100.2 port 443"), "{advice_text}");
         assert_eq!(udp(&at("a:1"), &failed(Fault::Certificate)).check, "certificate");
         assert_eq!(tcp(&at("a:1"), &failed(Fault::Refused), true).verdict, Skip);
         assert_eq!(tcp(&at("a:1"), &failed(Fault::Refused), false).verdict, Fail);
@@ -577,7 +579,7 @@ mod tests {
 
     /// TLS inspection affects TCP, and not QUIC.
     #[test]
-    fn two_authorities_are_told_from_inspection() {
+    fn two_authorities_are_distinguished_from_inspection() {
         let here = Address { own: "dc1".into(), datacenter: Some("dc3".into()), ..Address::default() };
         let advice = |address: &Address, fault| udp(address, &Err(DialError::new(fault, "why"))).advice;
         assert!(advice(&here, Fault::Authority).contains("(inspection)"));
@@ -639,8 +641,8 @@ mod tests {
         assert!(advice(&retired).contains("causeway federation gateway remove s2"), "{}", advice(&retired));
         assert!(is_private([100, 64, 0, 1].into()) && !is_private([198, 51, 100, 1].into()));
         // Any answer, even a refusal, shows that our connection works.
-        let of = |ways: &[Result<(), Fault>]| -> Vec<DialResult> {
-            ways.iter().map(|way| (Some("dc2".to_owned()), *way)).collect()
+        let of = |results: &[Result<(), Fault>]| -> Vec<DialResult> {
+            results.iter().map(|result| (Some("dc2".to_owned()), *result)).collect()
         };
         let nobody = BTreeSet::new();
         let dark = of(&[Err(Fault::Silent), Err(Fault::NoRoute)]);
@@ -655,7 +657,7 @@ mod tests {
 
     /// Most datacenters are behind firewalls that block incoming packets.
     #[test]
-    fn who_dials_us_need_not_be_reached() {
+    fn a_gateway_that_dials_us_need_not_be_reachable() {
         let link = |dialled, transport: &str| LinkStatus {
             gateway: "g".into(),
             transport: transport.into(),
@@ -674,7 +676,7 @@ mod tests {
 
     /// Whatever the other checks report, a datacenter without a link never passes.
     #[test]
-    fn a_datacenter_without_a_link_is_said_to_have_none() {
+    fn a_datacenter_without_a_link_never_passes() {
         let gateway = |addresses: &[&str]| Gateway {
             name: "g".into(),
             addresses: addresses.iter().map(|address| (*address).to_owned()).collect(),
@@ -691,9 +693,9 @@ mod tests {
             ..SiteStatus::default()
         };
         let linked = BTreeSet::from(["dc3".to_owned()]);
-        let judge = |status: &SiteStatus, ways: &[Result<(), Fault>], linked: &BTreeSet<String>| {
-            let ways: Vec<DialResult> = ways.iter().map(|way| (Some("dc2".to_owned()), *way)).collect();
-            let found = link("dc1", status, &ways, linked).unwrap();
+        let judge = |status: &SiteStatus, results: &[Result<(), Fault>], linked: &BTreeSet<String>| {
+            let results: Vec<DialResult> = results.iter().map(|result| (Some("dc2".to_owned()), *result)).collect();
+            let found = link("dc1", status, &results, linked).unwrap();
             format!("{} {} -> {}", found.verdict.as_str(), found.found, found.advice)
         };
         assert_eq!(judge(&status(SiteState::Linked, &["a:1"]), &[], &linked), "PASS up, by quic -> ");
@@ -703,12 +705,12 @@ mod tests {
         assert!(silent.starts_with("FAIL none for 31s: its gateway does not answer, while links to dc3"), "{silent}");
         assert!(silent.contains("is its line up?"), "{silent}");
         assert!(judge(&cut, &[Err(Fault::Silent), Err(Fault::Mute)], &linked).contains("whether its gateway hangs"));
-        for (ways, words) in [
+        for (results, words) in [
             (&[Err(Fault::Silent), Err(Fault::Refused)][..], "the other checks say"),
             (&[Err(Fault::Silent), Ok(())][..], "answers now"),
             (&[][..], "the other checks say"),
         ] {
-            let found = judge(&cut, ways, &linked);
+            let found = judge(&cut, results, &linked);
             assert!(found.starts_with("FAIL none for 31s ->") && found.contains(words), "{found}");
         }
         assert!(judge(&cut, &[Err(Fault::Silent)], &BTreeSet::new()).starts_with("FAIL none for 31s ->"));

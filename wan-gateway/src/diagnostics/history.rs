@@ -8,9 +8,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use causeway_proto::federation::v1::{SiteChange, SiteState, SiteStatus};
 
 /// Most changes kept.
-const MAX: usize = 10_000;
+const MAX_CHANGES: usize = 10_000;
 /// Time for which changes are kept, in milliseconds.
-const KEPT: u64 = 24 * 3600 * 1000;
+const RETENTION_MS: u64 = 24 * 3600 * 1000;
 
 /// State of a datacenter, and the path to it.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct History {
     revision: u64,
     /// Whether nothing was recorded since the restart.
     resumed: bool,
-    ways: BTreeMap<String, LastSeen>,
+    last_seen: BTreeMap<String, LastSeen>,
     /// Earlier changes may be missing; Unix milliseconds.
     since: u64,
     digest: u64,
@@ -42,18 +42,18 @@ pub struct History {
 impl History {
     /// Restores the result of [`History::changes`] after a restart.
     pub fn resume(changes: Vec<SiteChange>, since: u64) -> Self {
-        let way = |change: &SiteChange| {
-            let way = LastSeen { state: change.state(), path: change.path.clone(), explained: true };
-            (change.datacenter.clone(), way)
+        let entry = |change: &SiteChange| {
+            let seen = LastSeen { state: change.state(), path: change.path.clone(), explained: true };
+            (change.datacenter.clone(), seen)
         };
-        let ways = changes.iter().map(way).collect();
+        let last_seen = changes.iter().map(entry).collect();
         let index = changes.iter().map(|change| change.index).max().unwrap_or_default();
-        Self { resumed: !changes.is_empty(), ways, changes: changes.into(), since, index, ..Self::default() }
+        Self { resumed: !changes.is_empty(), last_seen, changes: changes.into(), since, index, ..Self::default() }
     }
 
     /// Records the status of all datacenters; returns whether it has changed.
-    pub fn record(&mut self, unix_ms: u64, sites: &[SiteStatus]) -> bool {
-        let digest = digest(sites);
+    pub fn record(&mut self, unix_ms: u64, statuses: &[SiteStatus]) -> bool {
+        let digest = digest(statuses);
         if digest == self.digest {
             return false;
         }
@@ -65,14 +65,17 @@ impl History {
             self.since = unix_ms;
         }
 
-        for status in sites.iter().filter(|status| !status.local) {
+        for status in statuses.iter().filter(|status| !status.local) {
             self.record_change(unix_ms, status);
         }
         self.resumed = false;
 
-        let shown: BTreeSet<&str> = sites.iter().filter_map(|s| Some(s.site.as_ref()?.datacenter.as_str())).collect();
-        self.ways.retain(|name, _| shown.contains(name.as_str()));
-        while self.changes.len() > MAX || self.changes.front().is_some_and(|first| first.time_ms + KEPT < unix_ms) {
+        let shown: BTreeSet<&str> =
+            statuses.iter().filter_map(|s| Some(s.site.as_ref()?.datacenter.as_str())).collect();
+        self.last_seen.retain(|name, _| shown.contains(name.as_str()));
+        while self.changes.len() > MAX_CHANGES
+            || self.changes.front().is_some_and(|first| first.time_ms + RETENTION_MS < unix_ms)
+        {
             self.changes.pop_front();
             self.revision += 1;
             self.since = self.changes.front().map_or(unix_ms, |first| first.time_ms);
@@ -81,23 +84,23 @@ impl History {
     }
 
     fn record_change(&mut self, unix_ms: u64, status: &SiteStatus) {
-        let Some(site) = &status.site else { return };
+        let Some(record) = &status.site else { return };
         let state = status.state();
         let path = path(status);
         let reason = reason(status);
-        let way = LastSeen { state, path: path.to_owned(), explained: !reason.is_empty() };
-        let before = self.ways.get(&site.datacenter);
+        let seen = LastSeen { state, path: path.to_owned(), explained: !reason.is_empty() };
+        let before = self.last_seen.get(&record.datacenter);
 
-        if let Some(before) = before.filter(|before| before.state == way.state && before.path == way.path) {
+        if let Some(before) = before.filter(|before| before.state == seen.state && before.path == seen.path) {
             // The reason for a lost link is often known a moment later.
-            if !before.explained && way.explained {
-                let last = self.changes.iter_mut().rev().find(|change| change.datacenter == site.datacenter);
+            if !before.explained && seen.explained {
+                let last = self.changes.iter_mut().rev().find(|change| change.datacenter == record.datacenter);
                 if let Some(last) = last {
                     reason.clone_into(&mut last.reason);
                     last.index = self.index;
                     self.revision += 1;
                 }
-                self.ways.insert(site.datacenter.clone(), way);
+                self.last_seen.insert(record.datacenter.clone(), seen);
             }
             return;
         }
@@ -105,16 +108,16 @@ impl History {
         let restarted = self.resumed && reason.is_empty() && state == SiteState::Unreachable;
         self.revision += 1;
         self.changes.push_back(SiteChange {
-            datacenter: site.datacenter.clone(),
+            datacenter: record.datacenter.clone(),
             time_ms: unix_ms,
             was: before.map_or(SiteState::Unspecified, |before| before.state).into(),
             was_path: before.map(|before| before.path.clone()).unwrap_or_default(),
             state: state.into(),
-            path: way.path.clone(),
+            path: seen.path.clone(),
             reason: if restarted { RESTART_REASON } else { reason }.to_owned(),
             index: self.index,
         });
-        self.ways.insert(site.datacenter.clone(), way);
+        self.last_seen.insert(record.datacenter.clone(), seen);
     }
 
     /// Grows with each change of the status, including links and the datacenters' own records. Round trips and counters are ignored.
@@ -150,26 +153,26 @@ fn reason(status: &SiteStatus) -> &str {
         return &status.last_error;
     }
     let link = status.links.iter().find(|link| link.chosen);
-    let way = status.candidates.iter().find(|way| way.chosen);
-    match (link, way) {
+    let candidate = status.candidates.iter().find(|candidate| candidate.chosen);
+    match (link, candidate) {
         (Some(link), _) if link.transport != "quic" && !link.fallback_reason.is_empty() => &link.fallback_reason,
         (Some(link), _) => &link.reason,
-        (None, Some(way)) => &way.reason,
+        (None, Some(candidate)) => &candidate.reason,
         (None, None) => "",
     }
 }
 
 /// Hash of the status without measured values.
-fn digest(sites: &[SiteStatus]) -> u64 {
-    let mut sorted: Vec<_> = sites.iter().filter_map(|status| Some((status.site.as_ref()?, status))).collect();
-    sorted.sort_by_key(|(site, _)| &site.datacenter);
+fn digest(statuses: &[SiteStatus]) -> u64 {
+    let mut sorted: Vec<_> = statuses.iter().filter_map(|status| Some((status.site.as_ref()?, status))).collect();
+    sorted.sort_by_key(|(record, _)| &record.datacenter);
     let mut hasher = DefaultHasher::new();
-    for (site, status) in sorted {
-        (&site.datacenter, status.state, path(status), reason(status)).hash(&mut hasher);
-        (site.gateways.len(), site.servers.len(), &site.neighbours, status.warnings.len()).hash(&mut hasher);
-        site.catalog.map(|catalog| (catalog.index, catalog.digest)).hash(&mut hasher);
-        for way in status.candidates.iter().filter(|way| way.chosen) {
-            (&way.path, &way.via, &way.gateway).hash(&mut hasher);
+    for (record, status) in sorted {
+        (&record.datacenter, status.state, path(status), reason(status)).hash(&mut hasher);
+        (record.gateways.len(), record.servers.len(), &record.neighbours, status.warnings.len()).hash(&mut hasher);
+        record.catalog.map(|catalog| (catalog.index, catalog.digest)).hash(&mut hasher);
+        for candidate in status.candidates.iter().filter(|candidate| candidate.chosen) {
+            (&candidate.path, &candidate.via, &candidate.gateway).hash(&mut hasher);
         }
         for link in &status.links {
             (link.id, &link.gateway, &link.transport, &link.state, link.chosen, link.fallbacks).hash(&mut hasher);
@@ -184,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    fn site(state: SiteState, path: &str, reason: &str) -> SiteStatus {
+    fn status(state: SiteState, path: &str, reason: &str) -> SiteStatus {
         let record = GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() };
         let link = LinkStatus {
             chosen: true,
@@ -208,23 +211,23 @@ mod tests {
         let linked = SiteState::Linked;
         let cut = SiteState::Unreachable;
         let shown = [
-            (1000, site(linked, "quic", "")),
-            (2000, site(linked, "tcp", "no answer to probes")),
-            (3000, site(cut, "", "")),
-            (3100, site(cut, "", "connection refused")),
-            (4000, site(linked, "quic", "")),
+            (1000, status(linked, "quic", "")),
+            (2000, status(linked, "tcp", "no answer to probes")),
+            (3000, status(cut, "", "")),
+            (3100, status(cut, "", "connection refused")),
+            (4000, status(linked, "quic", "")),
         ];
-        for (at, status) in shown {
-            assert!(history.record(at, std::slice::from_ref(&status)));
+        for (at, current) in shown {
+            assert!(history.record(at, std::slice::from_ref(&current)));
             assert_eq!(history.index(), at);
-            let same = SiteStatus { rtt_us: 7, since_ms: 9, ..status };
-            assert!(!history.record(at + 50, &[same]), "a round trip is no news");
+            let same = SiteStatus { rtt_us: 7, since_ms: 9, ..current };
+            assert!(!history.record(at + 50, &[same]), "a round trip is no change");
         }
         let (changes, since) = history.changes(10);
-        let told: Vec<_> =
+        let summary: Vec<_> =
             changes.iter().map(|c| (c.time_ms, c.was_path.as_str(), c.path.as_str(), &*c.reason)).collect();
         assert_eq!(
-            told,
+            summary,
             [
                 (1000, "", "quic", ""),
                 (2000, "quic", "tcp", "no answer to probes"),
@@ -240,20 +243,20 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_loses_nothing_and_is_told_itself() {
+    fn a_restart_loses_nothing_and_is_recorded_itself() {
         let mut history = History::default();
-        history.record(1000, &[site(SiteState::Linked, "quic", "")]);
-        history.record(2000, &[site(SiteState::Linked, "tcp", "no answer to probes")]);
+        history.record(1000, &[status(SiteState::Linked, "quic", "")]);
+        history.record(2000, &[status(SiteState::Linked, "tcp", "no answer to probes")]);
         let (before, since) = history.changes(usize::MAX);
         let resume = || History::resume(before.clone(), since);
 
         let mut same = resume();
-        same.record(3000, &[site(SiteState::Linked, "tcp", "no answer to probes")]);
+        same.record(3000, &[status(SiteState::Linked, "tcp", "no answer to probes")]);
         assert_eq!((same.changes(usize::MAX), same.revision()), ((before.clone(), 1000), 0));
 
         let mut history = resume();
-        history.record(3000, &[site(SiteState::Unreachable, "", "")]);
-        history.record(4000, &[site(SiteState::Linked, "quic", "")]);
+        history.record(3000, &[status(SiteState::Unreachable, "", "")]);
+        history.record(4000, &[status(SiteState::Linked, "quic", "")]);
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (4, 1000));
         assert_eq!(
@@ -266,14 +269,14 @@ mod tests {
     #[test]
     fn what_is_old_or_too_much_is_forgotten() {
         let mut history = History::default();
-        for n in 1..=MAX as u64 + 5 {
+        for n in 1..=MAX_CHANGES as u64 + 5 {
             let path = if n % 2 == 0 { "quic" } else { "tcp" };
-            history.record(n, &[site(SiteState::Linked, path, "")]);
+            history.record(n, &[status(SiteState::Linked, path, "")]);
         }
         let (changes, since) = history.changes(usize::MAX);
-        assert_eq!((changes.len(), since), (MAX, 6));
-        history.record(KEPT + 100 + MAX as u64, &[site(SiteState::Left, "", "")]);
+        assert_eq!((changes.len(), since), (MAX_CHANGES, 6));
+        history.record(RETENTION_MS + 100 + MAX_CHANGES as u64, &[status(SiteState::Left, "", "")]);
         let (changes, since) = history.changes(usize::MAX);
-        assert_eq!((changes.len(), since), (1, KEPT + 100 + MAX as u64));
+        assert_eq!((changes.len(), since), (1, RETENTION_MS + 100 + MAX_CHANGES as u64));
     }
 }

@@ -11,13 +11,13 @@ use crate::link::State;
 use crate::transport::TransportKind;
 
 /// Shortest use of a worse transport that counts as a fallback: when a gateway stops, its links end one by one.
-const MIN_FALLBACK: Duration = Duration::from_millis(500);
+const MIN_FALLBACK_TIME: Duration = Duration::from_millis(500);
 /// Gateways remembered; beyond that, those without a link are forgotten.
 const MAX_GATEWAYS: usize = 4096;
 
 /// Gateways of one datacenter with metrics of their own, and the label for all others.
-const MAX_MEASURED: usize = 256;
-const OTHERS: &str = "(others)";
+const MAX_MEASURED_GATEWAYS: usize = 256;
+const OTHERS_LABEL: &str = "(others)";
 
 /// Gateways with metrics of their own, by datacenter. They choose their names, and a time series lives as long as this process, so they are
 /// limited.
@@ -30,11 +30,11 @@ impl MeasuredGateways {
         let known = self.0.entry(datacenter.to_owned()).or_default();
         if known.contains(gateway) {
             gateway
-        } else if known.len() < MAX_MEASURED {
+        } else if known.len() < MAX_MEASURED_GATEWAYS {
             known.insert(gateway.to_owned());
             gateway
         } else {
-            OTHERS
+            OTHERS_LABEL
         }
     }
 }
@@ -97,7 +97,7 @@ pub struct LinkSnapshot<'a> {
     /// Since when it is in that state.
     pub since: Instant,
     /// When its handshake was done.
-    pub born: Instant,
+    pub opened_at: Instant,
     /// Why this transport was used.
     pub origin: &'a str,
     /// Whether calls use it, and the reason.
@@ -148,9 +148,9 @@ struct GatewayHistory {
     /// Current or last transport of calls.
     kind: Option<TransportKind>,
     /// A fallback that has not lasted long enough to count.
-    worse: Option<Fallback>,
+    pending_fallback: Option<Fallback>,
     /// Why links of each transport ended.
-    left: BTreeMap<TransportKind, String>,
+    end_reasons: BTreeMap<TransportKind, String>,
     fallbacks: u64,
     last: Option<Fallback>,
     linked: bool,
@@ -169,7 +169,7 @@ impl TransportHistory {
 
     /// Notes that a link ended.
     pub fn ended(&mut self, datacenter: &str, gateway: &str, kind: TransportKind, reason: String) {
-        self.of(datacenter, gateway).left.entry(kind).or_insert(reason);
+        self.of(datacenter, gateway).end_reasons.entry(kind).or_insert(reason);
     }
 
     /// Records the established links of a gateway, each with its origin; returns a change of transport.
@@ -183,9 +183,9 @@ impl TransportHistory {
         let history = self.of(datacenter, gateway);
         history.linked = !up.is_empty();
         // The reason is kept until a link with this transport works again.
-        history.left.retain(|kind, _| !up.iter().any(|(k, _)| k == kind));
+        history.end_reasons.retain(|kind, _| !up.iter().any(|(k, _)| k == kind));
         let Some((best, origin)) = up.iter().min() else {
-            history.worse = None;
+            history.pending_fallback = None;
             return None;
         };
 
@@ -196,24 +196,24 @@ impl TransportHistory {
             None => *best,
         };
         if best.class() <= before.class() {
-            history.worse = None;
+            history.pending_fallback = None;
             history.kind = Some(*best);
             return (best.class() < before.class()).then_some(Change::Return { from: before, to: *best });
         }
 
-        let reason = history.left.get(&before).map_or(*origin, String::as_str);
-        let worse = match history.worse.take() {
-            Some(worse) if worse.to == *best => worse,
+        let reason = history.end_reasons.get(&before).map_or(*origin, String::as_str);
+        let pending_fallback = match history.pending_fallback.take() {
+            Some(pending_fallback) if pending_fallback.to == *best => pending_fallback,
             _ => Fallback { from: before, to: *best, reason: reason.to_owned(), at: now },
         };
-        if now.saturating_duration_since(worse.at) < MIN_FALLBACK {
-            history.worse = Some(worse);
+        if now.saturating_duration_since(pending_fallback.at) < MIN_FALLBACK_TIME {
+            history.pending_fallback = Some(pending_fallback);
             return None;
         }
         history.kind = Some(*best);
         history.fallbacks += 1;
-        history.last = Some(worse.clone());
-        Some(Change::Fallback(worse))
+        history.last = Some(pending_fallback.clone());
+        Some(Change::Fallback(pending_fallback))
     }
 
     /// Updates which gateways have no link.
@@ -221,7 +221,7 @@ impl TransportHistory {
         for ((datacenter, gateway), history) in &mut self.gateways {
             if !has_link(datacenter, gateway) {
                 history.linked = false;
-                history.worse = None;
+                history.pending_fallback = None;
             }
         }
     }
@@ -235,8 +235,8 @@ impl TransportHistory {
     /// Why calls use a link with this transport.
     fn reason<'a>(history: Option<&'a GatewayHistory>, kind: TransportKind, origin: &'a str) -> &'a str {
         let Some(history) = history else { return origin };
-        let fallen = match &history.worse {
-            Some(worse) => Some(worse),
+        let fallen = match &history.pending_fallback {
+            Some(pending_fallback) => Some(pending_fallback),
             None => history.last.as_ref().filter(|_| history.kind == Some(kind)),
         };
         fallen.filter(|f| f.to == kind).map_or(origin, |f| f.reason.as_str())
@@ -264,7 +264,7 @@ impl TransportHistory {
             chosen,
             standing,
             since_ms: ms(now.saturating_duration_since(link.since)),
-            age_ms: ms(now.saturating_duration_since(link.born)),
+            age_ms: ms(now.saturating_duration_since(link.opened_at)),
             rtt_us: metrics.rtt.map(us),
             sent_packets: packets.map(|p| p.sent),
             lost_packets: packets.map(|p| p.lost),
@@ -293,12 +293,12 @@ mod tests {
     #[test]
     fn gateways_that_name_themselves_anew_make_no_metrics_without_end() {
         let mut measured = MeasuredGateways::default();
-        let names: Vec<String> = (0..2 * MAX_MEASURED).map(|n| format!("g{n}")).collect();
+        let names: Vec<String> = (0..2 * MAX_MEASURED_GATEWAYS).map(|n| format!("g{n}")).collect();
         let shown: BTreeSet<&str> = names.iter().map(|name| measured.name("dc3", name)).collect();
-        assert_eq!(shown.len(), MAX_MEASURED + 1);
+        assert_eq!(shown.len(), MAX_MEASURED_GATEWAYS + 1);
         assert_eq!(
             [measured.name("dc3", "g0"), measured.name("dc3", "g999"), measured.name("dc2", "g999")],
-            ["g0", OTHERS, "g999"]
+            ["g0", OTHERS_LABEL, "g999"]
         );
     }
 
@@ -331,14 +331,14 @@ mod tests {
         t.ended("b", "g", TransportKind::Quic, "quic: timed out".into());
         assert_eq!(t.record(at(2.0), "b", "g", &[TCP]), None, "may be over in a moment");
         assert_eq!(reason(&t, TCP), "quic: no answer to 2 probes in a row", "told at once");
-        let told = t.record(at(3.0), "b", "g", &[TCP]);
-        let wanted = Fallback {
+        let change = t.record(at(3.0), "b", "g", &[TCP]);
+        let expected = Fallback {
             from: TransportKind::Quic,
             to: TransportKind::Tcp,
             reason: reason(&t, TCP).to_owned(),
             at: at(2.0),
         };
-        assert_eq!(told, Some(Change::Fallback(wanted)));
+        assert_eq!(change, Some(Change::Fallback(expected)));
         assert_eq!(t.record(at(9.0), "b", "g", &[TCP]), None);
         assert_eq!(fallbacks(&t), 1);
         let back = Change::Return { from: TransportKind::Tcp, to: TransportKind::Quic };
@@ -362,8 +362,8 @@ mod tests {
         // No link for a while, and then TCP only.
         t.record(at(10_000), "b", "g", &[]);
         t.record(at(20_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
-        let told = t.record(at(21_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
-        assert!(matches!(told, Some(Change::Fallback(f)) if f.reason == "quic: no answer within 0.3 s"));
+        let change = t.record(at(21_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
+        assert!(matches!(change, Some(Change::Fallback(f)) if f.reason == "quic: no answer within 0.3 s"));
         // Then a relayed link.
         t.record(at(30_000), "b", "g", &[RELAY]);
         assert!(matches!(t.record(at(31_000), "b", "g", &[RELAY]), Some(Change::Fallback(_))));
@@ -397,7 +397,7 @@ mod tests {
             ours: true,
             state: State::Up,
             since: now,
-            born: now,
+            opened_at: now,
             origin: "o",
             standing: (true, "s".into()),
             last_error: "",

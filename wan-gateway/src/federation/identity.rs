@@ -26,39 +26,39 @@ use prost::Message;
 /// Names remembered; more than a federation has.
 const MAX_NAMES: usize = 4096;
 /// Longest accepted identity; ours have 32 digits.
-const MAX_IDENTITY: usize = 64;
+const MAX_IDENTITY_BYTES: usize = 64;
 /// Time for which a name is reserved after its holder's last link: the holder dials again at once, and must not be overtaken.
-const EXPECTED: Duration = Duration::from_secs(5);
+const NAME_RESERVATION_TIME: Duration = Duration::from_secs(5);
 /// Time between detecting a conflict and cutting off a datacenter. Meanwhile, all gateways that know one of the two publish since when, and
 /// the gateways of a datacenter with restored state agree on its identity.
-const SETTLE: Duration = Duration::from_secs(3);
+const CONTEST_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Interval at which the proof of a name is renewed, in seconds.
-const PROVE_EVERY: u64 = 300;
+const PROOF_RENEWAL_SECS: u64 = 300;
 /// Validity of a proof, in seconds. Clocks must differ by less.
-const PROOF_LIFE: u64 = 900;
+const PROOF_LIFETIME_SECS: u64 = 900;
 /// Time within which gateways linked with the holder publish its proof; they check disputed names every few seconds.
-const PROVEN_WITHIN: Duration = Duration::from_secs(20);
+const PROOF_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a name stays disputed after the last report.
-const DISPUTED_FOR: Duration = Duration::from_secs(60);
-/// Shortest and longest interval between changes of our answers; the longest leaves time for proofs to spread within [`PROVEN_WITHIN`].
-const ANSWER_MIN: Duration = Duration::from_secs(1);
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const DISPUTE_TTL: Duration = Duration::from_secs(60);
+/// Shortest and longest interval between changes of our answers; the longest leaves time for proofs to spread within [`PROOF_TIMEOUT`].
+const MIN_ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_ANSWER_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which an unproven claim is ignored afterwards.
-const UNPROVEN_FOR: Duration = Duration::from_secs(3600);
+const UNPROVEN_CLAIM_TTL: Duration = Duration::from_secs(3600);
 
 /// Expiry of a proof signed now, in Unix seconds. Constant until the next renewal.
 pub(crate) fn proven_until(time: u64) -> u64 {
-    time - time % PROVE_EVERY + PROOF_LIFE
+    time - time % PROOF_RENEWAL_SECS + PROOF_LIFETIME_SECS
 }
 
 /// When a proof with this expiry was signed, or a little earlier.
 pub(crate) fn proven_at(until: u64) -> u64 {
-    until.saturating_sub(PROOF_LIFE)
+    until.saturating_sub(PROOF_LIFETIME_SECS)
 }
 
 /// Whether a proof with this expiry shows that its datacenter is alive.
-pub(crate) fn is_there(until: u64, time: u64) -> bool {
-    (time..=time.saturating_add(2 * PROOF_LIFE)).contains(&until)
+pub(crate) fn is_alive_by_proof(until: u64, time: u64) -> bool {
+    (time..=time.saturating_add(2 * PROOF_LIFETIME_SECS)).contains(&until)
 }
 
 /// Holders of datacenter names. The encoded message is the file.
@@ -109,13 +109,13 @@ impl Names {
         mut elsewhere: impl Iterator<Item = &'a str>,
         unix_ms: u64,
     ) -> Claim {
-        if identity.is_empty() || identity.len() > MAX_IDENTITY {
+        if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
             return Claim::Known;
         }
         match self.holders.get(datacenter) {
             Some(holder) if holder == identity => return Claim::Known,
-            Some(holder) if linked.any(|there| there == holder) => return Claim::Taken,
-            _ if elsewhere.any(|there| there != identity) => return Claim::Taken,
+            Some(holder) if linked.any(|alive| alive == holder) => return Claim::Taken,
+            _ if elsewhere.any(|alive| alive != identity) => return Claim::Taken,
             None if self.holders.len() >= MAX_NAMES => return Claim::Known,
             _ => {}
         }
@@ -145,7 +145,7 @@ impl LastLinked {
 
     /// Whether the holder may return shortly.
     pub(crate) fn is_expected(&self, now: Instant, datacenter: &str) -> bool {
-        self.0.get(datacenter).is_some_and(|last| now < *last + EXPECTED)
+        self.0.get(datacenter).is_some_and(|last| now < *last + NAME_RESERVATION_TIME)
     }
 }
 
@@ -158,7 +158,7 @@ pub(crate) struct Holder {
     /// Reporting datacenter.
     pub(crate) by: String,
     /// Whether a recent proof shows that it is alive.
-    pub(crate) is_there: bool,
+    pub(crate) is_alive_by_proof: bool,
 }
 
 /// Datacenter names that are withheld because another claim to them is reported, but not proven yet.
@@ -168,8 +168,8 @@ pub(crate) struct UnprovenClaims(BTreeMap<String, Instant>);
 impl UnprovenClaims {
     /// Whether such a claim still counts.
     pub(crate) fn counts(&mut self, now: Instant, name: &str) -> bool {
-        self.0.retain(|_, since| now < *since + UNPROVEN_FOR);
-        now < *self.0.entry(name.to_owned()).or_insert(now) + PROVEN_WITHIN
+        self.0.retain(|_, since| now < *since + UNPROVEN_CLAIM_TTL);
+        now < *self.0.entry(name.to_owned()).or_insert(now) + PROOF_TIMEOUT
     }
 }
 
@@ -184,33 +184,33 @@ pub(crate) struct Presence {
 
 impl Presence {
     /// Evaluates the answers in a datacenter's proof; returns whether it recently answered one of our questions.
-    pub(crate) fn is_shown(&mut self, now: Instant, identity: &str, answers: &[u32]) -> bool {
-        if let Some((_, asked)) = self.question.filter(|(question, _)| answers.contains(question))
+    pub(crate) fn has_answered_recently(&mut self, now: Instant, identity: &str, answers: &[u32]) -> bool {
+        if let Some((_, asked_at)) = self.question.filter(|(question, _)| answers.contains(question))
             && (self.answered.len() < MAX_NAMES || self.answered.contains_key(identity))
         {
-            self.answered.insert(identity.to_owned(), asked);
+            self.answered.insert(identity.to_owned(), asked_at);
         }
-        self.lasts(now, identity, PROOF_LIFE)
+        self.answered_within(now, identity, PROOF_LIFETIME_SECS)
     }
 
     /// Whether to ask a datacenter again, since its last answer expires soon, or there is none.
     pub(crate) fn is_in_doubt(&self, now: Instant, identity: &str) -> bool {
-        !self.lasts(now, identity, PROVE_EVERY)
+        !self.answered_within(now, identity, PROOF_RENEWAL_SECS)
     }
 
-    fn lasts(&self, now: Instant, identity: &str, seconds: u64) -> bool {
-        self.answered.get(identity).is_some_and(|asked| now < *asked + Duration::from_secs(seconds))
+    fn answered_within(&self, now: Instant, identity: &str, seconds: u64) -> bool {
+        self.answered.get(identity).is_some_and(|asked_at| now < *asked_at + Duration::from_secs(seconds))
     }
 
-    /// The question for datacenters whose proof is in doubt; 0: none, after `is_needed` has been false for a while. `drawn`: a new random
+    /// The question for datacenters whose proof is in doubt; 0: none, after `is_needed` has been false for a while. `random`: a new random
     /// number for it.
-    pub(crate) fn question(&mut self, now: Instant, is_needed: bool, drawn: u32) -> u32 {
-        self.answered.retain(|_, asked| now < *asked + Duration::from_secs(PROOF_LIFE));
+    pub(crate) fn question(&mut self, now: Instant, is_needed: bool, random: u32) -> u32 {
+        self.answered.retain(|_, asked_at| now < *asked_at + Duration::from_secs(PROOF_LIFETIME_SECS));
         // The question outlives its need for a while: otherwise a peer that raises and withdraws doubts could trigger an update to all
         // gateways each second.
-        let life = if is_needed { Duration::from_secs(PROVE_EVERY) } else { DISPUTED_FOR };
-        let current = self.question.filter(|(_, asked)| now < *asked + life);
-        self.question = current.or_else(|| is_needed.then(|| (drawn.max(1), now)));
+        let lifetime = if is_needed { Duration::from_secs(PROOF_RENEWAL_SECS) } else { DISPUTE_TTL };
+        let current = self.question.filter(|(_, asked_at)| now < *asked_at + lifetime);
+        self.question = current.or_else(|| is_needed.then(|| (random.max(1), now)));
         self.question.map_or(0, |(question, _)| question)
     }
 }
@@ -219,26 +219,26 @@ impl Presence {
 /// back off. After a quiet period the next change is immediate.
 #[derive(Debug, Default)]
 pub(crate) struct Answers {
-    given: Vec<u32>,
+    current: Vec<u32>,
     /// Earliest time of the next change, and the number of changes without a quiet period.
     hold: Option<(Instant, u32)>,
 }
 
 impl Answers {
     /// The questions answered now.
-    pub(crate) fn given(&self) -> &[u32] {
-        &self.given
+    pub(crate) fn current(&self) -> &[u32] {
+        &self.current
     }
 
     /// Updates the questions, unless they changed a moment ago.
-    pub(crate) fn update(&mut self, now: Instant, asked: Vec<u32>) {
+    pub(crate) fn update(&mut self, now: Instant, questions: Vec<u32>) {
         let (until, changes) = self.hold.unwrap_or((now, 0));
-        if asked == self.given || now < until {
+        if questions == self.current || now < until {
             return;
         }
-        let changes = if now >= until + DISPUTED_FOR { 1 } else { changes.saturating_add(1) };
-        self.hold = Some((now + backoff::doubled(ANSWER_MIN, ANSWER_MAX, changes), changes));
-        self.given = asked;
+        let changes = if now >= until + DISPUTE_TTL { 1 } else { changes.saturating_add(1) };
+        self.hold = Some((now + backoff::doubled(MIN_ANSWER_INTERVAL, MAX_ANSWER_INTERVAL, changes), changes));
+        self.current = questions;
     }
 }
 
@@ -251,7 +251,7 @@ impl Disputes {
     /// Adds the names disputed now; returns all that were disputed recently.
     pub(crate) fn update(&mut self, now: Instant, disputed: impl Iterator<Item = String>) -> BTreeSet<String> {
         self.0.extend(disputed.map(|name| (name, now)));
-        self.0.retain(|_, said| now < *said + DISPUTED_FOR);
+        self.0.retain(|_, reported_at| now < *reported_at + DISPUTE_TTL);
         self.0.keys().cloned().collect()
     }
 }
@@ -278,7 +278,7 @@ impl Contests {
             holders.sort();
             let contest =
                 self.0.entry(name).or_insert_with(|| Contest { noticed: now, settled: false, holders: Vec::new() });
-            contest.settled = now >= contest.noticed + SETTLE;
+            contest.settled = now >= contest.noticed + CONTEST_SETTLE_TIME;
             contest.holders = holders;
         }
     }
@@ -297,10 +297,11 @@ impl Contests {
     /// is undecided.
     pub(crate) fn first(&self, name: &str) -> Option<&Holder> {
         let holders = &self.0.get(name).filter(|contest| contest.settled)?.holders;
-        let there: BTreeSet<&str> = holders.iter().filter(|h| h.is_there).map(|h| h.identity.as_str()).collect();
-        let first = holders.iter().find(|holder| there.contains(holder.identity.as_str()))?;
+        let alive: BTreeSet<&str> =
+            holders.iter().filter(|h| h.is_alive_by_proof).map(|h| h.identity.as_str()).collect();
+        let first = holders.iter().find(|holder| alive.contains(holder.identity.as_str()))?;
         let is_oldest = holders.first().is_some_and(|oldest| oldest.identity == first.identity);
-        (is_oldest || there.len() > 1).then_some(first)
+        (is_oldest || alive.len() > 1).then_some(first)
     }
 
     /// Whether the datacenter `by` should cut off this identity, since another one was known first.
@@ -347,11 +348,14 @@ mod tests {
         let mut names = Names::default();
         names.assign("dc2", "one", 5);
         let mut last = LastLinked::new(now, &names);
-        assert!(last.is_expected(now + EXPECTED / 2, "dc2") && !last.is_expected(now + EXPECTED, "dc2"));
+        assert!(
+            last.is_expected(now + NAME_RESERVATION_TIME / 2, "dc2")
+                && !last.is_expected(now + NAME_RESERVATION_TIME, "dc2")
+        );
         assert!(!last.is_expected(now, "dc3"));
-        last.linked(now + EXPECTED, "dc2");
-        last.linked(now + EXPECTED, "dc3");
-        assert!(["dc2", "dc3"].iter().all(|name| last.is_expected(now + EXPECTED, name)));
+        last.linked(now + NAME_RESERVATION_TIME, "dc2");
+        last.linked(now + NAME_RESERVATION_TIME, "dc3");
+        assert!(["dc2", "dc3"].iter().all(|name| last.is_expected(now + NAME_RESERVATION_TIME, name)));
     }
 
     #[test]
@@ -362,7 +366,7 @@ mod tests {
             since,
             identity: identity.to_owned(),
             by: by.to_owned(),
-            is_there: true,
+            is_alive_by_proof: true,
         };
         let found = |holders: &[Holder]| BTreeMap::from([("dc2".to_owned(), holders.to_vec())]);
         let one = holder(10, "one", "dc1");
@@ -374,7 +378,7 @@ mod tests {
         contests.update(now, found(&[two.clone(), one.clone()]));
         assert_eq!(contests.all().collect::<Vec<_>>(), [("dc2", &[one.clone(), two.clone()][..])]);
         assert!(contests.first("dc2").is_none(), "somebody may know one of them for longer");
-        let later = now + SETTLE;
+        let later = now + CONTEST_SETTLE_TIME;
         contests.update(later, found(&[two.clone(), one.clone()]));
         assert_eq!(contests.first("dc2"), Some(&one));
         assert!(contests.is_second("dc2", "two", "dc3") && !contests.is_second("dc2", "one", "dc1"));
@@ -407,12 +411,12 @@ mod tests {
         let mut changes = 0;
         for second in 0..60 {
             answers.update(now + Duration::from_secs(second.into()), vec![second]);
-            changes += usize::from(answers.given() == [second]);
+            changes += usize::from(answers.current() == [second]);
         }
         assert_eq!(changes, 9, "after 0, 1, 3, 7, 15, 25, 35, 45 and 55 seconds");
         for second in [200, 201] {
             answers.update(now + Duration::from_secs(second.into()), vec![second]);
-            assert_eq!(answers.given(), [second], "at once after a rest");
+            assert_eq!(answers.current(), [second], "at once after a rest");
         }
     }
 
@@ -425,47 +429,52 @@ mod tests {
             since,
             identity: identity.to_owned(),
             by: by.to_owned(),
-            is_there: is_there(until, time),
+            is_alive_by_proof: is_alive_by_proof(until, time),
         };
         let new = proven(proven_until(time), 20, "new", "dc1");
         let first = |holders: &[Holder]| {
             let mut contests = Contests::default();
-            for at in [now, now + SETTLE] {
+            for at in [now, now + CONTEST_SETTLE_TIME] {
                 contests.update(at, BTreeMap::from([("dc2".to_owned(), holders.to_vec())]));
             }
             assert!(contests.is_contested("dc2"), "operators are told in any case");
             (contests.first("dc2").map(|first| first.identity.clone()), contests.is_second("dc2", "new", "dc1"))
         };
         let old = |signed| proven(proven_until(signed), 10, "old", "dc3");
-        assert_eq!(first(&[old(time - PROVE_EVERY), new.clone()]), (Some("old".into()), true));
-        for signed in [time - PROOF_LIFE - PROVE_EVERY, time + 3 * PROOF_LIFE] {
+        assert_eq!(first(&[old(time - PROOF_RENEWAL_SECS), new.clone()]), (Some("old".into()), true));
+        for signed in [time - PROOF_LIFETIME_SECS - PROOF_RENEWAL_SECS, time + 3 * PROOF_LIFETIME_SECS] {
             assert_eq!(first(&[old(signed), new.clone()]), (None, false));
         }
         // Nor does it take the name from the first of two others.
         let third = proven(proven_until(time), 40, "third", "dc4");
-        assert_eq!(first(&[old(time - 2 * PROOF_LIFE), new.clone(), third]), (Some("new".into()), false));
+        assert_eq!(first(&[old(time - 2 * PROOF_LIFETIME_SECS), new.clone(), third]), (Some("new".into()), false));
         // Another datacenter may prove that it is alive.
         let seen = proven(proven_until(time), 30, "old", "dc4");
-        assert_eq!(first(&[old(time - 2 * PROOF_LIFE), new, seen]), (Some("old".into()), true));
+        assert_eq!(first(&[old(time - 2 * PROOF_LIFETIME_SECS), new, seen]), (Some("old".into()), true));
         // With a wrong clock all proofs look old. An answer to a recent question shows that a datacenter is alive, for as long as a proof
         // would.
         let mut presence = Presence::default();
         let after = |seconds| now + Duration::from_secs(seconds);
         assert_eq!(presence.question(now, false, 7), 0, "nobody needs it");
-        assert_eq!((presence.question(now, true, 7), presence.question(after(PROVE_EVERY - 1), true, 8)), (7, 7));
-        assert!(!presence.is_shown(after(1), "old", &[6, 8]) && presence.is_in_doubt(after(1), "old"));
-        assert!(presence.is_shown(after(1), "old", &[6, 7]) && !presence.is_in_doubt(after(1), "old"));
-        assert!(presence.is_in_doubt(after(PROVE_EVERY), "old") && !presence.is_shown(now, "new", &[]));
-        assert_eq!(presence.question(after(PROVE_EVERY), true, 8), 8);
-        let quiet = [1, 61].map(|seconds| presence.question(after(PROVE_EVERY + seconds), false, 9));
+        assert_eq!(
+            (presence.question(now, true, 7), presence.question(after(PROOF_RENEWAL_SECS - 1), true, 8)),
+            (7, 7)
+        );
+        assert!(!presence.has_answered_recently(after(1), "old", &[6, 8]) && presence.is_in_doubt(after(1), "old"));
+        assert!(presence.has_answered_recently(after(1), "old", &[6, 7]) && !presence.is_in_doubt(after(1), "old"));
+        assert!(
+            presence.is_in_doubt(after(PROOF_RENEWAL_SECS), "old") && !presence.has_answered_recently(now, "new", &[])
+        );
+        assert_eq!(presence.question(after(PROOF_RENEWAL_SECS), true, 8), 8);
+        let quiet = [1, 61].map(|seconds| presence.question(after(PROOF_RENEWAL_SECS + seconds), false, 9));
         assert_eq!(quiet, [8, 0], "not another one each time that somebody brings up a doubt");
         // A replay of the same answer.
-        assert!(presence.is_shown(after(PROOF_LIFE - 1), "old", &[7]));
-        assert!(!presence.is_shown(after(PROOF_LIFE), "old", &[7]));
+        assert!(presence.has_answered_recently(after(PROOF_LIFETIME_SECS - 1), "old", &[7]));
+        assert!(!presence.has_answered_recently(after(PROOF_LIFETIME_SECS), "old", &[7]));
         let mut unproven_claims = UnprovenClaims::default();
-        assert!(unproven_claims.counts(now, "dc2") && unproven_claims.counts(now + PROVEN_WITHIN / 2, "dc2"));
+        assert!(unproven_claims.counts(now, "dc2") && unproven_claims.counts(now + PROOF_TIMEOUT / 2, "dc2"));
         assert!(
-            !unproven_claims.counts(now + PROVEN_WITHIN, "dc2") && unproven_claims.counts(now + PROVEN_WITHIN, "dc4")
+            !unproven_claims.counts(now + PROOF_TIMEOUT, "dc2") && unproven_claims.counts(now + PROOF_TIMEOUT, "dc4")
         );
     }
 }

@@ -23,6 +23,7 @@ pub use wire::{Kind, Refusal};
 use crate::config::Access;
 
 /// Default lifetime of a token.
+// rename-later: DEFAULT_LIFETIME
 pub const LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// Longest lifetime of a token.
 pub const MAX_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -139,19 +140,20 @@ pub struct JoinGrant {
 }
 
 /// Clock difference from which to warn; certificates tolerate [`causeway_certs::verify::TOLERANCE`].
-pub const SKEW: Duration = Duration::from_secs(300);
+pub const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl JoinGrant {
-    /// A warning if the clocks differ by more than [`SKEW`]; `ours`: our time in Unix milliseconds.
+    /// A warning if the clocks differ by more than [`SKEW_WARNING_THRESHOLD`]; `ours`: our time in Unix milliseconds.
+    // rename-later: clock_warning
     pub fn clocks(&self, ours: u64) -> Option<String> {
-        let skew = self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > SKEW)?;
+        let skew = self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > SKEW_WARNING_THRESHOLD)?;
         let at = |ms: u64| {
             causeway_certs::verify::written(rustls_pki_types::UnixTime::since_unix_epoch(Duration::from_millis(ms)))
         };
         let theirs = ours.saturating_add_signed(skew);
-        let bears = causeway_certs::verify::TOLERANCE.as_secs() / 60;
+        let tolerated_minutes = causeway_certs::verify::TOLERANCE.as_secs() / 60;
         Some(format!(
-            "the clocks differ by {} min: this machine's says {}, that of the gateway {}. Set them (NTP): certificates allow for {bears} min",
+            "the clocks differ by {} min: this machine's says {}, that of the gateway {}. Set them (NTP): certificates allow for {tolerated_minutes} min",
             skew.unsigned_abs() / 60_000,
             at(ours),
             at(theirs)

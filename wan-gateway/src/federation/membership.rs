@@ -176,18 +176,19 @@ impl Membership {
         all
     }
 
-    /// Applies a notice if it is newer and `believed` holds for it; returns whether it was applied.
-    pub fn take(&mut self, notice: &Notice, believed: impl FnOnce(&Notice) -> bool) -> bool {
+    /// Applies a notice if it is newer and `is_verified` holds for it; returns whether it was applied.
+    // rename-later: apply_notice
+    pub fn take(&mut self, notice: &Notice, is_verified: impl FnOnce(&Notice) -> bool) -> bool {
         let named = causeway_proto::name::datacenter(&notice.datacenter).is_ok_and(|name| name == notice.datacenter);
         let known = (self.version(&notice.datacenter), self.bound(&notice.datacenter).issued_after);
         if !named || (notice.version, notice.issued_after) <= known {
             return false;
         }
-        let place = self.notices.iter().position(|n| n.datacenter == notice.datacenter);
-        if place.is_none() && self.notices.len() >= MAX_NOTICES || !believed(notice) {
+        let position = self.notices.iter().position(|n| n.datacenter == notice.datacenter);
+        if position.is_none() && self.notices.len() >= MAX_NOTICES || !is_verified(notice) {
             return false;
         }
-        match place.and_then(|at| self.notices.get_mut(at)) {
+        match position.and_then(|at| self.notices.get_mut(at)) {
             Some(old) => *old = notice.clone(),
             None => self.notices.push(notice.clone()),
         }
@@ -225,15 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_believed_word_counts_in_any_order() {
-        let told = [notice("b", true, 1), notice("b", false, 2), notice("b", true, 3), notice("c", true, 7)];
-        for turn in 0..told.len() {
+    fn the_newest_verified_notice_counts_in_any_order() {
+        let notices = [notice("b", true, 1), notice("b", false, 2), notice("b", true, 3), notice("c", true, 7)];
+        for turn in 0..notices.len() {
             let mut all = Membership::default();
-            for i in 0..told.len() {
-                all.take(&told[(i + turn) % told.len()], |_| true);
+            for i in 0..notices.len() {
+                all.take(&notices[(i + turn) % notices.len()], |_| true);
             }
             assert_eq!(all.removed(), BTreeSet::from(["b".to_owned(), "c".to_owned()]), "{turn}");
-            assert!(!all.take(&told[2], |_| panic!("not new")));
+            assert!(!all.take(&notices[2], |_| panic!("not new")));
             assert!(!all.take(&notice("b", false, 9), |_| false));
             assert!(all.take(&notice("b", false, 9), |_| true) && !all.removed().contains("b"));
         }

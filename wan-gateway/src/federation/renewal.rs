@@ -105,19 +105,20 @@ mod tests {
         let old = authority.issue(&subject, 365, now - day * 300).unwrap();
         let certificate = CertificateDer::from_pem_slice(old.cert_pem.as_bytes()).unwrap().to_vec();
         let csr = KeyRequest::new(Some(&old.key_pem)).unwrap().csr;
-        let ask = RenewRequest { certificate, csr, proof: Vec::new() };
-        let reason = |renewal: &Renewal, ask: &RenewRequest| renewal.renew(ask, now).err().map(|s| Reason::of(&s));
+        let request = RenewRequest { certificate, csr, proof: Vec::new() };
+        let reason =
+            |renewal: &Renewal, request: &RenewRequest| renewal.renew(request, now).err().map(|s| Reason::of(&s));
 
         let keeper = of(&Some(Arc::clone(&authority)), &["dc3"]);
-        assert_eq!(reason(&keeper, &ask), None);
-        assert_eq!(reason(&of(&None, &[]), &ask), Some(Reason::NoPath), "another gateway is asked then");
-        assert_eq!(reason(&of(&Some(Arc::clone(&authority)), &["dc2"]), &ask), Some(Reason::Denied));
-        let other = RenewRequest { csr: KeyRequest::new(None).unwrap().csr, ..ask.clone() };
+        assert_eq!(reason(&keeper, &request), None);
+        assert_eq!(reason(&of(&None, &[]), &request), Some(Reason::NoPath), "another gateway is asked then");
+        assert_eq!(reason(&of(&Some(Arc::clone(&authority)), &["dc2"]), &request), Some(Reason::Denied));
+        let other = RenewRequest { csr: KeyRequest::new(None).unwrap().csr, ..request.clone() };
         assert_eq!(reason(&keeper, &other), Some(Reason::Invalid));
 
-        let revoked = authority.revoke(&[CertificateDer::from(ask.certificate.clone())], authority.cert_pem(), now);
+        let revoked = authority.revoke(&[CertificateDer::from(request.certificate.clone())], authority.cert_pem(), now);
         std::fs::write(&ca, revoked.unwrap()).unwrap();
-        assert_eq!(reason(&of(&Some(authority), &[]), &ask), Some(Reason::Denied));
+        assert_eq!(reason(&of(&Some(authority), &[]), &request), Some(Reason::Denied));
     }
 
     #[test]

@@ -15,17 +15,17 @@ use crate::transport::tls::Tls;
 /// Purpose that is signed with each record.
 const PURPOSE: &str = "gateway record";
 /// Validity of a record after its last renewal; a datacenter may be cut off over a weekend.
-pub(crate) const LIFE: Duration = Duration::from_secs(72 * 3600);
+pub(crate) const RECORD_LIFETIME: Duration = Duration::from_secs(72 * 3600);
 /// Tolerated clock skew, as for certificates.
-pub(crate) const TOLERANCE: Duration = Duration::from_secs(3600);
+pub(crate) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3600);
 /// Certificates remembered.
 const MAX_CERTIFICATES: usize = 4096;
 /// Certificates remembered for one datacenter, the latest ones. A gateway has two for a while after a renewal.
-const MAX_EACH: usize = 128;
+const MAX_CERTIFICATES_PER_DATACENTER: usize = 128;
 /// Cached signatures: of our record, and of our datacenter's name with its identity.
-const SIGNED: usize = 2;
+const MAX_CACHED_SIGNATURES: usize = 2;
 /// Invalid certificates in one frame after which the rest is not read.
-const MAX_INVALID: usize = 16;
+const MAX_INVALID_CHAINS: usize = 16;
 
 /// SHA-256 of a certificate.
 pub(crate) type Fingerprint = Vec<u8>;
@@ -36,19 +36,19 @@ fn fingerprint(certificate: &[u8]) -> Fingerprint {
 
 /// Whether a record has expired.
 pub(crate) fn expired(until: u64, now: UnixTime) -> bool {
-    until > 0 && now.as_secs() > until.saturating_add(TOLERANCE.as_secs())
+    until > 0 && now.as_secs() > until.saturating_add(CLOCK_SKEW_TOLERANCE.as_secs())
 }
 
 /// Whether a record is valid now, and its validity not too long.
-pub(crate) fn is_timely(site: &GatewayRecord, now: UnixTime) -> bool {
-    let longest = now.as_secs().saturating_add((LIFE + TOLERANCE).as_secs());
-    site.until > 0 && site.until <= longest && !expired(site.until, now)
+pub(crate) fn is_timely(record: &GatewayRecord, now: UnixTime) -> bool {
+    let longest = now.as_secs().saturating_add((RECORD_LIFETIME + CLOCK_SKEW_TOLERANCE).as_secs());
+    record.until > 0 && record.until <= longest && !expired(record.until, now)
 }
 
 /// Whether our clock may decide that records have expired: a linked gateway must agree with it. `skews`: their clocks minus ours, in
 /// milliseconds. With a clock that is days ahead, all records would expire.
 pub(crate) fn clock_agrees(mut skews: impl Iterator<Item = i64>) -> bool {
-    skews.any(|skew| Duration::from_millis(skew.unsigned_abs()) <= TOLERANCE)
+    skews.any(|skew| Duration::from_millis(skew.unsigned_abs()) <= CLOCK_SKEW_TOLERANCE)
 }
 
 /// Times at which records are written and checked, in Unix milliseconds. New records use the first; a received one must be valid at either.
@@ -59,20 +59,21 @@ pub(crate) fn clock_agrees(mut skews: impl Iterator<Item = i64>) -> bool {
 /// datacenter is ahead too; otherwise each would use the other's time, and reject the other's records. A neighbour's own records show the
 /// same: it writes with our time if it follows us, and with its own if others confirm that. `written_ms`: the latest time with which a
 /// neighbour writes, if known.
-pub(crate) fn times_of_records<'a>(
+pub(crate) fn record_times<'a>(
     our_ms: u64,
     skews: impl Iterator<Item = (&'a str, i64)>,
     written_ms: Option<u64>,
 ) -> [u64; 2] {
     let skews: Vec<(&str, i64)> = skews.collect();
     let nearest = skews.iter().min_by_key(|(_, skew)| skew.unsigned_abs());
-    let Some((datacenter, skew)) = nearest.filter(|(_, skew)| Duration::from_millis(skew.unsigned_abs()) > TOLERANCE)
+    let Some((datacenter, skew)) =
+        nearest.filter(|(_, skew)| Duration::from_millis(skew.unsigned_abs()) > CLOCK_SKEW_TOLERANCE)
     else {
         return [our_ms; 2];
     };
 
     let theirs = our_ms.saturating_add_signed(*skew);
-    let is_later = |ms: u64| Duration::from_millis(ms.saturating_sub(our_ms)) > TOLERANCE;
+    let is_later = |ms: u64| Duration::from_millis(ms.saturating_sub(our_ms)) > CLOCK_SKEW_TOLERANCE;
     let follows = *skew < 0
         || written_ms.is_some_and(is_later)
         || skews.iter().any(|(other, skew)| other != datacenter && *skew > 0);
@@ -92,7 +93,7 @@ pub(crate) struct RecordSigner {
     tls: Tls,
     authors: BTreeMap<Fingerprint, Author>,
     /// Number of certificates added so far.
-    learnt: u64,
+    added: u64,
     /// The latest signatures, as records are sent more often than they change.
     last: VecDeque<(Fingerprint, GatewayRecord, SignedRecord)>,
 }
@@ -110,23 +111,23 @@ pub(crate) enum RecordError {
 
 impl RecordSigner {
     pub(crate) fn new(tls: Tls) -> Self {
-        Self { tls, authors: BTreeMap::new(), learnt: 0, last: VecDeque::new() }
+        Self { tls, authors: BTreeMap::new(), added: 0, last: VecDeque::new() }
     }
 
     /// Signs a record of our own datacenter. `None`: our certificate has no suitable key.
-    pub(crate) fn sign(&mut self, site: &GatewayRecord) -> Option<SignedRecord> {
+    pub(crate) fn sign(&mut self, record: &GatewayRecord) -> Option<SignedRecord> {
         let material = self.tls.material();
         let certificate = fingerprint(&material.shown());
-        if let Some((.., signed)) = self.last.iter().find(|(by, last, _)| *by == certificate && last == site) {
+        if let Some((.., signed)) = self.last.iter().find(|(by, last, _)| *by == certificate && last == record) {
             return Some(signed.clone());
         }
 
-        let body = site.encode_to_vec();
+        let body = record.encode_to_vec();
         let Signature { scheme, bytes } = signed_statement::sign_as_self(material, PURPOSE, &body)?;
         let signed =
             SignedRecord { site: body, certificate: certificate.clone(), scheme: u32::from(scheme), signature: bytes };
-        self.last.truncate(SIGNED - 1);
-        self.last.push_front((certificate, site.clone(), signed.clone()));
+        self.last.truncate(MAX_CACHED_SIGNATURES - 1);
+        self.last.push_front((certificate, record.clone(), signed.clone()));
         Some(signed)
     }
 
@@ -138,7 +139,7 @@ impl RecordSigner {
             if self.authors.contains_key(&leaf) {
                 continue;
             }
-            if invalid >= MAX_INVALID || self.authors.len() >= MAX_CERTIFICATES {
+            if invalid >= MAX_INVALID_CHAINS || self.authors.len() >= MAX_CERTIFICATES {
                 break;
             }
 
@@ -147,8 +148,8 @@ impl RecordSigner {
             match self.tls.datacenter_of(&self.tls.identities(&chain)) {
                 Some(datacenter) if still_gateway(self.tls.material(), &chain, &datacenter, now).is_ok() => {
                     self.make_room(&datacenter);
-                    self.learnt += 1;
-                    self.authors.insert(leaf, Author { datacenter, number: self.learnt, chain });
+                    self.added += 1;
+                    self.authors.insert(leaf, Author { datacenter, number: self.added, chain });
                 }
                 _ => invalid += 1,
             }
@@ -159,7 +160,7 @@ impl RecordSigner {
     /// Evicts the oldest certificate of a datacenter that has reached its share.
     fn make_room(&mut self, datacenter: &str) {
         let theirs = || self.authors.iter().filter(|(_, author)| author.datacenter == datacenter);
-        if theirs().count() < MAX_EACH {
+        if theirs().count() < MAX_CERTIFICATES_PER_DATACENTER {
             return;
         }
         if let Some(oldest) = theirs().min_by_key(|(_, author)| author.number).map(|(leaf, _)| leaf.clone()) {
@@ -171,10 +172,10 @@ impl RecordSigner {
     pub(crate) fn review(&mut self, now: UnixTime) -> BTreeSet<Fingerprint> {
         let material = self.tls.material();
         let valid = |a: &Author| still_gateway(material, &a.chain, &a.datacenter, now).is_ok();
-        let over: BTreeSet<Fingerprint> =
+        let invalid: BTreeSet<Fingerprint> =
             self.authors.iter().filter(|(_, a)| !valid(a)).map(|(leaf, _)| leaf.clone()).collect();
-        self.authors.retain(|leaf, _| !over.contains(leaf));
-        over
+        self.authors.retain(|leaf, _| !invalid.contains(leaf));
+        invalid
     }
 
     /// The chains of these certificates, as far as known.
@@ -190,40 +191,40 @@ impl RecordSigner {
         found.into_values().collect()
     }
 
-    /// Decodes a signed record, and verifies it if `wanted` holds for it, since a verification takes a tenth of a millisecond. `Ok(None)`: not
+    /// Decodes a signed record, and verifies it if `is_needed` holds for it, since a verification takes a tenth of a millisecond. `Ok(None)`: not
     /// needed. `times`: the record must be valid at one of them.
     pub(crate) fn read(
         &self,
         signed: &SignedRecord,
         times: &[UnixTime],
-        wanted: impl FnOnce(&GatewayRecord) -> bool,
+        is_needed: impl FnOnce(&GatewayRecord) -> bool,
     ) -> Result<Option<GatewayRecord>, RecordError> {
-        let site = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
-        if !wanted(&site) {
+        let record = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
+        if !is_needed(&record) {
             return Ok(None);
         }
-        if !times.iter().any(|time| is_timely(&site, *time)) {
+        if !times.iter().any(|time| is_timely(&record, *time)) {
             return Err(RecordError::Time);
         }
-        self.verify(signed, site).map(Some)
+        self.verify(signed, record).map(Some)
     }
 
     /// Decodes and verifies a signed record, regardless of its validity period.
-    pub(crate) fn read_of_any_time(&self, signed: &SignedRecord) -> Result<GatewayRecord, RecordError> {
-        let site = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
-        self.verify(signed, site)
+    pub(crate) fn read_ignoring_time(&self, signed: &SignedRecord) -> Result<GatewayRecord, RecordError> {
+        let record = GatewayRecord::decode(signed.site.as_slice()).map_err(|_| RecordError::Forged)?;
+        self.verify(signed, record)
     }
 
-    fn verify(&self, signed: &SignedRecord, site: GatewayRecord) -> Result<GatewayRecord, RecordError> {
+    fn verify(&self, signed: &SignedRecord, record: GatewayRecord) -> Result<GatewayRecord, RecordError> {
         let author = self.authors.get(&signed.certificate).ok_or(RecordError::Unknown)?;
         let scheme = u16::try_from(signed.scheme).unwrap_or(0);
         let signature = Signature { scheme, bytes: signed.signature.clone() };
-        let proven = author.datacenter == site.datacenter
+        let proven = author.datacenter == record.datacenter
             && author
                 .chain
                 .first()
                 .is_some_and(|leaf| signed_statement::signed_by_certificate(leaf, PURPOSE, &signed.site, &signature));
-        if proven { Ok(site) } else { Err(RecordError::Forged) }
+        if proven { Ok(record) } else { Err(RecordError::Forged) }
     }
 }
 
@@ -251,42 +252,45 @@ mod tests {
         let mut stranger = signers(&["a"]);
         let now = UnixTime::now();
         let later = |time: Duration| UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + time);
-        let until = later(LIFE).as_secs();
-        let site =
+        let until = later(RECORD_LIFETIME).as_secs();
+        let record =
             |dc: &str| GatewayRecord { datacenter: dc.into(), gateway: "g".into(), until, ..GatewayRecord::default() };
-        let signed = all[0].sign(&site("a")).unwrap();
-        assert_eq!(all[0].sign(&site("a")).as_ref(), Some(&signed), "signed once");
+        let signed = all[0].sign(&record("a")).unwrap();
+        assert_eq!(all[0].sign(&record("a")).as_ref(), Some(&signed), "signed once");
         let certificates =
             |signer: &RecordSigner, signed: &SignedRecord| signer.chains(&BTreeSet::from([signed.certificate.clone()]));
         let chains = certificates(&all[0], &signed);
         assert_eq!(all[2].read(&signed, &[now], |_| true), Err(RecordError::Unknown));
         assert_eq!(all[2].learn(chains, now), 0);
-        assert_eq!(all[2].read(&signed, &[now], |_| true), Ok(Some(site("a"))));
+        assert_eq!(all[2].read(&signed, &[now], |_| true), Ok(Some(record("a"))));
         assert_eq!(all[2].read(&signed, &[now], |_| false), Ok(None));
 
         // A gateway that forwards a record also forwards its certificate.
         let passed_on = certificates(&all[2], &signed);
         all[1].learn(passed_on, now);
-        assert_eq!(all[1].read(&signed, &[now], |_| true), Ok(Some(site("a"))));
+        assert_eq!(all[1].read(&signed, &[now], |_| true), Ok(Some(record("a"))));
 
         // Altered, signed by another datacenter, or with a certificate of another authority.
         let altered =
-            SignedRecord { site: GatewayRecord { left: true, ..site("a") }.encode_to_vec(), ..signed.clone() };
-        let other = all[1].sign(&site("a")).unwrap();
+            SignedRecord { site: GatewayRecord { left: true, ..record("a") }.encode_to_vec(), ..signed.clone() };
+        let other = all[1].sign(&record("a")).unwrap();
         let theirs = certificates(&all[1], &other);
         all[2].learn(theirs, now);
         for forged in [altered, other] {
             assert_eq!(all[2].read(&forged, &[now], |_| true), Err(RecordError::Forged));
         }
 
-        let strange = stranger[0].sign(&site("a")).unwrap();
+        let strange = stranger[0].sign(&record("a")).unwrap();
         assert_eq!(all[2].learn(certificates(&stranger[0], &strange), now), 1);
         assert_eq!(all[2].read(&strange, &[now], |_| true), Err(RecordError::Unknown));
 
         // Expired, or valid for too long.
-        assert!(all[2].read(&signed, &[later(LIFE + TOLERANCE / 2)], |_| true).is_ok());
-        assert_eq!(all[2].read(&signed, &[later(LIFE + TOLERANCE * 2)], |_| true), Err(RecordError::Time));
-        let endless = all[0].sign(&GatewayRecord { until: u64::MAX, ..site("a") }).unwrap();
+        assert!(all[2].read(&signed, &[later(RECORD_LIFETIME + CLOCK_SKEW_TOLERANCE / 2)], |_| true).is_ok());
+        assert_eq!(
+            all[2].read(&signed, &[later(RECORD_LIFETIME + CLOCK_SKEW_TOLERANCE * 2)], |_| true),
+            Err(RecordError::Time)
+        );
+        let endless = all[0].sign(&GatewayRecord { until: u64::MAX, ..record("a") }).unwrap();
         assert_eq!(all[2].read(&endless, &[now], |_| true), Err(RecordError::Time));
     }
 
@@ -303,12 +307,12 @@ mod tests {
             (vec![("b", days(5)), ("c", days(4))], days(4)),
             (vec![("b", days(5)), ("b", days(4))], 0),
         ] {
-            let [written, _] = times_of_records(now, skews.iter().copied(), None);
+            let [written, _] = record_times(now, skews.iter().copied(), None);
             assert_eq!(written, now.saturating_add_signed(difference), "{skews:?}");
         }
         // The only neighbour is two hours ahead. It writes with our time, or with its own if others confirm that.
         let hours = |hours: u64| hours * 3_600_000;
-        let follows = |written| times_of_records(now, [("b", 7_200_000)].into_iter(), written)[0];
+        let follows = |written| record_times(now, [("b", 7_200_000)].into_iter(), written)[0];
         assert_eq!([None, Some(now), Some(now + hours(2))].map(follows), [now, now, now + hours(2)]);
     }
 
@@ -318,14 +322,15 @@ mod tests {
         let hours = |hours: i64| hours * 3_600_000;
         let now = 1_800_000_000_000_u64;
         let reads = |times: [u64; 2], written: [u64; 2]| {
-            let site = GatewayRecord { until: written[0] / 1000 + LIFE.as_secs(), ..GatewayRecord::default() };
-            times.iter().any(|ms| is_timely(&site, UnixTime::since_unix_epoch(Duration::from_millis(*ms))))
+            let record =
+                GatewayRecord { until: written[0] / 1000 + RECORD_LIFETIME.as_secs(), ..GatewayRecord::default() };
+            times.iter().any(|ms| is_timely(&record, UnixTime::since_unix_epoch(Duration::from_millis(*ms))))
         };
         for ahead in [-100, -2, 0, 2, 100].map(hours) {
             let hub = now.saturating_add_signed(ahead);
-            let other = times_of_records(now, [("hub", ahead)].into_iter(), None);
+            let other = record_times(now, [("hub", ahead)].into_iter(), None);
             for others in [&["b"][..], &["b", "c"]] {
-                let hub = times_of_records(hub, others.iter().map(|name| (*name, -ahead)), None);
+                let hub = record_times(hub, others.iter().map(|name| (*name, -ahead)), None);
                 assert!(reads(hub, other) && reads(other, hub), "{ahead} ms, {others:?}");
             }
             assert!(ahead < 0 || other[0] == now, "others need not know the clock of the hub");
@@ -337,13 +342,13 @@ mod tests {
         let mut signer = signers(&["a"]).remove(0);
         let author = |datacenter: &str, number| Author { datacenter: datacenter.into(), number, chain: Vec::new() };
         signer.authors.insert(vec![0; 4], author("b", 0));
-        for number in 0..2 * MAX_EACH as u64 {
+        for number in 0..2 * MAX_CERTIFICATES_PER_DATACENTER as u64 {
             signer.make_room("c");
             signer.authors.insert(number.to_be_bytes().to_vec(), author("c", number));
         }
-        assert_eq!(signer.authors.len(), MAX_EACH + 1, "what others have stays");
+        assert_eq!(signer.authors.len(), MAX_CERTIFICATES_PER_DATACENTER + 1, "what others have stays");
         assert!(
-            signer.authors.contains_key((2 * MAX_EACH as u64 - 1).to_be_bytes().as_slice()),
+            signer.authors.contains_key((2 * MAX_CERTIFICATES_PER_DATACENTER as u64 - 1).to_be_bytes().as_slice()),
             "the latest are known"
         );
     }

@@ -32,7 +32,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::directory_service::{DirectoryService, Examiner, MAX_EXAMINATIONS};
-use self::packet_forwarding::Tunnels;
+use self::packet_forwarding::PacketForwarding;
 use self::sibling_service::SiblingService;
 use self::sibling_watcher::SiblingWatcher;
 use super::control::event_loop::Command;
@@ -56,9 +56,9 @@ use crate::transport::CloseCode;
 use crate::transport::happy_eyeballs::race::Dialler;
 
 /// Time for calls in flight to finish when the gateway stops.
-const DRAIN: Duration = Duration::from_millis(600);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(600);
 /// Time to send the last packets.
-const FAREWELL: Duration = Duration::from_millis(300);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A running gateway.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub struct Gateway {
     routes: Arc<ArcSwap<Routes>>,
     /// Datacenters that receive ACL tokens themselves, since their release takes no derived ones.
     secrets: Arc<ArcSwap<BTreeSet<String>>>,
-    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     history: watch::Receiver<History>,
     anomalies: Arc<ArcSwap<Anomalies>>,
     endpoint: Endpoint,
@@ -83,7 +83,7 @@ pub struct Gateway {
     dialler: Dialler,
     material: Arc<Material>,
     views: ViewMultiplexer,
-    flows: Flows,
+    tunnel: Flows,
     listeners: Listeners,
 }
 
@@ -92,7 +92,7 @@ pub struct Gateway {
 struct Listeners {
     /// Closes the TCP port.
     tcp: CancellationToken,
-    colleagues: Tunnels,
+    packet_forwarding: PacketForwarding,
 }
 
 impl Gateway {
@@ -153,10 +153,10 @@ impl Gateway {
         let remote =
             remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
         let views = self.views.clone();
-        let flows = self.flows.clone();
+        let tunnel = self.tunnel.clone();
         let config = Arc::clone(&self.config);
         let directory = DirectoryServer::new(DirectoryService {
-            sites: self.sites.clone(),
+            statuses: self.statuses.clone(),
             history: self.history.clone(),
             gateway: config.node_name.clone(),
             renewal: self.renewal.clone(),
@@ -175,15 +175,15 @@ impl Gateway {
             let sibling_service = Arc::clone(&sibling_service);
             let remote = remote.clone();
             let views = views.clone();
-            let flows = flows.clone();
+            let tunnel = tunnel.clone();
             let config = Arc::clone(&config);
             let mut directory = directory.clone();
             async move {
                 if request.uri().path() == causeway_proto::tunnel::OPEN {
-                    return Ok(flows.call(request).await);
+                    return Ok(tunnel.call(request).await);
                 }
                 if matches!(request.uri().path(), causeway_proto::tunnel::ATTACH | causeway_proto::tunnel::TAKE) {
-                    return flows.end_here(request).await;
+                    return tunnel.end_here(request).await;
                 }
 
                 if SiblingService::serves(request.uri().path()) {
@@ -208,24 +208,26 @@ impl Gateway {
     }
 
     /// All known datacenters, our own first; updated after changes and once a second.
+    // rename-later: statuses
     pub fn sites(&self) -> watch::Receiver<Arc<Vec<SiteStatus>>> {
-        self.sites.clone()
+        self.statuses.clone()
     }
 
     /// Whether another datacenter of this name is in the federation, linked or not.
+    // rename-later: is_federated_with
     pub fn knows(&self, datacenter: &str) -> bool {
-        let named = |site: &GatewayRecord| site.datacenter.eq_ignore_ascii_case(datacenter);
-        let there = |status: &SiteStatus| !status.local && status.state() != SiteState::Left;
-        let sites = self.sites.borrow();
-        sites.iter().any(|status| there(status) && status.site.as_ref().is_some_and(named))
+        let named = |record: &GatewayRecord| record.datacenter.eq_ignore_ascii_case(datacenter);
+        let is_member = |status: &SiteStatus| !status.local && status.state() != SiteState::Left;
+        let statuses = self.statuses.borrow();
+        statuses.iter().any(|status| is_member(status) && status.site.as_ref().is_some_and(named))
             && !self.removals.removed().load().contains(&datacenter.to_ascii_lowercase())
     }
 
     /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from gossip, a redeemed token or a removal.
     pub async fn remembers(&self, datacenter: &str) -> bool {
         let datacenter = datacenter.to_ascii_lowercase();
-        let named = |status: &SiteStatus| status.site.as_ref().is_some_and(|site| site.datacenter == datacenter);
-        if self.sites.borrow().iter().any(named) || self.removals.remembers(&datacenter) {
+        let named = |status: &SiteStatus| status.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        if self.statuses.borrow().iter().any(named) || self.removals.remembers(&datacenter) {
             return true;
         }
         match &self.join {
@@ -235,6 +237,7 @@ impl Gateway {
     }
 
     /// Earliest issue time of certificates that are accepted from a readmitted datacenter, in Unix seconds; `None`: no limit.
+    // rename-later: readmitted_at
     pub fn readmitted(&self, datacenter: &str) -> Option<u64> {
         self.material.readmitted(&datacenter.to_ascii_lowercase())
     }
@@ -292,7 +295,8 @@ impl Gateway {
             return Err(RemoveError::Own(datacenter));
         }
 
-        let mut known = self.sites.borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter);
+        let mut known =
+            self.statuses.borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter);
         // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
         if let (false, None, Some(join)) = (known, readmission, &self.join) {
             known = join.has_certified(&datacenter).await;
@@ -321,7 +325,7 @@ impl Gateway {
             config: Arc::clone(&self.config),
             dialler: self.dialler.clone(),
             material: Arc::clone(&self.material),
-            sites: self.sites.clone(),
+            statuses: self.statuses.clone(),
             anomalies: Arc::clone(&self.anomalies),
             removals: Arc::clone(&self.removals),
             commands: self.commands.clone(),
@@ -361,7 +365,7 @@ impl Gateway {
     /// Where other gateways share this one's address: closes the TCP port, so that the health checks of a load balancer fail, and returns
     /// `true`. Links go on, and so does forwarding for the others, until this gateway is stopped.
     pub fn fail_health_checks(&self) -> bool {
-        let is_shared = self.config.listen.is_some() && self.listeners.colleagues.any();
+        let is_shared = self.config.listen.is_some() && self.listeners.packet_forwarding.any();
         if is_shared {
             self.listeners.tcp.cancel();
         }
@@ -381,13 +385,13 @@ impl Gateway {
     async fn end(&self, leave: bool) {
         let (done, wait) = tokio::sync::oneshot::channel();
         if self.commands.send(Command::Drain { leave, done }).await.is_ok() {
-            let _ = tokio::time::timeout(DRAIN, wait).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, wait).await;
         }
 
         self.stop.cancel();
         self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
         self.tasks.close();
-        let _ = tokio::time::timeout(FAREWELL, async {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
             self.tasks.wait().await;
             self.endpoint.wait_idle().await;
         })

@@ -22,17 +22,17 @@ use crate::transport::happy_eyeballs::race::{DialTarget, Dialler};
 use crate::transport::{CloseCode, DelayedTransport, End, Proxy, TransportKind};
 
 /// Timeout for a lookup, a handshake or a connection.
-const TIME: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most addresses checked.
-const MAX: usize = 64;
+const MAX_ADDRESSES: usize = 64;
 /// Most addresses checked at the request of another datacenter.
-const MAX_FOR_OTHERS: usize = 8;
+const MAX_ADDRESSES_FOR_PEERS: usize = 8;
 /// Concurrent checks of addresses.
-const SIDE_BY_SIDE: usize = 8;
+const MAX_CONCURRENT_CHECKS: usize = 8;
 
 /// Time to wait for the peer's first message, and its largest size in bytes.
-const FIRST: Duration = Duration::from_secs(1);
-const MAX_FIRST: usize = 64 << 10;
+const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_FIRST_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Findings about an address, and the result of each transport.
 type AddressReport = (Vec<Finding>, Vec<DialResult>);
@@ -42,35 +42,35 @@ pub(crate) struct Doctor {
     pub(crate) config: Arc<Config>,
     pub(crate) dialler: Dialler,
     pub(crate) material: Arc<Material>,
-    pub(crate) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     pub(crate) anomalies: Arc<Anomalies>,
     pub(crate) removed: Arc<BTreeSet<String>>,
     /// Addresses with which links were established, by datacenter.
-    pub(crate) met: BTreeMap<String, BTreeSet<IpAddr>>,
+    pub(crate) peer_addresses: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl Doctor {
     /// Checks one datacenter, or all of them.
-    pub(crate) async fn examine(self, wanted: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
-        let sites = self.sites.borrow().clone();
+    pub(crate) async fn examine(self, requested: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
+        let statuses = self.statuses.borrow().clone();
         let mut found = vec![self.own_certificate()];
         found.push(proxy(self.config.proxy.as_ref()).await);
-        let is_wanted = |dc: &str| wanted.as_ref().is_none_or(|w| w == dc);
-        let removed = self.removed.iter().filter(|dc| is_wanted(dc));
-        found.extend(removed.map(|dc| super::removed(dc, wanted.is_some())));
+        let is_selected = |dc: &str| requested.as_ref().is_none_or(|w| w == dc);
+        let removed = self.removed.iter().filter(|dc| is_selected(dc));
+        found.extend(removed.map(|dc| super::removed(dc, requested.is_some())));
         let mut known = found.len() > 2;
 
         let mut addresses: Vec<Address> = Vec::new();
-        for status in sites.iter().filter(|s| !s.name_taken.is_empty()) {
-            let name = status.site.as_ref().map_or("", |site| site.datacenter.as_str());
-            if status.local || wanted.as_ref().is_none_or(|w| w == name) {
+        for status in statuses.iter().filter(|s| !s.name_taken.is_empty()) {
+            let name = status.site.as_ref().map_or("", |record| record.datacenter.as_str());
+            if status.local || requested.as_ref().is_none_or(|w| w == name) {
                 found.push(super::name_taken(name, &status.name_taken));
             }
         }
 
-        for status in sites.iter().filter(|s| !s.local) {
-            let Some(site) = status.site.as_ref().filter(|site| is_wanted(&site.datacenter)) else { continue };
-            let dc = &site.datacenter;
+        for status in statuses.iter().filter(|s| !s.local) {
+            let Some(record) = status.site.as_ref().filter(|record| is_selected(&record.datacenter)) else { continue };
+            let dc = &record.datacenter;
             known = true;
             if status.state() == SiteState::Left {
                 continue;
@@ -80,7 +80,7 @@ impl Doctor {
             found.extend(self.anomalies.split.get(dc).map(|clusters| super::split(dc, clusters)));
 
             let before = addresses.len();
-            for gateway in &site.gateways {
+            for gateway in &record.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
                 addresses.extend(gateway.addresses.iter().map(|address| Address {
                     text: address.clone(),
@@ -88,7 +88,7 @@ impl Doctor {
                     gateway: Some(gateway.name.clone()),
                     retired: self.anomalies.retired.contains(&identity),
                     dials_us: super::dials_us(status, &gateway.name),
-                    is_requested: wanted.is_some(),
+                    is_requested: requested.is_some(),
                     ..Address::default()
                 }));
             }
@@ -98,7 +98,7 @@ impl Doctor {
             }
         }
 
-        match &wanted {
+        match &requested {
             // For our own datacenter, only certificate and proxy are checked.
             Some(name) if *name == self.config.datacenter => {}
             Some(name) if !known => return Err(UnknownDatacenter(name.clone())),
@@ -111,45 +111,46 @@ impl Doctor {
                 }
             }
         }
-        addresses.truncate(MAX);
+        addresses.truncate(MAX_ADDRESSES);
 
         let is_shared = |address: &&Address| addresses.iter().filter(|other| other.text == address.text).count() > 1;
         let shared_by: Vec<Option<String>> =
             addresses.iter().map(|address| Some(address).filter(is_shared)?.gateway.clone()).collect();
-        let looks: Vec<BoxFuture<'_, AddressReport>> = addresses
+        let checks: Vec<BoxFuture<'_, AddressReport>> = addresses
             .into_iter()
             .map(|address| Box::pin(self.check_address(address)) as BoxFuture<'_, AddressReport>)
             .collect();
-        let looked: Vec<AddressReport> = futures::stream::iter(looks).buffered(SIDE_BY_SIDE).collect().await;
-        let (mut findings, ways): (Vec<_>, Vec<_>) = looked.into_iter().unzip();
+        let reports: Vec<AddressReport> = futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
+        let (mut findings, results): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
         for (found, gateway) in findings.iter_mut().zip(shared_by) {
             let Some(gateway) = gateway else { continue };
             found.iter_mut().for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
         }
 
         // General findings come first.
-        let mut ways: Vec<DialResult> = ways.into_iter().flatten().collect();
+        let mut results: Vec<DialResult> = results.into_iter().flatten().collect();
         // Read the state again: links that had just failed at the start are reported as down by now.
-        let sites = self.sites.borrow().clone();
+        let statuses = self.statuses.borrow().clone();
         let linked = self.linked();
-        let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|site| is_wanted(&site.datacenter));
-        let others: Vec<&SiteStatus> = sites.iter().filter(|status| !status.local).filter(named).collect();
-        for site in others.iter().filter_map(|status| status.site.as_ref()) {
-            let dc = &site.datacenter;
-            let is_told =
-                ways.iter().any(|(of, way)| of.as_ref() == Some(dc) && way.is_err_and(Fault::concerns_certificate));
-            if !is_told
+        let named = |status: &&SiteStatus| status.site.as_ref().is_some_and(|record| is_selected(&record.datacenter));
+        let others: Vec<&SiteStatus> = statuses.iter().filter(|status| !status.local).filter(named).collect();
+        for record in others.iter().filter_map(|status| status.site.as_ref()) {
+            let dc = &record.datacenter;
+            let is_reported = results
+                .iter()
+                .any(|(of, result)| of.as_ref() == Some(dc) && result.is_err_and(Fault::concerns_certificate));
+            if !is_reported
                 && !linked.contains(dc)
                 && let Some(reason) = self.material.refused_caller(dc, SystemTime::now())
             {
                 let reason = DialError::from(std::io::Error::other(reason));
                 found.push(super::refused_caller(dc, &reason));
-                ways.push((Some(dc.clone()), Err(reason.fault)));
+                results.push((Some(dc.clone()), Err(reason.fault)));
             }
         }
 
-        let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &ways, &linked));
-        found.splice(0..0, super::uplink(&ways, &linked).into_iter().chain(links));
+        let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &results, &linked));
+        found.splice(0..0, super::uplink(&results, &linked).into_iter().chain(links));
         found.extend(findings.into_iter().flatten());
         for finding in &mut found {
             finding.at.clone_from(&self.config.datacenter);
@@ -159,8 +160,8 @@ impl Doctor {
 
     /// Other datacenters that are linked now.
     fn linked(&self) -> BTreeSet<String> {
-        let sites = self.sites.borrow();
-        let linked = sites.iter().filter(|status| !status.local && status.state() == SiteState::Linked);
+        let statuses = self.statuses.borrow();
+        let linked = statuses.iter().filter(|status| !status.local && status.state() == SiteState::Linked);
         linked.filter_map(|status| Some(status.site.as_ref()?.datacenter.clone())).collect()
     }
 
@@ -168,49 +169,49 @@ impl Doctor {
     /// network (SSRF), so only addresses with which links were established are checked.
     pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
         let mut found = vec![self.own_certificate()];
-        let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|site| site.datacenter == datacenter);
-        let sites = self.sites.borrow().clone();
-        let Some(status) = sites.iter().find(of) else { return found };
+        let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        let statuses = self.statuses.borrow().clone();
+        let Some(status) = statuses.iter().find(of) else { return found };
         let linked = status.state() == SiteState::Linked;
         found.push(super::clock(datacenter, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
 
         let mut advertised: Vec<(&String, bool)> = Vec::new();
-        for gateway in status.site.iter().flat_map(|site| &site.gateways) {
+        for gateway in status.site.iter().flat_map(|record| &record.gateways) {
             let dials_us = super::dials_us(status, &gateway.name);
             advertised.extend(gateway.addresses.iter().map(|address| (address, dials_us)));
         }
-        advertised.truncate(MAX_FOR_OTHERS);
+        advertised.truncate(MAX_ADDRESSES_FOR_PEERS);
 
         let mut addresses: Vec<(&String, String, bool)> = Vec::new();
         for (address, dials_us) in advertised {
             let resolved = match address.parse::<SocketAddr>() {
                 Ok(addr) => Some(addr),
-                Err(_) => match tokio::time::timeout(TIME, tokio::net::lookup_host(address)).await {
+                Err(_) => match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(address)).await {
                     Ok(Ok(mut addrs)) => addrs.next(),
                     Ok(Err(_)) | Err(_) => None,
                 },
             };
-            if let Some(addr) = resolved.filter(|addr| self.has_met(datacenter, addr.ip())) {
+            if let Some(addr) = resolved.filter(|addr| self.was_linked_at(datacenter, addr.ip())) {
                 addresses.push((address, addr.to_string(), dials_us));
             }
         }
 
         let this = &self;
-        let looks = addresses.iter().map(|(told, address, dials_us)| async move {
+        let checks = addresses.iter().map(|(subject_text, address, dials_us)| async move {
             let text = address.clone();
             let datacenter = Some(datacenter.to_owned());
             let address = Address { text, datacenter, dials_us: *dials_us, ..Address::default() };
             let (mut found, _) = this.check_address(address).await;
-            found.iter_mut().for_each(|f| f.subject.clone_from(told));
+            found.iter_mut().for_each(|f| f.subject.clone_from(subject_text));
             found
         });
-        found.extend(futures::future::join_all(looks).await.into_iter().flatten());
+        found.extend(futures::future::join_all(checks).await.into_iter().flatten());
         found
     }
 
     /// Whether the datacenter was linked at this address.
-    fn has_met(&self, datacenter: &str, ip: IpAddr) -> bool {
-        self.met.get(datacenter).is_some_and(|met| met.contains(&ip.to_canonical()))
+    fn was_linked_at(&self, datacenter: &str, ip: IpAddr) -> bool {
+        self.peer_addresses.get(datacenter).is_some_and(|peer_addresses| peer_addresses.contains(&ip.to_canonical()))
     }
 
     fn own_certificate(&self) -> Finding {
@@ -228,7 +229,7 @@ impl Doctor {
         let to = match address.text.parse::<SocketAddr>() {
             Ok(addr) => Some(addr),
             Err(_) => {
-                let resolved = tokio::time::timeout(TIME, tokio::net::lookup_host(&address.text)).await;
+                let resolved = tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(&address.text)).await;
                 let resolved = resolved.unwrap_or_else(|_| Err(std::io::Error::other("no answer from the resolver")));
                 match resolved {
                     Ok(mut addrs) => {
@@ -252,7 +253,7 @@ impl Doctor {
         address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
         address.private = ip.is_some_and(is_private);
         address.is_proven =
-            ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.has_met(datacenter, ip));
+            ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.was_linked_at(datacenter, ip));
         address.is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
         address.has_links = !self.linked().is_empty();
         let is_readmitted = |datacenter: &String| self.material.readmitted(datacenter).is_some();
@@ -310,34 +311,39 @@ impl Doctor {
             // An address in another private network says nothing about our own connection.
             return (found, Vec::new());
         }
-        let ways = [Some(quic), Some(tcp), proxied].into_iter().flatten();
-        let of =
-            |way: Result<Duration, DialError>| (address.datacenter.clone(), way.map(drop).map_err(|error| error.fault));
-        (found, ways.map(of).collect())
+        let results = [Some(quic), Some(tcp), proxied].into_iter().flatten();
+        let of = |result: Result<Duration, DialError>| {
+            (address.datacenter.clone(), result.map(drop).map_err(|error| error.fault))
+        };
+        (found, results.map(of).collect())
     }
 
     /// Dials an address over one transport; returns the duration, and the MTU if known.
     async fn dial(&self, address: &Address, kind: TransportKind) -> Result<(Duration, Option<u16>), DialError> {
-        let aim = DialTarget {
+        let target = DialTarget {
             addresses: vec![address.text.clone()],
             expect: address.datacenter.clone(),
             gateway: address.gateway.clone(),
             ways: vec![DelayedTransport { kind, after: Duration::ZERO }],
-            deadline: TIME,
+            deadline: CHECK_TIMEOUT,
         };
 
-        let began = Instant::now();
+        let started = Instant::now();
         let known = format!("{}: {}: ", kind.as_str(), address.text);
-        let won = Box::pin(self.dialler.dial(&aim)).await.map_err(|error| match error.text.strip_prefix(&known) {
-            // The finding names both already.
-            Some(text) => DialError::new(error.fault, text),
-            None => error,
-        });
-        let conn = won?.transport;
-        let took = began.elapsed();
+        let dialled =
+            Box::pin(self.dialler.dial(&target)).await.map_err(|error| match error.text.strip_prefix(&known) {
+                // The finding names both already.
+                Some(text) => DialError::new(error.fault, text),
+                None => error,
+            });
+        let conn = dialled?.transport;
+        let took = started.elapsed();
 
         // The peer sends its greeting, or refuses us.
-        if let Ok(Err(closed)) = tokio::time::timeout(FIRST, conn.receive_message(MAX_FIRST, FIRST)).await {
+        if let Ok(Err(closed)) =
+            tokio::time::timeout(GREETING_TIMEOUT, conn.receive_message(MAX_FIRST_MESSAGE_BYTES, GREETING_TIMEOUT))
+                .await
+        {
             let fault = match closed.end {
                 End::Refused => Fault::Removed,
                 End::NameTaken => Fault::NameTaken,
@@ -376,7 +382,7 @@ async fn proxy(proxy: Option<&Proxy>) -> Finding {
     };
     let advice = "correct gateway.proxy or HTTPS_PROXY, or start the proxy";
     let host = proxy.address();
-    match tokio::time::timeout(TIME, tokio::net::TcpStream::connect(host)).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::TcpStream::connect(host)).await {
         Ok(Ok(_)) => Finding::new(CheckResult::Pass, "proxy", host, "connected".to_owned(), ""),
         Ok(Err(e)) => Finding::new(CheckResult::Fail, "proxy", host, e.to_string(), advice),
         Err(_) => Finding::new(CheckResult::Fail, "proxy", host, "no answer".to_owned(), advice),
@@ -388,7 +394,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_source_of_packets_is_told_without_another_lookup() {
+    async fn the_source_address_is_found_without_another_lookup() {
         let listens = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         assert_eq!(source_address(listens.local_addr().unwrap()).await, "127.0.0.1");
     }

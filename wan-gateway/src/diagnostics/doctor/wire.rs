@@ -4,9 +4,9 @@ use super::{CheckResult, Finding};
 use crate::link::connection::message::{Report, ReportedFinding};
 
 /// Most findings in a report.
-const MAX: usize = 256;
+const MAX_FINDINGS: usize = 256;
 /// Longest text in a report, in characters.
-const MAX_TEXT: usize = 300;
+const MAX_TEXT_CHARS: usize = 300;
 /// Checks whose results are sent to another datacenter.
 const REPORTED_CHECKS: [&str; 5] = ["udp", "tcp", "mtu", "certificate", "clock"];
 
@@ -16,20 +16,20 @@ const REPORTED_CHECKS: [&str; 5] = ["udp", "tcp", "mtu", "certificate", "clock"]
 pub(crate) struct CheckRefused(String);
 
 /// Makes text from another datacenter safe for a terminal.
-fn clean(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT).collect()
+fn sanitize(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect()
 }
 
 impl Report {
     /// Includes results only: details might reveal our own network.
     pub(crate) fn of(nonce: u64, found: Vec<Finding>) -> Self {
-        let tell = |f: Finding| ReportedFinding {
+        let to_wire = |f: Finding| ReportedFinding {
             verdict: f.verdict.as_str().to_owned(),
             check: f.check.to_owned(),
             subject: f.subject,
             ..ReportedFinding::default()
         };
-        let findings = found.into_iter().filter(|f| REPORTED_CHECKS.contains(&f.check)).take(MAX).map(tell);
+        let findings = found.into_iter().filter(|f| REPORTED_CHECKS.contains(&f.check)).take(MAX_FINDINGS).map(to_wire);
         Self { nonce, findings: findings.collect(), error: String::new() }
     }
 
@@ -40,7 +40,7 @@ impl Report {
     /// Findings at that datacenter. Unknown results and checks are skipped.
     pub(crate) fn findings(self, at: &str) -> Result<Vec<Finding>, CheckRefused> {
         if !self.error.is_empty() {
-            return Err(CheckRefused(clean(&self.error)));
+            return Err(CheckRefused(sanitize(&self.error)));
         }
 
         let of = |t: ReportedFinding| {
@@ -48,7 +48,7 @@ impl Report {
                 .into_iter()
                 .find(|v| v.as_str() == t.verdict)?;
             let check = super::CHECKS.into_iter().find(|c| *c == t.check)?;
-            let mut advice = clean(&t.advice);
+            let mut advice = sanitize(&t.advice);
             if verdict == CheckResult::Fail && advice.is_empty() {
                 advice = format!("`causeway federation doctor` in {at} says why");
             }
@@ -56,12 +56,12 @@ impl Report {
                 at: at.to_owned(),
                 verdict,
                 check,
-                subject: clean(&t.subject),
-                found: clean(&t.found),
+                subject: sanitize(&t.subject),
+                found: sanitize(&t.found),
                 advice,
             })
         };
-        Ok(self.findings.into_iter().take(MAX).filter_map(of).collect())
+        Ok(self.findings.into_iter().take(MAX_FINDINGS).filter_map(of).collect())
     }
 }
 
@@ -72,15 +72,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_cross_without_a_word_of_why() {
+    fn a_report_holds_results_and_no_details() {
         let finding =
             Finding::new(CheckResult::Fail, "udp", "a:1", "10.0.0.7: connection refused".to_owned(), "ask them");
         let own = Finding::new(CheckResult::Pass, "proxy", "proxy.internal:3128", "connected".to_owned(), "");
         let report = Report::of(7, vec![finding.clone(), own]);
         let mut report = Report::decode(report.encode_to_vec().as_slice()).unwrap();
         let advice = "`causeway federation doctor` in dc2 says why".to_owned();
-        let told = Finding { at: "dc2".into(), found: String::new(), advice, ..finding };
-        assert_eq!(report.clone().findings("dc2"), Ok(vec![told]));
+        let received = Finding { at: "dc2".into(), found: String::new(), advice, ..finding };
+        assert_eq!(report.clone().findings("dc2"), Ok(vec![received]));
         report.findings[0].check = "new".into();
         assert_eq!(report.findings("dc2"), Ok(vec![]));
         assert_eq!(Report::refused(7, "too often").findings("dc2"), Err(CheckRefused("too often".into())));
@@ -90,9 +90,9 @@ mod tests {
     #[test]
     fn text_of_others_is_short_and_steers_no_terminal() {
         let text = format!("\u{1b}[2J\n{}", "x".repeat(5000));
-        let told =
+        let received =
             ReportedFinding { verdict: "PASS".into(), check: "udp".into(), found: text, ..ReportedFinding::default() };
-        let found = Report { nonce: 1, findings: vec![told], error: String::new() }.findings("dc2").unwrap();
-        assert!(found[0].found.starts_with("[2Jx") && found[0].found.len() == MAX_TEXT, "{found:?}");
+        let found = Report { nonce: 1, findings: vec![received], error: String::new() }.findings("dc2").unwrap();
+        assert!(found[0].found.starts_with("[2Jx") && found[0].found.len() == MAX_TEXT_CHARS, "{found:?}");
     }
 }

@@ -17,25 +17,25 @@ use tokio_util::sync::CancellationToken;
 use super::History;
 
 /// File in the data directory: an encoded `SitesReply` that contains changes only.
-const FILE: &str = "wan-history.pb";
+const FILE_NAME: &str = "wan-history.pb";
 /// Shortest interval between saves.
-const BETWEEN: Duration = Duration::from_secs(5);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Records changes until `stop`.
 pub(crate) async fn follow(
-    mut sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    mut statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     history: watch::Sender<History>,
     stop: CancellationToken,
 ) {
     loop {
-        let shown = sites.borrow_and_update().clone();
+        let shown = statuses.borrow_and_update().clone();
         // Empty before the first publication of the status.
         if !shown.is_empty() {
             history.send_if_modified(|history| history.record(unix_ms(SystemTime::now()), &shown));
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = sites.changed() => {
+            changed = statuses.changed() => {
                 if changed.is_err() {
                     return;
                 }
@@ -46,14 +46,14 @@ pub(crate) async fn follow(
 
 /// Loads the history of earlier runs. Blocks. A damaged file is logged, and ignored.
 pub(crate) fn load(dir: &Path) -> History {
-    let path = dir.join(FILE);
+    let path = dir.join(FILE_NAME);
     let read = match std::fs::read(&path) {
         Ok(bytes) => SitesReply::decode(bytes.as_slice()).map_err(io::Error::other),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return History::default(),
         Err(error) => Err(error),
     };
     match read {
-        Ok(kept) => History::resume(kept.changes, kept.changes_since_ms),
+        Ok(stored) => History::resume(stored.changes, stored.changes_since_ms),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the history of links; a new one begins");
             History::default()
@@ -66,9 +66,9 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
     // What was loaded from the file need not be saved.
     let mut saved = 0;
     let mut retries = SaveRetries::default();
-    let mut ends = false;
-    while !ends {
-        ends = tokio::select! {
+    let mut is_ending = false;
+    while !is_ending {
+        is_ending = tokio::select! {
             () = stop.cancelled() => true,
             changed = history.wait_for(|history| history.revision() != saved) => changed.is_err(),
         };
@@ -80,11 +80,11 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
         if revision == saved {
             continue;
         }
-        let path = dir.join(FILE);
+        let path = dir.join(FILE_NAME);
 
         let write = move || {
-            let kept = SitesReply { changes, changes_since_ms, ..SitesReply::default() };
-            files::replace(&path, kept.encode_to_vec(), files::PRIVATE)
+            let stored = SitesReply { changes, changes_since_ms, ..SitesReply::default() };
+            files::replace(&path, stored.encode_to_vec(), files::PRIVATE)
         };
         let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         match &written {
@@ -97,7 +97,7 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
 
         let now = Instant::now();
         retries.record(now, written.is_ok());
-        let next = retries.due_at().map_or(now + BETWEEN, |next| next.max(now + BETWEEN));
+        let next = retries.due_at().map_or(now + MIN_SAVE_INTERVAL, |next| next.max(now + MIN_SAVE_INTERVAL));
         tokio::select! {
             () = stop.cancelled() => {}
             () = tokio::time::sleep_until(next.into()) => {}
@@ -112,28 +112,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn kept_over_a_restart_and_damage_is_survived() {
+    async fn the_history_survives_a_restart_and_a_damaged_file_is_ignored() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
         assert_eq!(load(&dir).changes(9), (vec![], 0));
         let (history, seen) = watch::channel(History::default());
         let stop = CancellationToken::new();
         let saving = tokio::spawn(save(seen, dir.clone(), stop.clone()));
-        let site = SiteStatus {
+        let status = SiteStatus {
             site: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
             state: SiteState::Linked.into(),
             path: "quic".into(),
             ..SiteStatus::default()
         };
         history.send_modify(|history| {
-            history.record(1000, &[site]);
+            history.record(1000, &[status]);
         });
         // The latest changes are saved on shutdown.
         stop.cancel();
         tokio::time::timeout(Duration::from_secs(60), saving).await.unwrap().unwrap();
         let (changes, since) = load(&dir).changes(9);
         assert_eq!((changes.len(), changes[0].datacenter.as_str(), since), (1, "dc2", 1000));
-        std::fs::write(dir.join(FILE), b"\xff\xff\xff").unwrap();
+        std::fs::write(dir.join(FILE_NAME), b"\xff\xff\xff").unwrap();
         assert_eq!(load(&dir).changes(9), (vec![], 0));
     }
 }

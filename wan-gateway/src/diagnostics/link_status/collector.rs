@@ -8,8 +8,8 @@ use crate::link::connection::handle::Link;
 use crate::transport::TransportKind;
 
 impl LinkMetrics {
-    /// Reads the current values. `moved`: number of changes of the peer's address.
-    pub(crate) fn read(link: &Link, moved: u64) -> Self {
+    /// Reads the current values. `address_changes`: number of changes of the peer's address.
+    pub(crate) fn read(link: &Link, address_changes: u64) -> Self {
         let counts = link.conn.counts();
         let remote = link.conn.remote();
         Self {
@@ -23,7 +23,7 @@ impl LinkMetrics {
                 cwnd: c.cwnd,
                 mtu: c.mtu,
             }),
-            migrations: counts.map(|c| c.proven_paths + moved),
+            migrations: counts.map(|c| c.proven_paths + address_changes),
             rpc: link.traffic.rpc.read(),
             gossip: link.traffic.gossip.read(),
             relay: link.traffic.relay.read(),

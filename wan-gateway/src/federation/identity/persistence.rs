@@ -14,12 +14,12 @@ use super::Names;
 use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
 
 /// Longest wait of a blocking query.
-const WAIT: Duration = Duration::from_secs(60);
+const QUERY_WAIT: Duration = Duration::from_secs(60);
 /// Shortest delay between queries. It grows up to the longest after failures.
-const PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+const QUERY_DELAY: Duration = Duration::from_millis(500);
+const MAX_QUERY_DELAY: Duration = Duration::from_secs(10);
 /// Shortest delay between queries for claims. There are hardly ever any, and then any write to the store may end the query.
-const PAUSE_CLAIMS: Duration = Duration::from_secs(2);
+const CLAIMS_QUERY_DELAY: Duration = Duration::from_secs(2);
 
 /// Why the identity of our datacenter could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub(crate) fn save(dir: &Path, all: &Names) -> std::io::Result<()> {
 /// announce at about the same time.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     shared_state: SharedState,
-    tell: impl Fn(String) -> F,
+    notify: impl Fn(String) -> F,
     stop: CancellationToken,
 ) {
     let key = format!("{ROOT}identity");
@@ -60,11 +60,11 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     let mut after = 0;
     let mut failures = 0;
     loop {
-        let looked = stop.run_until_cancelled(read_identity(&shared_state, &key, known.as_deref(), after)).await;
-        match looked {
+        let result = stop.run_until_cancelled(read_identity(&shared_state, &key, known.as_deref(), after)).await;
+        match result {
             None => return,
             Some(Ok((identity, index))) => {
-                if known.as_ref() != Some(&identity) && !tell(identity.clone()).await {
+                if known.as_ref() != Some(&identity) && !notify(identity.clone()).await {
                     return;
                 }
                 known = Some(identity);
@@ -81,8 +81,8 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             }
         }
 
-        let pause = backoff::doubled(PAUSE, MAX_PAUSE, failures + 1);
-        if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+        let delay = backoff::doubled(QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
+        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }
     }
@@ -96,17 +96,17 @@ async fn read_identity(
     known: Option<&str>,
     after: u64,
 ) -> Result<(String, u64), IdentityError> {
-    let (entries, index) = shared_state.list(key, after, WAIT).await?;
-    if let Some(kept) = entries.into_iter().find(|entry| entry.key == key) {
-        return Ok((String::from_utf8(kept.value)?, index));
+    let (entries, index) = shared_state.list(key, after, QUERY_WAIT).await?;
+    if let Some(stored) = entries.into_iter().find(|entry| entry.key == key) {
+        return Ok((String::from_utf8(stored.value)?, index));
     }
 
     let identity = known.map_or_else(|| format!("{:032x}", rand::random::<u128>()), str::to_owned);
     if shared_state.put(key, identity.clone().into_bytes(), 0).await? {
         return Ok((identity, 0));
     }
-    let kept = shared_state.get(key).await?.ok_or(IdentityError::Deleted)?;
-    Ok((String::from_utf8(kept.value)?, 0))
+    let stored = shared_state.get(key).await?.ok_or(IdentityError::Deleted)?;
+    Ok((String::from_utf8(stored.value)?, 0))
 }
 
 /// Exchanges claims of disputed names with the other gateways of our datacenter, each in a record of its own. These gateways have no links
@@ -115,13 +115,13 @@ pub(crate) async fn share<F: Future<Output = bool>>(
     shared_state: SharedState,
     gateway: String,
     mut claims: watch::Receiver<Vec<NameClaim>>,
-    tell: impl Fn(Vec<GatewayRecord>) -> F,
+    notify: impl Fn(Vec<GatewayRecord>) -> F,
     stop: CancellationToken,
 ) {
     let prefix = format!("{ROOT}claims/");
     let mut after = 0;
     let mut failures = 0;
-    let mut told: Vec<GatewayRecord> = Vec::new();
+    let mut notified: Vec<GatewayRecord> = Vec::new();
     loop {
         let own = GatewayRecord {
             gateway: gateway.clone(),
@@ -144,9 +144,9 @@ pub(crate) async fn share<F: Future<Output = bool>>(
 
         match round {
             Ok((others, index)) => {
-                if others != told {
-                    told.clone_from(&others);
-                    if !tell(others).await {
+                if others != notified {
+                    notified.clone_from(&others);
+                    if !notify(others).await {
                         return;
                     }
                 }
@@ -163,8 +163,8 @@ pub(crate) async fn share<F: Future<Output = bool>>(
             }
         }
 
-        let pause = backoff::doubled(PAUSE_CLAIMS, MAX_PAUSE, failures + 1);
-        if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+        let delay = backoff::doubled(CLAIMS_QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
+        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }
     }
@@ -178,18 +178,18 @@ async fn exchange(
     own: &GatewayRecord,
     after: u64,
 ) -> Result<(Vec<GatewayRecord>, u64), StoreError> {
-    let (entries, index) = shared_state.list(prefix, after, WAIT).await?;
-    let place = format!("{prefix}{}", own.gateway);
+    let (entries, index) = shared_state.list(prefix, after, QUERY_WAIT).await?;
+    let own_key = format!("{prefix}{}", own.gateway);
     let (ours, others): (Vec<StoredEntry>, Vec<StoredEntry>) =
-        entries.into_iter().partition(|entry| entry.key == place);
+        entries.into_iter().partition(|entry| entry.key == own_key);
 
     // If another gateway with this name was faster, the next round shows it.
     match (own.claims.is_empty(), ours.first()) {
         (true, Some(old)) => {
-            shared_state.delete(&place, old.index).await?;
+            shared_state.delete(&own_key, old.index).await?;
         }
         (false, old) if old.is_none_or(|old| old.value != own.encode_to_vec()) => {
-            shared_state.put(&place, own.encode_to_vec(), old.map_or(0, |old| old.index)).await?;
+            shared_state.put(&own_key, own.encode_to_vec(), old.map_or(0, |old| old.index)).await?;
         }
         _ => {}
     }

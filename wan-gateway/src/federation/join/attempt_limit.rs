@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// Failures after which an address is blocked.
-const ALLOWED: u32 = 10;
+const MAX_FAILURES: u32 = 10;
 /// Time after which failures are forgotten.
-const WINDOW: Duration = Duration::from_secs(60);
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Addresses remembered.
-const MAX: usize = 1024;
+const MAX_ADDRESSES: usize = 1024;
 
 /// Counts failures by address. When it is full, new addresses are blocked too, since joining is rare.
 #[derive(Debug, Default)]
@@ -18,16 +18,16 @@ pub(crate) struct AttemptLimit(BTreeMap<IpAddr, (Instant, u32)>);
 impl AttemptLimit {
     /// Whether an address may try again.
     pub(crate) fn allows(&mut self, now: Instant, from: IpAddr) -> bool {
-        self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < WINDOW);
+        self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < FAILURE_WINDOW);
         match self.0.get(&from) {
-            Some((_, failures)) => *failures < ALLOWED,
-            None => self.0.len() < MAX,
+            Some((_, failures)) => *failures < MAX_FAILURES,
+            None => self.0.len() < MAX_ADDRESSES,
         }
     }
 
     /// Counts a failure.
     pub(crate) fn failed(&mut self, now: Instant, from: IpAddr) {
-        if self.0.len() < MAX || self.0.contains_key(&from) {
+        if self.0.len() < MAX_ADDRESSES || self.0.contains_key(&from) {
             self.0.entry(from).or_insert((now, 0)).1 += 1;
         }
     }
@@ -69,16 +69,16 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn who_fails_often_waits_and_others_do_not() {
+    fn only_an_address_that_fails_often_is_blocked() {
         let now = Instant::now();
-        let mut pace = AttemptLimit::default();
+        let mut limit = AttemptLimit::default();
         let bad = IpAddr::from([192, 0, 2, 1]);
         let good = IpAddr::from([192, 0, 2, 2]);
-        for _ in 0..ALLOWED {
-            assert!(pace.allows(now, bad));
-            pace.failed(now, bad);
+        for _ in 0..MAX_FAILURES {
+            assert!(limit.allows(now, bad));
+            limit.failed(now, bad);
         }
-        assert!(!pace.allows(now, bad) && pace.allows(now, good));
-        assert!(pace.allows(now + WINDOW, bad));
+        assert!(!limit.allows(now, bad) && limit.allows(now, good));
+        assert!(limit.allows(now + FAILURE_WINDOW, bad));
     }
 }

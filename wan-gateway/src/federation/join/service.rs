@@ -43,25 +43,25 @@ use crate::federation::shared_state::{SharedState, StoreError};
 use crate::transport::happy_eyeballs::is_private;
 
 /// Largest request, in bytes.
-const MAX_REQUEST: usize = 8 << 10;
+const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// Timeout for a request, including queries to the servers.
-const TIME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the request.
-const SAY: Duration = Duration::from_secs(5);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for asking the servers for the primary datacenter.
-const PRIMARY: Duration = Duration::from_secs(2);
+const PRIMARY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for resolving our own names.
-const NAMES: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent join requests.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Interval between checks for expired join tokens, unless one changes or expires earlier.
-const LOOK: Duration = Duration::from_secs(600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay after the servers did not answer.
-const RETRY: Duration = Duration::from_secs(10);
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Attempts if another gateway redeems the same token at the same time.
-const ROUNDS: usize = 4;
+const MAX_REDEEM_ATTEMPTS: usize = 4;
 /// Close code after a request.
-const DONE: u32 = 0;
+const CLOSE_CODE_DONE: u32 = 0;
 
 /// Serves join requests.
 pub(crate) struct JoinService {
@@ -69,14 +69,14 @@ pub(crate) struct JoinService {
     material: Arc<Material>,
     config: Arc<Config>,
     advertised: Arc<ArcSwap<Vec<String>>>,
-    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     members: watch::Receiver<Members>,
     removed: Arc<ArcSwap<BTreeSet<String>>>,
     servers: Channel,
     shared_state: SharedState,
     /// Locked only briefly.
     attempts: Mutex<AttemptLimit>,
-    at_once: Semaphore,
+    permits: Semaphore,
 }
 
 impl std::fmt::Debug for JoinService {
@@ -91,7 +91,7 @@ pub(crate) struct JoinServiceParts {
     pub(crate) material: Arc<Material>,
     pub(crate) config: Arc<Config>,
     pub(crate) advertised: Arc<ArcSwap<Vec<String>>>,
-    pub(crate) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(crate) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) removed: Arc<ArcSwap<BTreeSet<String>>>,
     pub(crate) servers: Channel,
@@ -126,26 +126,26 @@ impl JoinService {
             material,
             config,
             advertised,
-            sites,
+            statuses,
             members,
             removed,
             servers,
             shared_state,
         } = parts;
         let attempts = Mutex::default();
-        let at_once = Semaphore::new(AT_ONCE);
+        let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
         Self {
             authority,
             material,
             config,
             advertised,
-            sites,
+            statuses,
             members,
             removed,
             servers,
             shared_state,
             attempts,
-            at_once,
+            permits,
         }
     }
 
@@ -178,23 +178,23 @@ impl JoinService {
         if addresses.is_empty() {
             return Err(CreateError::NoAddress);
         }
-        let shaped = |a: &String| {
+        let is_host_port = |a: &String| {
             a.len() <= 262
                 && a.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
-        if let Some(bad) = addresses.iter().find(|a| !shaped(a)).or(addresses.get(token::MAX_ADDRESSES)) {
+        if let Some(bad) = addresses.iter().find(|a| !is_host_port(a)).or(addresses.get(token::MAX_ADDRESSES)) {
             return Err(CreateError::Address(bad.clone()));
         }
 
         // The new datacenter may have no DNS for these names.
-        let numbers = tokio::time::timeout(NAMES, resolve(&addresses)).await.unwrap_or_default();
+        let numbers = tokio::time::timeout(RESOLVE_TIMEOUT, resolve(&addresses)).await.unwrap_or_default();
         addresses.extend(numbers);
         addresses.truncate(token::MAX_ADDRESSES);
 
         let now = unix_now();
         let expires = now.saturating_add(lifetime.as_secs());
         let secret = token_record::secret(purpose, rand::random());
-        let made = Token {
+        let join_token = Token {
             datacenter: datacenter.clone(),
             issuer: self.config.datacenter.clone(),
             domain: self.config.domain.clone(),
@@ -212,7 +212,7 @@ impl JoinService {
         }
 
         tracing::info!(datacenter, expires, "created a join token");
-        Ok(CreatedToken { text: Secret(made.render()), datacenter, expires, addresses })
+        Ok(CreatedToken { text: Secret(join_token.render()), datacenter, expires, addresses })
     }
 
     /// Deletes the ACL tokens of join tokens that expired unused, until stopped.
@@ -220,8 +220,8 @@ impl JoinService {
         let mut after = 0;
         let mut wait = Duration::ZERO;
         loop {
-            let looked = stop.run_until_cancelled(self.expire_acl_tokens(after, wait)).await;
-            match looked {
+            let result = stop.run_until_cancelled(self.expire_acl_tokens(after, wait)).await;
+            match result {
                 None => return,
                 Some(Ok(next)) => (after, wait) = next,
                 Some(Err(error)) => {
@@ -230,7 +230,7 @@ impl JoinService {
                         "cannot delete the ACL tokens of unused join tokens; retrying"
                     );
                     after = 0;
-                    if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
+                    if stop.run_until_cancelled(tokio::time::sleep(CLEANUP_RETRY_DELAY)).await.is_none() {
                         return;
                     }
                 }
@@ -243,9 +243,9 @@ impl JoinService {
         let (entries, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
         let now = unix_now();
         let seal = self.seal();
-        let mut wait = LOOK;
-        for kept in entries {
-            let Some(entry) = TokenRecord::opened(&kept.value, &seal) else { continue };
+        let mut wait = CLEANUP_INTERVAL;
+        for stored in entries {
+            let Some(entry) = TokenRecord::opened(&stored.value, &seal) else { continue };
             let next = match entry.acl_token_cleanup(now, &seal) {
                 AclTokenCleanup::None => continue,
                 AclTokenCleanup::Later(at) => {
@@ -263,7 +263,7 @@ impl JoinService {
             };
 
             // If it was changed meanwhile, the next call sees that.
-            self.shared_state.put(&kept.key, next.sealed(&seal), kept.index).await?;
+            self.shared_state.put(&stored.key, next.sealed(&seal), stored.index).await?;
         }
 
         // With an index or wait of zero the next call would not block.
@@ -291,7 +291,7 @@ impl JoinService {
                 Err(status) => Err(CleanupError::Acl(status)),
             }
         };
-        tokio::time::timeout(TIME, work).await?
+        tokio::time::timeout(REQUEST_TIMEOUT, work).await?
     }
 
     /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers do not answer.
@@ -302,7 +302,7 @@ impl JoinService {
             .unwrap_or_default();
         entries
             .iter()
-            .filter_map(|kept| TokenRecord::opened(&kept.value, &self.seal()))
+            .filter_map(|stored| TokenRecord::opened(&stored.value, &self.seal()))
             .any(|entry| entry.was_used_by(datacenter))
     }
 
@@ -311,24 +311,24 @@ impl JoinService {
         let (entries, _) =
             self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(not_stored)?;
         let mut open = 0;
-        let mut over = Vec::new();
-        for kept in entries {
-            match TokenRecord::opened(&kept.value, &self.seal()) {
+        let mut finished = Vec::new();
+        for stored in entries {
+            match TokenRecord::opened(&stored.value, &self.seal()) {
                 Some(entry) if entry.is_open(now) => open += 1,
-                Some(entry) => over.push((entry.is_old(now), entry.end(), kept)),
-                None => over.push((true, 0, kept)),
+                Some(entry) => finished.push((entry.is_old(now), entry.end(), stored)),
+                None => finished.push((true, 0, stored)),
             }
         }
         if open >= token_record::MAX_OPEN {
             return Err(CreateError::Full);
         }
 
-        over.sort_by_key(|(_, end, _)| *end);
-        let excess = (open + over.len() + 1).saturating_sub(token_record::MAX_KEPT);
-        for (i, (old, _, kept)) in over.iter().enumerate() {
+        finished.sort_by_key(|(_, end, _)| *end);
+        let excess = (open + finished.len() + 1).saturating_sub(token_record::MAX_STORED_TOKENS);
+        for (i, (old, _, stored)) in finished.iter().enumerate() {
             if *old || i < excess {
                 // Fails if it has changed; then it is no longer old.
-                self.shared_state.delete(&kept.key, kept.index).await.map_err(not_stored)?;
+                self.shared_state.delete(&stored.key, stored.index).await.map_err(not_stored)?;
             }
         }
         Ok(())
@@ -337,12 +337,12 @@ impl JoinService {
     /// Addresses of our datacenter's gateways: public ones before private ones, and otherwise those of this one first.
     fn peers(&self) -> Vec<String> {
         let mut peers = self.advertised.load().to_vec();
-        let sites = self.sites.borrow();
-        let own = sites.iter().filter(|s| s.local).filter_map(|s| s.site.as_ref());
-        let told = own.flat_map(|s| &s.gateways).flat_map(|g| &g.addresses).cloned();
+        let statuses = self.statuses.borrow();
+        let own = statuses.iter().filter(|s| s.local).filter_map(|s| s.site.as_ref());
+        let announced = own.flat_map(|s| &s.gateways).flat_map(|g| &g.addresses).cloned();
         let members = self.members.borrow();
         let lan = members.iter().filter(|m| m.is_alive()).flat_map(|m| m.tag(tag::GATEWAY_WAN).split(','));
-        for address in told.chain(lan.filter(|a| !a.is_empty()).map(str::to_owned)) {
+        for address in announced.chain(lan.filter(|a| !a.is_empty()).map(str::to_owned)) {
             if !peers.contains(&address) {
                 peers.push(address);
             }
@@ -359,7 +359,7 @@ impl JoinService {
         if datacenter != self.config.datacenter {
             return self.peers();
         }
-        addresses_of_others(&self.sites.borrow())
+        addresses_of_others(&self.statuses.borrow())
     }
 
     /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of the command line. Others are empty.
@@ -390,7 +390,7 @@ impl JoinService {
     async fn answer(&self, from: IpAddr, request: &[u8]) -> JoinReply {
         let mut reply = self.decide(request).await;
         if !matches!(reply.refusal(), Refusal::None | Refusal::Busy) {
-            self.failed(from);
+            self.record_failure(from);
         }
         reply.unix_ms = unix_ms(SystemTime::now());
         // Only with a valid token.
@@ -405,8 +405,8 @@ impl JoinService {
     /// servers do not answer.
     async fn primary(&self) -> Option<String> {
         let mut client = AclClient::new(self.servers.clone());
-        let ask = client.replication(Meta::default().request(ReplicationRequest {}));
-        let reply = tokio::time::timeout(PRIMARY, ask).await.ok()?;
+        let call = client.replication(Meta::default().request(ReplicationRequest {}));
+        let reply = tokio::time::timeout(PRIMARY_QUERY_TIMEOUT, call).await.ok()?;
         let reply = reply.inspect_err(|error| tracing::warn!(%error, "cannot read the primary datacenter; sending the configured one to a joining datacenter")).ok()?;
         Some(reply.into_inner().primary).filter(|primary| !primary.is_empty())
     }
@@ -427,10 +427,10 @@ impl JoinService {
             }
         }
         let keys = token_record::hash(&keys);
-        let place = token_record::key_of(&request.secret);
+        let entry_key = token_record::key_of(&request.secret);
 
-        for _ in 0..ROUNDS {
-            match self.redeem(&request, &keys, &place).await {
+        for _ in 0..MAX_REDEEM_ATTEMPTS {
+            match self.redeem(&request, &keys, &entry_key).await {
                 Ok(Some(reply)) => return reply,
                 // Another gateway was faster: read its result.
                 Ok(None) => {}
@@ -450,10 +450,15 @@ impl JoinService {
         JoinReply::refused(Refusal::Busy, "the token is being used by another request")
     }
 
-    async fn redeem(&self, request: &JoinRequest, keys: &[u8], place: &str) -> Result<Option<JoinReply>, StoreError> {
+    async fn redeem(
+        &self,
+        request: &JoinRequest,
+        keys: &[u8],
+        entry_key: &str,
+    ) -> Result<Option<JoinReply>, StoreError> {
         let now = unix_now();
-        let kept = self.shared_state.get(place).await?;
-        let found = kept.and_then(|kept| Some((TokenRecord::opened(&kept.value, &self.seal())?, kept.index)));
+        let stored = self.shared_state.get(entry_key).await?;
+        let found = stored.and_then(|stored| Some((TokenRecord::opened(&stored.value, &self.seal())?, stored.index)));
         let verdict = match &found {
             Some((entry, _)) => entry.decide(now, &request.secret, &request.datacenter, keys),
             None => token_record::unknown(),
@@ -490,7 +495,7 @@ impl JoinService {
                 };
 
                 let spent = entry.used(now, keys, reply.encode_to_vec()).sealed(&self.seal());
-                if !self.shared_state.put(place, spent, index).await? {
+                if !self.shared_state.put(entry_key, spent, index).await? {
                     return Ok(None);
                 }
                 tracing::info!(datacenter = request.datacenter, "datacenter joined: signed its certificates");
@@ -506,13 +511,13 @@ impl JoinService {
         self.attempts.lock().allows(Instant::now(), from)
     }
 
-    fn failed(&self, from: IpAddr) {
+    fn record_failure(&self, from: IpAddr) {
         self.attempts.lock().failed(Instant::now(), from);
     }
 
     /// Takes a permit for a request.
-    fn admits(&self, from: IpAddr) -> Result<SemaphorePermit<'_>, Throttled> {
-        let permit = permit(&self.at_once, self.allows(from));
+    fn admit(&self, from: IpAddr) -> Result<SemaphorePermit<'_>, Throttled> {
+        let permit = permit(&self.permits, self.allows(from));
         if permit.is_err() {
             metrics::counter!("causeway_gateway_joins_refused_total").increment(1);
         }
@@ -520,14 +525,14 @@ impl JoinService {
     }
 }
 
-fn permit(at_once: &Semaphore, is_allowed: bool) -> Result<SemaphorePermit<'_>, Throttled> {
-    if is_allowed { at_once.try_acquire().map_err(|_| Throttled::Gateway) } else { Err(Throttled::Address) }
+fn permit(permits: &Semaphore, is_allowed: bool) -> Result<SemaphorePermit<'_>, Throttled> {
+    if is_allowed { permits.try_acquire().map_err(|_| Throttled::Gateway) } else { Err(Throttled::Address) }
 }
 
 /// Addresses for another gateway of our datacenter to dial: one of each other datacenter in turn, linked ones first.
-fn addresses_of_others(sites: &[SiteStatus]) -> Vec<String> {
+fn addresses_of_others(statuses: &[SiteStatus]) -> Vec<String> {
     let mut found: Vec<((i32, usize), &String)> = Vec::new();
-    for status in sites.iter().filter(|status| !status.local) {
+    for status in statuses.iter().filter(|status| !status.local) {
         let gateways = status.site.iter().flat_map(|site| &site.gateways);
         let addresses = gateways.flat_map(|gateway| &gateway.addresses).enumerate();
         found.extend(addresses.map(|(turn, address)| ((status.state, turn), address)));
@@ -551,12 +556,12 @@ async fn resolve(addresses: &[String]) -> Vec<String> {
     out
 }
 
-/// Serves one QUIC connection of a joining datacenter: one stream with one request, within [`TIME`].
+/// Serves one QUIC connection of a joining datacenter: one stream with one request, within [`REQUEST_TIMEOUT`].
 pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
     conn.set_max_concurrent_uni_streams(VarInt::from_u32(0));
     conn.set_max_concurrent_bi_streams(VarInt::from_u32(1));
     let from = conn.remote_address().ip().to_canonical();
-    let _permit = match service.admits(from) {
+    let _permit = match service.admit(from) {
         Ok(permit) => permit,
         Err(reason) => return conn.close(VarInt::from_u32(reason.code()), reason.text().as_bytes()),
     };
@@ -564,9 +569,9 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
     let work = async {
         let request = async {
             let (send, mut recv) = conn.accept_bi().await.ok()?;
-            Some((send, recv.read_to_end(MAX_REQUEST).await.ok()?))
+            Some((send, recv.read_to_end(MAX_REQUEST_BYTES).await.ok()?))
         };
-        let (mut send, bytes) = tokio::time::timeout(SAY, request).await.ok()??;
+        let (mut send, bytes) = tokio::time::timeout(RECEIVE_TIMEOUT, request).await.ok()??;
         let reply = service.answer(from, &bytes).await;
         send.write_all(&reply.encode_to_vec()).await.ok()?;
         send.finish().ok()?;
@@ -575,11 +580,11 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
         Some(())
     };
 
-    let done = tokio::time::timeout(TIME, work).await;
+    let done = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
     if !matches!(done, Ok(Some(()))) {
-        service.failed(from);
+        service.record_failure(from);
     }
-    conn.close(VarInt::from_u32(DONE), b"");
+    conn.close(VarInt::from_u32(CLOSE_CODE_DONE), b"");
 }
 
 /// Serves a request over TLS and TCP. Each message is preceded by its length (4 bytes, big endian).
@@ -589,26 +594,26 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     from: SocketAddr,
 ) {
     let from = from.ip().to_canonical();
-    let _permit = match service.admits(from) {
+    let _permit = match service.admit(from) {
         Ok(permit) => permit,
         Err(reason) => {
             let busy = JoinReply::refused(Refusal::Busy, reason.text());
-            let _ = tokio::time::timeout(SAY, write_message(&mut stream, &busy.encode_to_vec())).await;
+            let _ = tokio::time::timeout(RECEIVE_TIMEOUT, write_message(&mut stream, &busy.encode_to_vec())).await;
             return;
         }
     };
 
     let work = async {
-        let request = read_message(&mut stream, MAX_REQUEST);
-        let bytes = tokio::time::timeout(SAY, request).await.ok()?.ok()?;
+        let request = read_message(&mut stream, MAX_REQUEST_BYTES);
+        let bytes = tokio::time::timeout(RECEIVE_TIMEOUT, request).await.ok()?.ok()?;
         let reply = service.answer(from, &bytes).await;
         write_message(&mut stream, &reply.encode_to_vec()).await.ok()?;
         stream.shutdown().await.ok()
     };
 
-    let done = tokio::time::timeout(TIME, work).await;
+    let done = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
     if !matches!(done, Ok(Some(()))) {
-        service.failed(from);
+        service.record_failure(from);
     }
 }
 
@@ -639,29 +644,29 @@ mod tests {
 
     #[test]
     fn too_many_requests_at_once_are_no_fault_of_the_address() {
-        let at_once = Semaphore::new(1);
-        assert_eq!(permit(&at_once, false).err(), Some(Throttled::Address));
-        let first = permit(&at_once, true);
+        let permits = Semaphore::new(1);
+        assert_eq!(permit(&permits, false).err(), Some(Throttled::Address));
+        let first = permit(&permits, true);
         assert!(first.is_ok());
-        assert_eq!(permit(&at_once, true).err(), Some(Throttled::Gateway));
+        assert_eq!(permit(&permits, true).err(), Some(Throttled::Gateway));
     }
 
     #[test]
     fn a_new_gateway_learns_addresses_of_many_datacenters_linked_ones_first() {
-        let site = |datacenter: &str, state: SiteState, count: usize| {
+        let status = |datacenter: &str, state: SiteState, count: usize| {
             let addresses = (1..=count).map(|n| format!("{datacenter}-{n}:443")).collect();
             let gateways = vec![Gateway { name: "g".into(), addresses }];
-            let site = GatewayRecord { datacenter: datacenter.into(), gateways, ..GatewayRecord::default() };
-            SiteStatus { site: Some(site), state: state.into(), ..SiteStatus::default() }
+            let record = GatewayRecord { datacenter: datacenter.into(), gateways, ..GatewayRecord::default() };
+            SiteStatus { site: Some(record), state: state.into(), ..SiteStatus::default() }
         };
-        let sites = [
-            SiteStatus { local: true, ..site("own", SiteState::Linked, 3) },
-            site("z", SiteState::Linked, 2),
-            site("y", SiteState::Linked, 1),
-            site("a", SiteState::Unreachable, 20),
-            site("b", SiteState::Unreachable, 1),
+        let statuses = [
+            SiteStatus { local: true, ..status("own", SiteState::Linked, 3) },
+            status("z", SiteState::Linked, 2),
+            status("y", SiteState::Linked, 1),
+            status("a", SiteState::Unreachable, 20),
+            status("b", SiteState::Unreachable, 1),
         ];
-        let found = addresses_of_others(&sites);
+        let found = addresses_of_others(&statuses);
         assert_eq!(found.len(), token::MAX_ADDRESSES);
         assert_eq!(found[..6], ["z-1:443", "y-1:443", "z-2:443", "a-1:443", "b-1:443", "a-2:443"]);
     }

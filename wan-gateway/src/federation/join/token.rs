@@ -8,9 +8,9 @@ use prost::Message;
 /// Prefix of this version's tokens.
 const PREFIX: &str = "causeway1.";
 /// Length of the checksum, in bytes.
-const SUM: usize = 8;
+const CHECKSUM_BYTES: usize = 8;
 /// Longest accepted text.
-const MAX_TEXT: usize = 8192;
+const MAX_TEXT_BYTES: usize = 8192;
 /// Most addresses in a token.
 pub const MAX_ADDRESSES: usize = 16;
 
@@ -79,9 +79,9 @@ pub enum TokenError {
     Later,
 }
 
-fn sum(bytes: &[u8]) -> [u8; SUM] {
+fn checksum_of(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    let mut out = [0; SUM];
+    let mut out = [0; CHECKSUM_BYTES];
     out.iter_mut().zip(digest.as_ref()).for_each(|(to, from)| *to = *from);
     out
 }
@@ -105,7 +105,7 @@ impl Token {
     /// Encodes the token as text.
     pub fn render(&self) -> String {
         let mut bytes = self.encode_to_vec();
-        bytes.extend(sum(&bytes));
+        bytes.extend(checksum_of(&bytes));
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
@@ -113,14 +113,14 @@ impl Token {
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let body = text.strip_prefix(PREFIX).ok_or(TokenError::NoToken)?;
-        if text.len() > MAX_TEXT {
+        if text.len() > MAX_TEXT_BYTES {
             return Err(TokenError::Altered);
         }
 
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Altered)?;
         let (message, checksum) =
-            bytes.len().checked_sub(SUM).map(|at| bytes.split_at(at)).ok_or(TokenError::Altered)?;
-        if checksum != sum(message) {
+            bytes.len().checked_sub(CHECKSUM_BYTES).map(|at| bytes.split_at(at)).ok_or(TokenError::Altered)?;
+        if checksum != checksum_of(message) {
             return Err(TokenError::Altered);
         }
 
@@ -130,13 +130,13 @@ impl Token {
             return Err(TokenError::Later);
         }
 
-        let whole = token.secret.len() == 32
+        let is_complete = token.secret.len() == 32
             && token.pin.len() == 32
             && (1..=MAX_ADDRESSES).contains(&token.addresses.len())
             && causeway_proto::name::own_datacenter(&token.datacenter).is_ok_and(|name| name == token.datacenter)
             && causeway_proto::name::datacenter(&token.issuer).is_ok()
             && causeway_proto::name::is_dns(&token.domain);
-        if whole { Ok(token) } else { Err(TokenError::Altered) }
+        if is_complete { Ok(token) } else { Err(TokenError::Altered) }
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn there_and_back() {
+    fn a_rendered_token_parses_to_itself() {
         let text = token().render();
         assert_eq!(Token::parse(&format!(" {text}\n")), Ok(token()));
     }

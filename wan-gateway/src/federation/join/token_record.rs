@@ -16,16 +16,16 @@ use crate::federation::shared_state::ROOT;
 /// Unused tokens.
 pub const MAX_OPEN: usize = 256;
 /// All tokens; the oldest used or expired ones are evicted first.
-pub(crate) const MAX_KEPT: usize = 512;
+pub(crate) const MAX_STORED_TOKENS: usize = 512;
 /// Time for which used and expired tokens are kept, in seconds, so that the answer is `expired` or `used` and not `unknown`.
-const REMEMBER: u64 = 30 * 24 * 3600;
+const RETENTION_SECS: u64 = 30 * 24 * 3600;
 /// Delay before the ACL tokens of an unused join token are deleted, in seconds, as they were created a moment after it.
-const GRACE: u64 = 15;
+const CLEANUP_DELAY_SECS: u64 = 15;
 /// Purpose of the key for the seals.
 pub(crate) const PURPOSE: &str = "join tokens";
 
 /// First bytes of the secret of a token that adds a gateway.
-const FOR_GATEWAY: &[u8; 8] = b"gateway\0";
+const GATEWAY_SECRET_PREFIX: &[u8; 8] = b"gateway\0";
 
 /// The record of one token.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -86,14 +86,14 @@ pub enum JoinDecision {
 /// the record would not do: gateways of release 0.2.0 drop fields that they do not know, and would find the seal broken.
 pub(crate) fn secret(purpose: Purpose, mut random: [u8; 32]) -> [u8; 32] {
     if purpose == Purpose::Gateway {
-        random[..FOR_GATEWAY.len()].copy_from_slice(FOR_GATEWAY);
+        random[..GATEWAY_SECRET_PREFIX.len()].copy_from_slice(GATEWAY_SECRET_PREFIX);
     }
     random
 }
 
 /// Whether the token with this secret only adds a gateway.
 pub(crate) fn is_for_gateway(secret: &[u8]) -> bool {
-    secret.starts_with(FOR_GATEWAY)
+    secret.starts_with(GATEWAY_SECRET_PREFIX)
 }
 
 /// Hash by which a secret is stored.
@@ -166,7 +166,7 @@ impl TokenRecord {
 
     /// How to handle these ACL tokens now.
     pub(crate) fn acl_token_cleanup(&self, now: u64, key: &hmac::Key) -> AclTokenCleanup {
-        let due = self.expires.saturating_add(GRACE);
+        let due = self.expires.saturating_add(CLEANUP_DELAY_SECS);
         if self.unused.is_empty() {
             AclTokenCleanup::None
         } else if now < due {
@@ -189,12 +189,14 @@ impl TokenRecord {
     }
 
     /// Encodes the record with its seal.
+    // rename-later: seal
     pub fn sealed(&self, key: &hmac::Key) -> Vec<u8> {
         let seal = hmac::sign(key, &self.unsealed()).as_ref().to_vec();
         Self { seal, ..self.clone() }.encode_to_vec()
     }
 
     /// Decodes a record; `None`: not sealed by a gateway with the authority's key. The seal is compared in constant time.
+    // rename-later: open
     pub fn opened(bytes: &[u8], key: &hmac::Key) -> Option<Self> {
         let entry = Self::decode(bytes).ok()?;
         hmac::verify(key, &entry.unsealed(), &entry.seal).ok()?;
@@ -208,7 +210,7 @@ impl TokenRecord {
 
     /// Whether it may be deleted.
     pub fn is_old(&self, now: u64) -> bool {
-        now >= self.expires.max(self.used).saturating_add(REMEMBER)
+        now >= self.expires.max(self.used).saturating_add(RETENTION_SECS)
     }
 
     /// When it was used or expires.
@@ -300,17 +302,17 @@ mod tests {
         assert_eq!(used.decide(NOW + 1, b"secret", "dc3", b"k1"), JoinDecision::Again(b"answer".to_vec()));
         assert_eq!(refusal(&used.decide(NOW + 1, b"secret", "dc3", b"k2")), Some(Refusal::Used));
         assert_eq!(refusal(&used.decide(NOW + 900, b"secret", "dc3", b"k1")), Some(Refusal::Used));
-        assert!(!used.is_open(NOW) && !used.is_old(NOW + 900) && used.is_old(NOW + 900 + REMEMBER));
+        assert!(!used.is_open(NOW) && !used.is_old(NOW + 900) && used.is_old(NOW + 900 + RETENTION_SECS));
     }
 
     #[test]
-    fn who_redeems_a_token_gets_those_of_access_control() {
+    fn redeeming_a_token_yields_its_acl_tokens() {
         let tokens = ["9f2b7c1e-0000", "5e0b7a52-0001"].map(|text| Secret(text.to_owned()));
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900).with_tokens(b"secret", &key(b"k"), &tokens);
-        let kept = TokenRecord::opened(&entry.used(NOW, b"k1", Vec::new()).sealed(&key(b"k")), &key(b"k")).unwrap();
-        assert_eq!(kept.tokens(b"secret"), tokens.map(|token| token.0));
-        assert!(kept.tokens(b"other").is_empty());
-        assert!(!kept.encode_to_vec().windows(8).any(|w| w == b"9f2b7c1e"));
+        let stored = TokenRecord::opened(&entry.used(NOW, b"k1", Vec::new()).sealed(&key(b"k")), &key(b"k")).unwrap();
+        assert_eq!(stored.tokens(b"secret"), tokens.map(|token| token.0));
+        assert!(stored.tokens(b"other").is_empty());
+        assert!(!stored.encode_to_vec().windows(8).any(|w| w == b"9f2b7c1e"));
         let without = TokenRecord::new(b"secret", "dc3", NOW).with_tokens(b"secret", &key(b"k"), &[]);
         assert!(
             without.tokens(b"secret").is_empty() && without.acl_token_cleanup(NOW, &key(b"k")) == AclTokenCleanup::None
@@ -318,8 +320,8 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_access_control_end_where_nobody_came_for_them() {
-        let due = NOW + 900 + GRACE;
+    fn acl_tokens_of_an_unused_join_token_are_deleted() {
+        let due = NOW + 900 + CLEANUP_DELAY_SECS;
         let key = key(b"k");
         let tokens = ["9f2b7c1e-0000", "5e0b7a52-0001"].map(|text| Secret(text.to_owned()));
         let entry = TokenRecord::new(b"secret", "dc3", NOW + 900).with_tokens(b"secret", &key, &tokens);

@@ -23,11 +23,11 @@ use super::{BOUND_PURPOSE, Membership, Notice, PURPOSE, Readmission, RemoveError
 use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
 
 /// Forged notices in one frame after which the rest is not read.
-const FORGED: usize = 16;
+const MAX_FORGED_NOTICES: usize = 16;
 /// Longest wait of a blocking query.
-const WAIT: Duration = Duration::from_secs(60);
+const QUERY_WAIT: Duration = Duration::from_secs(60);
 /// Average delay after a failed query.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The removed datacenters known to this gateway.
 pub(crate) struct RemovedDatacenters {
@@ -68,7 +68,7 @@ pub(crate) fn load(dir: &Path) -> std::io::Result<Membership> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NoticeOutcome {
     /// Whether any notice was new.
-    pub(crate) news: bool,
+    pub(crate) changed: bool,
     /// Notices that no trusted authority signed.
     pub(crate) forged: usize,
 }
@@ -125,25 +125,25 @@ impl RemovedDatacenters {
     }
 
     /// Applies received notices. Call [`RemovedDatacenters::save`] if any was new.
-    pub(crate) fn take(&self, notices: &[Notice]) -> NoticeOutcome {
+    pub(crate) fn apply_notices(&self, notices: &[Notice]) -> NoticeOutcome {
         let mut all = self.all.lock();
-        let mut news = false;
+        let mut changed = false;
         let mut forged = 0;
         for notice in notices {
-            if forged >= FORGED {
+            if forged >= MAX_FORGED_NOTICES {
                 break;
             }
 
-            let believed = |n: &Notice| {
+            let is_verified = |n: &Notice| {
                 let good = self.is_signed(n);
                 forged += usize::from(!good);
                 good
             };
-            let says = |n: &Notice| (n.removed, n.issued_after, n.issued_after_before);
-            let known = all.notice(&notice.datacenter).map(says);
-            if all.take(notice, believed) {
-                news = true;
-                if known == Some(says(notice)) {
+            let content = |n: &Notice| (n.removed, n.issued_after, n.issued_after_before);
+            let known = all.notice(&notice.datacenter).map(content);
+            if all.take(notice, is_verified) {
+                changed = true;
+                if known == Some(content(notice)) {
                     // Only the signature is new.
                     continue;
                 }
@@ -158,10 +158,10 @@ impl RemovedDatacenters {
         if forged > 0 {
             metrics::counter!("causeway_gateway_notices_refused_total").increment(u64::try_from(forged).unwrap_or(0));
         }
-        if news {
+        if changed {
             self.publish(&all);
         }
-        NoticeOutcome { news, forged }
+        NoticeOutcome { changed, forged }
     }
 
     /// Whether a trusted authority signed all parts of a notice.
@@ -206,7 +206,7 @@ impl RemovedDatacenters {
 
     /// Saves the notices. Blocks.
     pub(crate) fn save(&self) -> std::io::Result<()> {
-        let _one = self.disk.lock();
+        let _disk_guard = self.disk.lock();
         let all = self.all.lock().clone();
         self.write(&all)
     }
@@ -231,28 +231,28 @@ impl RemovedDatacenters {
         readmission: Option<Readmission>,
         known: bool,
     ) -> Result<bool, RemoveError> {
-        let _one = self.disk.lock();
+        let _disk_guard = self.disk.lock();
         let mut next = self.all.lock().clone();
         let remove = readmission.is_none();
         let now = unix_ms(SystemTime::now());
 
-        let was = next.removed().contains(datacenter);
-        if !was && !known && !next.remembers(datacenter) {
+        let was_removed = next.removed().contains(datacenter);
+        if !was_removed && !known && !next.remembers(datacenter) {
             return Err(RemoveError::Unknown(datacenter.to_owned()));
         }
         // A repeated command must not invalidate the new certificates that the first one required.
-        if !was && readmission == Some(Readmission::NewCertificates) {
+        if !was_removed && readmission == Some(Readmission::NewCertificates) {
             return Err(RemoveError::Member(datacenter.to_owned()));
         }
 
-        let takes_back = !was && !remove;
+        let takes_back = !was_removed && !remove;
         let local = next.set_local(datacenter, remove && self.authority.is_none());
         if takes_back || self.authority.is_none() {
-            let bound = next.local_bound(datacenter).after(readmission, was, now / 1000);
+            let bound = next.local_bound(datacenter).after(readmission, was_removed, now / 1000);
             next.set_local_bound(datacenter, bound);
         }
 
-        let bound = next.bound(datacenter).after(readmission, was, now / 1000);
+        let bound = next.bound(datacenter).after(readmission, was_removed, now / 1000);
         let mut signed = false;
         match &self.authority {
             Some(authority)
@@ -307,9 +307,9 @@ fn is_signed_by(authority: &Authority, notice: &Notice) -> bool {
 
 /// Signs all parts of a notice.
 fn sign(authority: &Authority, mut notice: Notice) -> Result<Notice, causeway_certs::authority::IssueError> {
-    let made = signed_statement::sign(authority, PURPOSE, &body(&notice))?;
-    notice.scheme = u32::from(made.scheme);
-    notice.signature = made.bytes;
+    let signature = signed_statement::sign(authority, PURPOSE, &body(&notice))?;
+    notice.scheme = u32::from(signature.scheme);
+    notice.signature = signature.bytes;
     if notice.issued_after.max(notice.issued_after_before) > 0 {
         notice.bound_signature = signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
     }
@@ -328,8 +328,8 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
     loop {
         changes.mark_unchanged();
         let round = async {
-            let (kept, index) = shared_state.list(&key_of(""), after, WAIT).await?;
-            exchange(&removals, &shared_state, kept).await.map(|wrote| (wrote, index))
+            let (entries, index) = shared_state.list(&key_of(""), after, QUERY_WAIT).await?;
+            exchange(&removals, &shared_state, entries).await.map(|wrote| (wrote, index))
         };
         let result = tokio::select! {
             () = stop.cancelled() => return,
@@ -359,8 +359,8 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
             }
         }
 
-        let pause = PAUSE.mul_f64(rand::rng().random_range(0.5..1.5));
-        if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+        let delay = RETRY_DELAY.mul_f64(rand::rng().random_range(0.5..1.5));
+        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }
     }
@@ -370,14 +370,14 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
 async fn exchange(
     removals: &Arc<RemovedDatacenters>,
     shared_state: &SharedState,
-    kept: Vec<StoredEntry>,
+    entries: Vec<StoredEntry>,
 ) -> Result<bool, StoreError> {
     let mut wrote = false;
-    let told: Vec<(Notice, StoredEntry)> =
-        kept.into_iter().filter_map(|k| Some((Notice::decode(k.value.as_slice()).ok()?, k))).collect();
-    let mine = |(n, k): &&(Notice, StoredEntry)| key_of(&n.datacenter) == k.key;
-    let notices: Vec<Notice> = told.iter().filter(mine).map(|(n, _)| n.clone()).collect();
-    if removals.take(&notices).news {
+    let stored: Vec<(Notice, StoredEntry)> =
+        entries.into_iter().filter_map(|k| Some((Notice::decode(k.value.as_slice()).ok()?, k))).collect();
+    let has_right_key = |(n, k): &&(Notice, StoredEntry)| key_of(&n.datacenter) == k.key;
+    let notices: Vec<Notice> = stored.iter().filter(has_right_key).map(|(n, _)| n.clone()).collect();
+    if removals.apply_notices(&notices).changed {
         let saved = Arc::clone(removals);
         // A panic has been logged already.
         let _ = tokio::task::spawn_blocking(move || saved.save_or_log()).await;
@@ -385,13 +385,13 @@ async fn exchange(
 
     for ours in removals.notices() {
         let key = key_of(&ours.datacenter);
-        let there = told.iter().find(|(_, k)| k.key == key);
+        let existing = stored.iter().find(|(_, k)| k.key == key);
         // Of two notices with the same version, either will do.
-        if there.is_some_and(|(n, _)| (n.version, n.issued_after) == (ours.version, ours.issued_after)) {
+        if existing.is_some_and(|(n, _)| (n.version, n.issued_after) == (ours.version, ours.issued_after)) {
             continue;
         }
         // If another gateway was faster, the next round shows its notice.
-        wrote |= shared_state.put(&key, ours.encode_to_vec(), there.map_or(0, |(_, k)| k.index)).await?;
+        wrote |= shared_state.put(&key, ours.encode_to_vec(), existing.map_or(0, |(_, k)| k.index)).await?;
     }
     Ok(wrote)
 }
@@ -422,17 +422,17 @@ mod tests {
         signs.renew_signatures();
         assert_eq!(signs.notices(), before, "they are of this authority");
         let newcomer = gateway(trusting(&[&new]), None);
-        assert_eq!(newcomer.take(&before), NoticeOutcome { news: false, forged: 2 });
+        assert_eq!(newcomer.apply_notices(&before), NoticeOutcome { changed: false, forged: 2 });
 
         current.store(Arc::clone(&new));
         signs.renew_signatures();
-        assert_eq!(newcomer.take(&signs.notices()), NoticeOutcome { news: true, forged: 0 });
+        assert_eq!(newcomer.apply_notices(&signs.notices()), NoticeOutcome { changed: true, forged: 0 });
         assert_eq!(**newcomer.removed().load(), BTreeSet::from(["b".to_owned()]));
         let bounds = |gateway: &RemovedDatacenters| gateway.all.lock().bounds();
         assert!(bounds(&newcomer).contains_key("c") && bounds(&newcomer) == bounds(&signs));
         // A gateway that knows the old signatures replaces them, and forwards the new ones.
         let neighbour = gateway(trusting(&[&old, &new]), None);
-        assert!(neighbour.take(&before).news && neighbour.take(&signs.notices()).news);
+        assert!(neighbour.apply_notices(&before).changed && neighbour.apply_notices(&signs.notices()).changed);
         assert_eq!(neighbour.notices(), signs.notices());
     }
 }

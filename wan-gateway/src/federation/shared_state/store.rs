@@ -15,13 +15,13 @@ use tokio::sync::watch;
 use super::StoredEntry;
 
 /// Timeout for a request.
-const TIME: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why the shared state could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
     /// The servers did not answer in time. A write may still have been applied.
-    #[error("no answer within {} s", TIME.as_secs())]
+    #[error("no answer within {} s", REQUEST_TIMEOUT.as_secs())]
     Timeout,
     /// The request failed.
     #[error("{}", describe(.0))]
@@ -70,8 +70,8 @@ impl SharedState {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
-                let ask = client.get(Meta::default().request(GetRequest { key: key.to_owned() }));
-                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| StoreError::Timeout)??;
+                let call = client.get(Meta::default().request(GetRequest { key: key.to_owned() }));
+                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().entry.map(stored_entry))
             }
             Backend::Memory(memory, _) => {
@@ -102,8 +102,8 @@ impl SharedState {
                 let mut client = KvClient::new(channel.clone());
                 let request =
                     ApplyRequest { verb: verb.into(), key: key.to_owned(), value, index, ..ApplyRequest::default() };
-                let ask = client.apply(Meta::default().request(request));
-                let reply = tokio::time::timeout(TIME, ask).await.map_err(|_| StoreError::Timeout)??;
+                let call = client.apply(Meta::default().request(request));
+                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().done)
             }
             Backend::Memory(memory, changes) => {
@@ -137,17 +137,17 @@ impl SharedState {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
                 let meta = Meta { min_index: after, wait: (after > 0).then_some(wait), ..Meta::default() };
-                let ask = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
-                let limit = if after > 0 { wait + wait / 8 + TIME } else { TIME };
-                let reply = tokio::time::timeout(limit, ask).await.map_err(|_| StoreError::Timeout)??;
+                let call = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
+                let limit = if after > 0 { wait + wait / 8 + REQUEST_TIMEOUT } else { REQUEST_TIMEOUT };
+                let reply = tokio::time::timeout(limit, call).await.map_err(|_| StoreError::Timeout)??;
                 let index = AnswerMeta::of(&reply).index;
                 Ok((reply.into_inner().entries.into_iter().map(stored_entry).collect(), index))
             }
             Backend::Memory(memory, changes) => {
                 if after > 0 {
-                    let mut news = changes.subscribe();
+                    let mut receiver = changes.subscribe();
                     // Without a change, the current entries are returned.
-                    let _ = tokio::time::timeout(wait, news.wait_for(|index| *index > after)).await;
+                    let _ = tokio::time::timeout(wait, receiver.wait_for(|index| *index > after)).await;
                 }
                 let memory = memory.lock();
 

@@ -9,27 +9,28 @@ use crate::directory::Directory;
 use crate::link::{Target, learnt_key};
 
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
-const PIECE: usize = 256 << 10;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits records into chunks, each for a frame of its own.
-pub(crate) fn pieces(sites: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
-    let mut pieces: Vec<Vec<GatewayRecord>> = Vec::new();
+pub(crate) fn chunks(records: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
+    let mut chunks: Vec<Vec<GatewayRecord>> = Vec::new();
     let mut room = 0_usize;
-    for site in sites {
-        let length = site.encoded_len();
-        match pieces.last_mut() {
-            Some(piece) if length <= room => piece.push(site),
+    for record in records {
+        let length = record.encoded_len();
+        match chunks.last_mut() {
+            Some(chunk) if length <= room => chunk.push(record),
             _ => {
-                room = PIECE;
-                pieces.push(vec![site]);
+                room = MAX_CHUNK_BYTES;
+                chunks.push(vec![record]);
             }
         }
         room = room.saturating_sub(length);
     }
-    pieces
+    chunks
 }
 
 /// Incarnation of the peer, if the frame holds its own record.
+// rename-later: sender_incarnation
 pub fn life(frame: &GossipFrame) -> Option<u64> {
     own(frame).map(|s| s.incarnation)
 }
@@ -40,9 +41,11 @@ pub(crate) fn own(frame: &GossipFrame) -> Option<&GatewayRecord> {
 }
 
 /// Records to forward to this datacenter: those that it does not receive from their author.
-pub fn passed_on(news: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
-    let hears = |s: &&GatewayRecord| s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter);
-    news.iter().filter(hears).cloned().collect()
+// rename-later: records_to_forward
+pub fn passed_on(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
+    let needs_forwarding =
+        |s: &&GatewayRecord| s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter);
+    updates.iter().filter(needs_forwarding).cloned().collect()
 }
 
 /// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and gateway; `dialable`: whether others can dial
@@ -60,7 +63,7 @@ pub fn targets(
         ..Target::default()
     });
 
-    let learnt = directory.dialable().filter(|found| !removed.contains(found.datacenter)).map(|found| Target {
+    let discovered = directory.dialable().filter(|found| !removed.contains(found.datacenter)).map(|found| Target {
         key: learnt_key(found.datacenter, found.gateway),
         learnt: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
         // Both ends learn of each other at once; the one with the greater name waits for the other to dial, unless only it can dial.
@@ -68,7 +71,7 @@ pub fn targets(
         addresses: found.addresses,
         seen: found.seen,
     });
-    configured.chain(learnt).collect()
+    configured.chain(discovered).collect()
 }
 
 #[cfg(test)]
@@ -76,31 +79,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_directory_is_sent_in_pieces() {
-        let sites: Vec<GatewayRecord> = (0..300)
+    fn a_large_directory_is_sent_in_chunks() {
+        let records: Vec<GatewayRecord> = (0..300)
             .map(|n| GatewayRecord {
                 datacenter: format!("dc{n}"),
                 neighbours: vec!["x".repeat(60); 60],
                 ..GatewayRecord::default()
             })
             .collect();
-        let sent = pieces(sites.clone());
+        let sent = chunks(records.clone());
         assert!((5..10).contains(&sent.len()), "{}", sent.len());
-        for piece in &sent {
-            assert!(GossipFrame { sites: piece.clone(), ..GossipFrame::default() }.encoded_len() <= PIECE + 1024);
+        for chunk in &sent {
+            assert!(
+                GossipFrame { sites: chunk.clone(), ..GossipFrame::default() }.encoded_len() <= MAX_CHUNK_BYTES + 1024
+            );
         }
-        assert_eq!(sent.concat(), sites);
-        assert!(pieces(Vec::new()).is_empty());
+        assert_eq!(sent.concat(), records);
+        assert!(chunks(Vec::new()).is_empty());
     }
 
     #[test]
-    fn who_hears_it_from_the_author_is_not_told() {
-        let site = |dc: &str, near: &[&str]| GatewayRecord {
+    fn a_record_is_not_forwarded_to_neighbours_of_its_author() {
+        let record = |dc: &str, near: &[&str]| GatewayRecord {
             datacenter: dc.into(),
             neighbours: near.iter().map(|n| (*n).to_owned()).collect(),
             ..GatewayRecord::default()
         };
-        let told = passed_on(&[site("a", &["b"]), site("b", &[]), site("c", &["a"])], "b");
-        assert_eq!(told.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["c"]);
+        let forwarded = passed_on(&[record("a", &["b"]), record("b", &[]), record("c", &["a"])], "b");
+        assert_eq!(forwarded.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["c"]);
     }
 }

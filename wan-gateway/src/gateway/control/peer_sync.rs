@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 /// Shortest interval between two whole directories over the same link.
-const RESEND: Duration = Duration::from_secs(1);
+const MIN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Most doublings of that interval. It doubles while resending does not help, as when one end keeps records that the other refuses.
-const DOUBLED: u32 = 6;
+const MAX_DOUBLINGS: u32 = 6;
 /// Time on top of a round trip before the peer's probes can reflect an update.
-const SETTLE: Duration = Duration::from_millis(100);
+const PROPAGATION_MARGIN: Duration = Duration::from_millis(100);
 
 /// State of synchronisation over one link.
 #[derive(Debug, Default)]
@@ -15,33 +15,34 @@ pub struct PeerSync {
     /// When the whole directory was last sent.
     sent_at: Option<Instant>,
     /// Digests in a row that differed from ours; one may differ while an update is in flight.
-    differs: u32,
+    mismatches: u32,
     /// Directories sent in a row without the digests becoming equal.
-    vain: u32,
+    futile_resends: u32,
 }
 
 impl PeerSync {
     /// Notes that the whole directory is being sent.
+    // rename-later: record_full_sync
     pub fn whole(&mut self, now: Instant) {
         self.sent_at = Some(now);
-        self.differs = 0;
-        self.vain += 1;
+        self.mismatches = 0;
+        self.futile_resends += 1;
     }
 
     /// Compares digests; returns whether to send the whole directory. `changed`: when our directory last changed.
     pub fn compare(&mut self, now: Instant, same: bool, changed: Instant, rtt: Duration) -> bool {
         if same {
-            self.differs = 0;
-            self.vain = 0;
+            self.mismatches = 0;
+            self.futile_resends = 0;
             return false;
         }
-        self.differs = self.differs.saturating_add(1);
-        let news_is_over = now.saturating_duration_since(changed) > rtt + SETTLE;
-        let pause = |sent| {
-            let doublings = if changed > sent { 0 } else { self.vain.saturating_sub(1).min(DOUBLED) };
-            RESEND * 2_u32.pow(doublings)
+        self.mismatches = self.mismatches.saturating_add(1);
+        let is_settled = now.saturating_duration_since(changed) > rtt + PROPAGATION_MARGIN;
+        let delay = |sent| {
+            let doublings = if changed > sent { 0 } else { self.futile_resends.saturating_sub(1).min(MAX_DOUBLINGS) };
+            MIN_RESEND_INTERVAL * 2_u32.pow(doublings)
         };
-        (self.differs >= 2 || news_is_over) && self.sent_at.is_none_or(|sent| now >= sent + pause(sent))
+        (self.mismatches >= 2 || is_settled) && self.sent_at.is_none_or(|sent| now >= sent + delay(sent))
     }
 }
 
@@ -51,27 +52,27 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-    fn a_directory_is_sent_again_once_news_had_its_time() {
+    fn a_directory_is_sent_again_once_updates_had_time_to_arrive() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let rtt = Duration::from_millis(80);
-        let mut told = PeerSync::default();
-        assert!(!told.compare(at(100), false, at(0), rtt), "an update may be in flight");
-        assert!(told.compare(at(150), false, at(0), rtt), "twice");
-        told.whole(at(150));
-        assert!(!told.compare(at(900), false, at(0), rtt), "not again so soon");
-        assert!(!told.compare(at(1200), true, at(0), rtt));
-        assert!(told.compare(at(1300), false, at(0), rtt), "the last update had time to arrive");
+        let mut sync = PeerSync::default();
+        assert!(!sync.compare(at(100), false, at(0), rtt), "an update may be in flight");
+        assert!(sync.compare(at(150), false, at(0), rtt), "twice");
+        sync.whole(at(150));
+        assert!(!sync.compare(at(900), false, at(0), rtt), "not again so soon");
+        assert!(!sync.compare(at(1200), true, at(0), rtt));
+        assert!(sync.compare(at(1300), false, at(0), rtt), "the last update had time to arrive");
         // While resending does not help, the interval grows, until there is an update.
         let mut sent = 0;
         for ms in (1300..601_300).step_by(300) {
-            if told.compare(at(ms), false, at(0), rtt) {
-                told.whole(at(ms));
+            if sync.compare(at(ms), false, at(0), rtt) {
+                sync.whole(at(ms));
                 sent += 1;
             }
         }
         assert!((8..=18).contains(&sent), "{sent} in ten minutes");
-        told.whole(at(601_300));
-        assert!(!told.compare(at(604_000), false, at(0), rtt) && told.compare(at(604_000), false, at(603_000), rtt));
+        sync.whole(at(601_300));
+        assert!(!sync.compare(at(604_000), false, at(0), rtt) && sync.compare(at(604_000), false, at(603_000), rtt));
     }
 }

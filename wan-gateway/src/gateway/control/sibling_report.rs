@@ -15,7 +15,7 @@ pub(crate) const KNOWN_DIGEST: HeaderName = HeaderName::from_static("causeway-kn
 pub(crate) struct SiblingReport {
     /// Its status of all datacenters, without the links of its siblings.
     #[prost(message, repeated, tag = "1")]
-    pub(crate) sites: Vec<SiteStatus>,
+    pub(crate) statuses: Vec<SiteStatus>,
     /// Digest of its directory.
     #[prost(uint64, tag = "2")]
     pub(crate) digest: u64,

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::packet_forwarding::Tunnels;
+use super::packet_forwarding::PacketForwarding;
 use crate::calls::tunnel::connections::Flows;
 use crate::federation::join::service as join;
 use crate::federation::join::service::JoinService;
@@ -29,13 +29,13 @@ use crate::transport::tls::{FLOWS_ALPN, LAN_ALPN, TCP_ALPN, Tls};
 use crate::transport::{TransportKind, quic};
 
 /// Timeout for a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest ClientHello that is read, in bytes.
-const MAX_HELLO: usize = 4096;
+const MAX_CLIENT_HELLO_BYTES: usize = 4096;
 /// Concurrent TCP connections forwarded to other gateways; one client address may have a quarter.
-const MAX_FORWARDED: usize = 1024;
+const MAX_FORWARDED_CONNECTIONS: usize = 1024;
 /// Delay after a failure to accept, most likely for lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections.
 #[derive(Clone)]
@@ -48,9 +48,9 @@ pub(super) struct Acceptor {
     pub(super) events: mpsc::Sender<LinkEvent>,
     /// Serves joining datacenters; `None`: TLS does not offer their protocol.
     pub(super) join: Option<Arc<JoinService>>,
-    pub(super) flows: Flows,
+    pub(super) tunnel: Flows,
     /// Gateways that share an address with this one.
-    pub(super) colleagues: Tunnels,
+    pub(super) packet_forwarding: PacketForwarding,
     /// Client addresses slowed down for having too many links.
     pub(super) slowed: Arc<SlowedAddresses>,
     /// TCP connections forwarded to gateways that share our address, by client address.
@@ -96,12 +96,12 @@ impl Acceptor {
             tasks.spawn(async move {
                 let handshake = async {
                     acceptor.wait_for_turn(from.ip()).await;
-                    tokio::time::timeout(HANDSHAKE, acceptor.handshake_quic(incoming, server)).await
+                    tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.handshake_quic(incoming, server)).await
                 };
 
                 match slot.run(Box::pin(handshake)).await {
                     Some(Ok(Ok(conn))) => acceptor.dispatch_quic(conn).await,
-                    Some(Ok(Err(error))) => refused(from, &error.to_string()),
+                    Some(Ok(Err(error))) => log_failed_handshake(from, &error.to_string()),
                     Some(Err(_)) => tracing::debug!(%from, "QUIC handshake timed out"),
                     None => {}
                 }
@@ -136,9 +136,9 @@ impl Acceptor {
             (Some(JOIN_ALPN), Some(service)) => {
                 self.context.stop.run_until_cancelled(Box::pin(join::serve(service, conn))).await;
             }
-            (Some(FLOWS_ALPN), _) => self.flows.accepted(Transport::Quic(conn)),
+            (Some(FLOWS_ALPN), _) => self.tunnel.accepted(Transport::Quic(conn)),
             (Some(LAN_ALPN), _) => {
-                self.context.stop.run_until_cancelled(Box::pin(self.colleagues.accepted(conn))).await;
+                self.context.stop.run_until_cancelled(Box::pin(self.packet_forwarding.accepted(conn))).await;
             }
             // Fails when the gateway stops.
             _ => drop(self.events.send(LinkEvent::Accepted(Transport::Quic(conn))).await),
@@ -163,7 +163,7 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a TCP connection");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -178,13 +178,14 @@ impl Acceptor {
             let stop = acceptor.context.stop.clone();
             tasks.spawn(async move {
                 let handshake = async {
-                    if acceptor.colleagues.any()
-                        && let Some(addr) = tokio::time::timeout(HANDSHAKE, acceptor.lan_target(&stream)).await?
+                    if acceptor.packet_forwarding.any()
+                        && let Some(addr) =
+                            tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.lan_target(&stream)).await?
                     {
-                        return Ok(Ok(AcceptedConnection::ForAnother(stream, addr)));
+                        return Ok(Ok(AcceptedConnection::ForSibling(stream, addr)));
                     }
                     acceptor.wait_for_turn(from.ip()).await;
-                    tokio::time::timeout(HANDSHAKE, acceptor.handshake_tcp(&tls, stream, from)).await
+                    tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.handshake_tcp(&tls, stream, from)).await
                 };
 
                 match slot.run(Box::pin(handshake)).await {
@@ -192,14 +193,14 @@ impl Acceptor {
                         // Fails when the gateway stops.
                         let _ = acceptor.events.send(LinkEvent::Accepted(Transport::Tcp(tcp))).await;
                     }
-                    Some(Ok(Ok(AcceptedConnection::Flows(tcp)))) => acceptor.flows.accepted(Transport::Tcp(tcp)),
+                    Some(Ok(Ok(AcceptedConnection::Tunnel(tcp)))) => acceptor.tunnel.accepted(Transport::Tcp(tcp)),
                     Some(Ok(Ok(AcceptedConnection::Join(service, stream)))) => {
                         stop.run_until_cancelled(Box::pin(join::serve_stream(service, *stream, from))).await;
                     }
-                    Some(Ok(Ok(AcceptedConnection::ForAnother(stream, addr)))) => {
+                    Some(Ok(Ok(AcceptedConnection::ForSibling(stream, addr)))) => {
                         acceptor.forward(stream, from, addr).await
                     }
-                    Some(Ok(Err(error))) => refused(from, &error.to_string()),
+                    Some(Ok(Err(error))) => log_failed_handshake(from, &error.to_string()),
                     Some(Err(_)) => tracing::debug!(%from, "TLS handshake timed out"),
                     None => {}
                 }
@@ -210,7 +211,7 @@ impl Acceptor {
     /// LAN address of the gateway that the client names by SNI, if that is another one behind our address. Only peeks: the handshake is
     /// still to be done.
     async fn lan_target(&self, stream: &TcpStream) -> Option<SocketAddr> {
-        let mut hello = vec![0; MAX_HELLO];
+        let mut hello = vec![0; MAX_CLIENT_HELLO_BYTES];
         let length = stream.peek(&mut hello).await.ok()?;
         let mut reader = rustls::server::Acceptor::default();
         reader.read_tls(&mut hello.get(..length)?).ok()?;
@@ -218,17 +219,20 @@ impl Acceptor {
         let accepted = reader.accept().ok()??;
         let hello = accepted.client_hello();
         let (gateway, _) = hello.server_name()?.split_once(".gateway.")?;
-        self.colleagues.address(gateway)
+        self.packet_forwarding.address(gateway)
     }
 
     /// Forwards a connection to another gateway of our datacenter, undecoded.
     async fn forward(&self, mut stream: TcpStream, from: SocketAddr, to: SocketAddr) {
-        let Some(_share) = self.forwarded.take(from.ip().to_canonical(), 1, MAX_FORWARDED / 4, MAX_FORWARDED) else {
+        let Some(_share) =
+            self.forwarded.take(from.ip().to_canonical(), 1, MAX_FORWARDED_CONNECTIONS / 4, MAX_FORWARDED_CONNECTIONS)
+        else {
             return;
         };
         let work = async {
-            let mut there = tokio::time::timeout(HANDSHAKE, connect(to)).await.map_err(std::io::Error::other)??;
-            tokio::io::copy_bidirectional(&mut stream, &mut there).await
+            let mut sibling =
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, connect(to)).await.map_err(std::io::Error::other)??;
+            tokio::io::copy_bidirectional(&mut stream, &mut sibling).await
         };
         if let Some(Err(error)) = self.context.stop.run_until_cancelled(Box::pin(work)).await {
             tracing::debug!(%from, %to, %error, "forwarded connection closed");
@@ -243,7 +247,7 @@ impl Acceptor {
     ) -> Result<AcceptedConnection, HandshakeError> {
         let stream = tls.accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let carries_flows = session.alpn_protocol() == Some(FLOWS_ALPN);
+        let carries_tunnel = session.alpn_protocol() == Some(FLOWS_ALPN);
         match (session.alpn_protocol(), &self.join) {
             (Some(TCP_ALPN), _) => {}
             (Some(FLOWS_ALPN), _) => tune_for_flows(&SockRef::from(stream.get_ref().0)),
@@ -254,12 +258,12 @@ impl Acceptor {
         }
 
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let made =
+        let peer =
             TcpPeer { remote: from, kind: TransportKind::Tcp, via: None, dialler: false, handshake_time: None, chain };
         let TcpContext { settings, tasks, stop } = &self.context;
-        let tcp = Tcp::start(stream, made, settings, tasks, stop).await;
+        let tcp = Tcp::start(stream, peer, settings, tasks, stop).await;
         let tcp = Box::new(tcp.map_err(|error| HandshakeError::Streams(error.into()))?);
-        Ok(if carries_flows { AcceptedConnection::Flows(tcp) } else { AcceptedConnection::Link(tcp) })
+        Ok(if carries_tunnel { AcceptedConnection::Tunnel(tcp) } else { AcceptedConnection::Link(tcp) })
     }
 }
 
@@ -278,9 +282,9 @@ enum HandshakeError {
 /// An accepted TCP connection, by its purpose.
 enum AcceptedConnection {
     /// For another gateway behind our address, and its LAN address.
-    ForAnother(TcpStream, SocketAddr),
+    ForSibling(TcpStream, SocketAddr),
     Link(Box<Tcp>),
-    Flows(Box<Tcp>),
+    Tunnel(Box<Tcp>),
     Join(Arc<JoinService>, Box<tokio_rustls::server::TlsStream<TcpStream>>),
 }
 
@@ -289,7 +293,7 @@ fn protocol(conn: &quinn::Connection) -> Option<Vec<u8>> {
     conn.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?.protocol
 }
 
-fn refused(from: SocketAddr, error: &str) {
+fn log_failed_handshake(from: SocketAddr, error: &str) {
     metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
     tracing::debug!(%from, error, "handshake failed");
 }

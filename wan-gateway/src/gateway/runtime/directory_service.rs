@@ -28,7 +28,7 @@ use crate::gateway::control::event_loop::Command;
 use crate::transport::happy_eyeballs::race::Dialler;
 
 /// Time for the checks of another gateway.
-const FAR_END: Duration = Duration::from_secs(12);
+const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 /// Concurrent checks for servers.
 pub(super) const MAX_EXAMINATIONS: usize = 2;
 
@@ -38,7 +38,7 @@ pub(super) struct Examiner {
     pub(super) config: Arc<Config>,
     pub(super) dialler: Dialler,
     pub(super) material: Arc<Material>,
-    pub(super) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     pub(super) anomalies: Arc<ArcSwap<Anomalies>>,
     pub(super) removals: Arc<RemovedDatacenters>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -48,22 +48,22 @@ impl Examiner {
     /// Checks from here and, over existing links, from the other ends.
     pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
-        let sites = self.sites.borrow().clone();
+        let statuses = self.statuses.borrow().clone();
         let named = |s: &SiteStatus| s.site.as_ref().map(|s| s.datacenter.clone());
-        let wanted = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
-        let others: Vec<String> = sites.iter().filter(|s| !s.local).filter_map(named).filter(wanted).collect();
+        let is_requested = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
+        let others: Vec<String> = statuses.iter().filter(|s| !s.local).filter_map(named).filter(is_requested).collect();
 
         let doctor = Doctor {
             config: Arc::clone(&self.config),
             dialler: self.dialler.clone(),
             material: Arc::clone(&self.material),
-            sites: self.sites.clone(),
+            statuses: self.statuses.clone(),
             anomalies: self.anomalies.load_full(),
             removed: self.removals.removed().load_full(),
-            met: self.met().await,
+            peer_addresses: self.peer_addresses().await,
         };
 
-        let far = futures::future::join_all(others.iter().map(|dc| self.far_end(dc)));
+        let far = futures::future::join_all(others.iter().map(|dc| self.remote_findings(dc)));
         let (here, there) = tokio::join!(Box::pin(doctor.examine(datacenter.clone())), far);
         let mut found = here?;
         found.extend(there.into_iter().flatten());
@@ -71,21 +71,21 @@ impl Examiner {
     }
 
     /// Addresses with which links were established, by datacenter; empty while the gateway stops.
-    async fn met(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    async fn peer_addresses(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let (done, wait) = tokio::sync::oneshot::channel();
-        let ask = async {
+        let query = async {
             self.commands.send(Command::PeerAddresses { done }).await.ok()?;
             wait.await.ok()
         };
-        tokio::time::timeout(FAR_END, ask).await.ok().flatten().unwrap_or_default()
+        tokio::time::timeout(REMOTE_CHECK_TIMEOUT, query).await.ok().flatten().unwrap_or_default()
     }
 
     /// Findings of a gateway of that datacenter.
-    async fn far_end(&self, datacenter: &str) -> Vec<Finding> {
+    async fn remote_findings(&self, datacenter: &str) -> Vec<Finding> {
         let (done, wait) = tokio::sync::oneshot::channel();
         let command = Command::Examine { datacenter: datacenter.to_owned(), done };
         let report = match self.commands.send(command).await {
-            Ok(()) => tokio::time::timeout(FAR_END, wait).await,
+            Ok(()) => tokio::time::timeout(REMOTE_CHECK_TIMEOUT, wait).await,
             Err(_) => return Vec::new(),
         };
 
@@ -98,7 +98,7 @@ impl Examiner {
             Ok(Err(_)) => "no link to ask it over".to_owned(),
             Err(_) => format!(
                 "its gateway did not answer within {} s: it hangs, or is of an older release",
-                FAR_END.as_secs()
+                REMOTE_CHECK_TIMEOUT.as_secs()
             ),
         };
 
@@ -116,7 +116,7 @@ impl Examiner {
 
 /// The gRPC service `Directory`.
 pub(super) struct DirectoryService {
-    pub(super) sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    pub(super) statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     pub(super) history: watch::Receiver<History>,
     pub(super) gateway: String,
     pub(super) renewal: Renewal,
@@ -136,9 +136,9 @@ impl DirectoryService {
             // Each gateway has indexes of its own, so a client with a higher one waits only for the next change.
             let current = history.borrow().index();
             let known = if meta.await_higher { meta.min_index.min(current) } else { meta.min_index };
-            let news = history.wait_for(|history| history.index() != known);
+            let changed = history.wait_for(|history| history.index() != known);
             // On timeout the current state is sent, with current round trip times.
-            let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
+            let _ = tokio::time::timeout(meta.wait_time(rand::random()), changed).await;
         }
 
         let (index, (changes, changes_since_ms)) = {
@@ -146,20 +146,20 @@ impl DirectoryService {
             (history.index(), history.changes(changes))
         };
         // Read after the index, so that the data is never older than it.
-        let sites = self.sites.borrow().as_ref().clone();
-        answer(index, SitesReply { sites, gateway: self.gateway.clone(), changes, changes_since_ms })
+        let statuses = self.statuses.borrow().as_ref().clone();
+        answer(index, SitesReply { sites: statuses, gateway: self.gateway.clone(), changes, changes_since_ms })
     }
 }
 
 #[tonic::async_trait]
 impl Directory for DirectoryService {
     async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineReply>, Status> {
-        let Ok(_turn) = self.examinations.try_acquire() else {
+        let Ok(_permit) = self.examinations.try_acquire() else {
             return Err(Reason::Overloaded.status("the gateway looks already; ask again in a few seconds"));
         };
 
         let datacenter = Some(request.into_inner().datacenter).filter(|name| !name.is_empty());
-        let tell = |f: Finding| wire::Finding {
+        let to_wire = |f: Finding| wire::Finding {
             at: f.at,
             result: f.verdict.as_str().to_owned(),
             check: f.check.to_owned(),
@@ -169,7 +169,7 @@ impl Directory for DirectoryService {
         };
 
         Ok(Response::new(match Box::pin(self.examiner.examine(datacenter)).await {
-            Ok(found) => ExamineReply { findings: found.into_iter().map(tell).collect(), unknown: String::new() },
+            Ok(found) => ExamineReply { findings: found.into_iter().map(to_wire).collect(), unknown: String::new() },
             Err(unknown) => ExamineReply { findings: Vec::new(), unknown: unknown.to_string() },
         }))
     }
@@ -184,18 +184,18 @@ impl Directory for DirectoryService {
             return Ok(self.links(&meta, request.get_ref().changes as usize).await);
         }
 
-        let mut seen = self.sites.clone();
+        let mut receiver = self.statuses.clone();
         if meta.min_index > 0 {
-            let news = seen.wait_for(|sites| directory::index(sites) != meta.min_index);
+            let changed = receiver.wait_for(|statuses| directory::index(statuses) != meta.min_index);
             // On timeout the current state is sent, with current round trip times.
-            let _ = tokio::time::timeout(meta.wait_time(rand::random()), news).await;
+            let _ = tokio::time::timeout(meta.wait_time(rand::random()), changed).await;
         }
 
-        let mut sites = seen.borrow().as_ref().clone();
-        let index = directory::index(&sites);
-        for site in &mut sites {
-            site.links.clear();
+        let mut statuses = receiver.borrow().as_ref().clone();
+        let index = directory::index(&statuses);
+        for status in &mut statuses {
+            status.links.clear();
         }
-        Ok(answer(index, SitesReply { sites, gateway: self.gateway.clone(), ..SitesReply::default() }))
+        Ok(answer(index, SitesReply { sites: statuses, gateway: self.gateway.clone(), ..SitesReply::default() }))
     }
 }

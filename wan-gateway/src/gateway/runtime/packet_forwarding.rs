@@ -21,12 +21,12 @@ use crate::transport::quic::server_id::ServerId;
 use crate::transport::tls::Tls;
 
 /// Timeout for a dial, and for the name that the dialling gateway sends first.
-const TIME: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shortest and longest delay between failed dials.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Longest node name, in bytes.
-const MAX_NAME: usize = 256;
+const MAX_NAME_BYTES: usize = 256;
 
 /// Why no connection to a sibling was made.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ enum ConnectError {
 
 /// The connections over which gateways that share an address forward packets to each other.
 #[derive(Clone, Debug)]
-pub(super) struct Tunnels {
+pub(super) struct PacketForwarding {
     pub(super) own: Arc<str>,
     pub(super) datacenter: Arc<str>,
     /// Addresses for other datacenters to dial.
@@ -57,34 +57,34 @@ pub(super) struct Tunnels {
     pub(super) members: watch::Receiver<Members>,
 }
 
-impl Tunnels {
+impl PacketForwarding {
     /// LAN address for links of this gateway, if it is alive and shares an address with us.
     pub(super) fn address(&self, name: &str) -> Option<SocketAddr> {
-        self.members.borrow().iter().find(|m| m.name == name).and_then(|m| self.sharing(m))
+        self.members.borrow().iter().find(|m| m.name == name).and_then(|m| self.lan_address_if_shared(m))
     }
 
     /// Whether another gateway shares an address with us.
     pub(super) fn any(&self) -> bool {
-        self.members.borrow().iter().any(|m| self.sharing(m).is_some())
+        self.members.borrow().iter().any(|m| self.lan_address_if_shared(m).is_some())
     }
 
-    fn sharing(&self, member: &Member) -> Option<SocketAddr> {
+    fn lan_address_if_shared(&self, member: &Member) -> Option<SocketAddr> {
         let shares = member.gateway_wan().any(|address| self.advertised.load().iter().any(|ours| ours == address));
         member.gateway_links().filter(|_| shares && member.is_alive() && member.name != *self.own)
     }
 
     /// Dials the gateways with greater names until stopped; the others dial us.
     pub(super) async fn run(mut self) {
-        let mut tunnels: BTreeMap<String, (SocketAddr, DropGuard)> = BTreeMap::new();
+        let mut connections: BTreeMap<String, (SocketAddr, DropGuard)> = BTreeMap::new();
         loop {
             let members = Arc::clone(&self.members.borrow_and_update());
-            let wanted = members.iter().filter(|m| *m.name > *self.own);
-            let wanted: BTreeMap<&str, SocketAddr> =
-                wanted.filter_map(|m| Some((m.name.as_str(), self.sharing(m)?))).collect();
+            let desired = members.iter().filter(|m| *m.name > *self.own);
+            let desired: BTreeMap<&str, SocketAddr> =
+                desired.filter_map(|m| Some((m.name.as_str(), self.lan_address_if_shared(m)?))).collect();
 
-            tunnels.retain(|name, (addr, _)| wanted.get(name.as_str()) == Some(addr));
-            for (name, addr) in wanted {
-                tunnels.entry(name.to_owned()).or_insert_with(|| {
+            connections.retain(|name, (addr, _)| desired.get(name.as_str()) == Some(addr));
+            for (name, addr) in desired {
+                connections.entry(name.to_owned()).or_insert_with(|| {
                     let stop = self.context.stop.child_token();
                     let this = self.clone();
                     let name = name.to_owned();
@@ -106,7 +106,7 @@ impl Tunnels {
     async fn maintain(&self, name: &str, addr: SocketAddr) {
         let mut failures = 0;
         loop {
-            match tokio::time::timeout(TIME, Box::pin(self.dial(addr))).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.dial(addr))).await {
                 Ok(Ok(conn)) => {
                     tracing::info!(gateway = name, %addr, "forwarding packets for a gateway behind the same address");
                     failures = 0;
@@ -121,7 +121,7 @@ impl Tunnels {
             }
 
             failures += 1;
-            tokio::time::sleep(backoff::pause(PAUSE_MIN, PAUSE_MAX, failures, rand::random())).await;
+            tokio::time::sleep(backoff::pause(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
         }
     }
 
@@ -134,9 +134,9 @@ impl Tunnels {
         let connecting = self.endpoint.connect_with(client, addr, &name)?;
         let conn = connecting.await?;
 
-        let mut say = conn.open_uni().await?;
-        say.write_all(self.own.as_bytes()).await?;
-        say.finish()?;
+        let mut stream = conn.open_uni().await?;
+        stream.write_all(self.own.as_bytes()).await?;
+        stream.finish()?;
         Ok(conn)
     }
 
@@ -148,8 +148,8 @@ impl Tunnels {
             return;
         }
 
-        let name = async { conn.accept_uni().await.ok()?.read_to_end(MAX_NAME).await.ok() };
-        let Ok(Some(name)) = tokio::time::timeout(TIME, name).await else { return };
+        let name = async { conn.accept_uni().await.ok()?.read_to_end(MAX_NAME_BYTES).await.ok() };
+        let Ok(Some(name)) = tokio::time::timeout(CONNECT_TIMEOUT, name).await else { return };
         let Ok(name) = String::from_utf8(name) else { return };
         if causeway_proto::name::node(&name).is_ok() {
             self.lan.run(ServerId::of(&name), &conn).await;

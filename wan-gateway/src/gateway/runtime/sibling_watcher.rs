@@ -30,14 +30,14 @@ use crate::gateway::control::sibling_report::{self, KNOWN_DIGEST, SiblingReport}
 use crate::transport::happy_eyeballs::race::TcpContext;
 
 /// Longest wait of a query, and thus the greatest age of round trip times.
-const WAIT: Duration = Duration::from_secs(5);
+const QUERY_WAIT: Duration = Duration::from_secs(5);
 /// Timeout of a query. The connection detects a dead sibling sooner.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay between two queries. It doubles after each failure, up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between two queries. It doubles after each failure, up to [`MAX_QUERY_DELAY`].
+const QUERY_DELAY: Duration = Duration::from_millis(100);
+const MAX_QUERY_DELAY: Duration = Duration::from_secs(2);
 /// Failures in a row that are logged as a warning. Gossip reports a dead sibling before that, which ends the queries.
-const WARN_AT: u32 = 15;
+const FAILURES_BEFORE_WARNING: u32 = 15;
 
 #[derive(Clone)]
 pub(super) struct SiblingWatcher {
@@ -62,11 +62,11 @@ impl SiblingWatcher {
         loop {
             let current = Arc::clone(&members.borrow_and_update());
             let alive = current.iter().filter(|member| member.is_alive() && member.name != self.config.node_name);
-            let wanted: Vec<(String, SocketAddr)> =
+            let desired: Vec<(String, SocketAddr)> =
                 alive.filter_map(|member| Some((member.name.clone(), member.gateway_addr()?))).collect();
 
-            followed.retain(|sibling, _| wanted.contains(sibling));
-            for (name, address) in wanted {
+            followed.retain(|sibling, _| desired.contains(sibling));
+            for (name, address) in desired {
                 followed.entry((name.clone(), address)).or_insert_with(|| self.spawn(name, address));
             }
 
@@ -94,7 +94,7 @@ impl SiblingWatcher {
         let mut known = Known::default();
         let mut failures = 0_u32;
         loop {
-            let answer = tokio::time::timeout(TIMEOUT, Box::pin(query(&channel, known))).await;
+            let answer = tokio::time::timeout(QUERY_TIMEOUT, Box::pin(query(&channel, known))).await;
             let command = match answer.unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out"))) {
                 Ok((index, report)) => {
                     known = Known { index, digest: report.digest };
@@ -105,7 +105,7 @@ impl SiblingWatcher {
                     known = Known::default();
                     failures = failures.saturating_add(1);
                     let error = status.message().to_owned();
-                    if failures == WARN_AT {
+                    if failures == FAILURES_BEFORE_WARNING {
                         tracing::warn!(
                             gateway = name,
                             %address,
@@ -120,15 +120,19 @@ impl SiblingWatcher {
             if self.commands.send(command).await.is_err() {
                 return;
             }
-            let pause = if failures == 0 { PAUSE } else { backoff::pause(PAUSE, PAUSE_MAX, failures, rand::random()) };
-            tokio::time::sleep(pause).await;
+            let delay = if failures == 0 {
+                QUERY_DELAY
+            } else {
+                backoff::pause(QUERY_DELAY, MAX_QUERY_DELAY, failures, rand::random())
+            };
+            tokio::time::sleep(delay).await;
         }
     }
 }
 
 /// Returns the next report of a sibling, with its index.
 async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), Status> {
-    let meta = Meta { min_index: known.index, wait: Some(WAIT), ..Meta::default() };
+    let meta = Meta { min_index: known.index, wait: Some(QUERY_WAIT), ..Meta::default() };
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(sibling_report::PATH);
@@ -154,5 +158,5 @@ async fn query_earlier_release(channel: &Channel, meta: &Meta) -> Result<(u64, S
     let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
     let reply = client.sites(meta.request(SitesRequest { links: true, ..SitesRequest::default() })).await?;
     let index = AnswerMeta::of(&reply).index;
-    Ok((index, SiblingReport { sites: reply.into_inner().sites, ..SiblingReport::default() }))
+    Ok((index, SiblingReport { statuses: reply.into_inner().sites, ..SiblingReport::default() }))
 }

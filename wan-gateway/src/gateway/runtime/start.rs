@@ -21,11 +21,11 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Acceptor;
-use super::packet_forwarding::Tunnels;
+use super::packet_forwarding::PacketForwarding;
 use super::{Gateway, Listeners, remote_channel};
 use crate::calls::credentials::{self, Releases};
 use crate::calls::routes::Routes;
-use crate::calls::tunnel::connections::{Flows, Parts as FlowsParts};
+use crate::calls::tunnel::connections::{Flows, Parts as TunnelParts};
 use crate::calls::views::multiplexer::{Bounds, ViewMultiplexer};
 use crate::config::Config;
 use crate::diagnostics::doctor::Finding;
@@ -52,11 +52,11 @@ use crate::transport::quic::socket::io::Socket;
 use crate::transport::tls::Tls;
 
 /// Capacity of the queue of events for the control loop.
-const EVENTS: usize = 4096;
+const EVENT_QUEUE_CAPACITY: usize = 4096;
 /// Capacity of the queue of commands.
-const COMMANDS: usize = 4;
+const COMMAND_QUEUE_CAPACITY: usize = 4;
 /// Attempts to find a port that is free for both UDP and TCP.
-const TRIES: usize = 8;
+const MAX_BIND_ATTEMPTS: usize = 8;
 
 impl Gateway {
     pub(super) async fn open(
@@ -89,8 +89,8 @@ impl Gateway {
             authority.clone(),
         );
 
-        let (sites_sender, sites) = watch::channel(Arc::new(Vec::new()));
-        let (commands, commands_receiver) = mpsc::channel(COMMANDS);
+        let (statuses_sender, statuses) = watch::channel(Arc::new(Vec::new()));
+        let (commands, commands_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let common = Common {
             advertised: Arc::new(ArcSwap::from_pointee(config.advertised(sockets.local_addr))),
             config: Arc::new(config),
@@ -105,17 +105,17 @@ impl Gateway {
             servers,
             members,
             tls,
-            sites,
+            statuses,
             commands,
         };
 
         let join = common.join_service(shared_state.clone());
-        let flows = common.flows(services, &sockets.udp);
+        let tunnel = common.tunnel(services, &sockets.udp);
         let dialler = common.dialler();
-        let (events_sender, events) = mpsc::channel(EVENTS);
-        let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &flows, &events_sender);
+        let (events_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &tunnel, &events_sender);
 
-        let history = common.follow_sites(saved.history);
+        let history = common.follow_statuses(saved.history);
         let knows_tokens = shared_state.is_some();
         let (claims, own_claims) = watch::channel(Vec::new());
         if let Some(shared_state) = shared_state {
@@ -133,18 +133,19 @@ impl Gateway {
             endpoint: common.endpoint.clone(),
             dialler: dialler.clone(),
             routes: Arc::clone(&common.routes),
-            statuses: sites_sender,
+            statuses: statuses_sender,
             anomalies: Arc::clone(&anomalies),
             events: events_sender,
             tasks: common.context.tasks.clone(),
             stop: common.context.stop.clone(),
             slowed: Arc::clone(&common.slowed),
             secrets: Arc::clone(&secrets),
-            tunnel: flows.clone(),
+            tunnel: tunnel.clone(),
             removed: common.removals.removed(),
             removals: Arc::clone(&common.removals),
             log_limiter: Mutex::default(),
         };
+
         let initial =
             InitialState { records: saved.records, names: saved.names, claims, releases: saved.releases, knows_tokens };
         let control = ControlLoop::new(context, initial);
@@ -162,11 +163,11 @@ impl Gateway {
             anomalies,
             join,
             dialler,
-            flows,
+            tunnel,
             listeners,
             config: common.config,
             routes: common.routes,
-            sites: common.sites,
+            statuses: common.statuses,
             endpoint: common.endpoint,
             local_addr: common.local_addr,
             advertised: common.advertised,
@@ -202,10 +203,10 @@ impl Gateway {
                 config: Arc::new(config),
                 dialler,
                 material,
-                sites: watch::channel(Arc::default()).1,
+                statuses: watch::channel(Arc::default()).1,
                 anomalies: Arc::default(),
                 removed: Arc::default(),
-                met: BTreeMap::new(),
+                peer_addresses: BTreeMap::new(),
             };
             // It fails only for a datacenter that is asked for by name.
             Ok(doctor.examine(None).await.unwrap_or_default())
@@ -243,7 +244,7 @@ impl SavedState {
                 rand::random()
             });
             let records = disk::load(&dir);
-            let datacenters = records.sites.iter().map(|site| site.datacenter.clone());
+            let datacenters = records.sites.iter().map(|record| record.datacenter.clone());
             let releases = credentials::store::load(&dir, datacenters);
             Self {
                 releases,
@@ -297,7 +298,7 @@ impl Sockets {
         let mut listener = None;
         if let Some(listen) = listen {
             // With port 0, the port that UDP got may be taken for TCP.
-            for left in (0..TRIES).rev() {
+            for left in (0..MAX_BIND_ATTEMPTS).rev() {
                 match dial::listen(SocketAddr::new(listen.ip(), local_addr.port())) {
                     Ok(open) => {
                         listener = Some(open);
@@ -328,7 +329,7 @@ struct Common {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     routes: Arc<ArcSwap<Routes>>,
-    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    statuses: watch::Receiver<Arc<Vec<SiteStatus>>>,
     removals: Arc<RemovedDatacenters>,
     /// Client addresses slowed down for having too many links.
     slowed: Arc<SlowedAddresses>,
@@ -353,7 +354,7 @@ impl Common {
             material: Arc::clone(&self.material),
             config: Arc::clone(&self.config),
             advertised: Arc::clone(&self.advertised),
-            sites: self.sites.clone(),
+            statuses: self.statuses.clone(),
             members: self.members.clone(),
             removed: self.removals.removed(),
             servers: self.servers.clone(),
@@ -362,8 +363,8 @@ impl Common {
         Some(Arc::new(JoinService::open(parts)))
     }
 
-    fn flows(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Flows {
-        Flows::new(FlowsParts {
+    fn tunnel(&self, services: Option<Channel>, udp: &Arc<Socket>) -> Flows {
+        Flows::new(TunnelParts {
             config: Arc::clone(&self.config),
             settings: Arc::clone(&self.context.settings),
             endpoint: self.endpoint.clone(),
@@ -405,10 +406,10 @@ impl Common {
         sockets: Sockets,
         qlog: &Qlog,
         join: Option<Arc<JoinService>>,
-        flows: &Flows,
+        tunnel: &Flows,
         events: &mpsc::Sender<LinkEvent>,
     ) -> Listeners {
-        let colleagues = Tunnels {
+        let packet_forwarding = PacketForwarding {
             own: self.config.node_name.as_str().into(),
             datacenter: self.config.datacenter.as_str().into(),
             advertised: Arc::clone(&self.advertised),
@@ -419,7 +420,7 @@ impl Common {
             members: self.members.clone(),
         };
         let acceptor = Acceptor {
-            colleagues: colleagues.clone(),
+            packet_forwarding: packet_forwarding.clone(),
             forwarded: Arc::default(),
             slowed: Arc::clone(&self.slowed),
             tls: self.tls.clone(),
@@ -428,15 +429,16 @@ impl Common {
             handshakes: self.config.limits.handshakes,
             events: events.clone(),
             join,
-            flows: flows.clone(),
+            tunnel: tunnel.clone(),
         };
 
-        let listeners = Listeners { tcp: self.context.stop.child_token(), colleagues: colleagues.clone() };
+        let listeners =
+            Listeners { tcp: self.context.stop.child_token(), packet_forwarding: packet_forwarding.clone() };
         if let Some(listener) = sockets.listener {
             self.context.tasks.spawn(acceptor.clone().tcp(listener, listeners.tcp.clone()));
         }
         if let Some(server) = sockets.server {
-            self.context.tasks.spawn(colleagues.run());
+            self.context.tasks.spawn(packet_forwarding.run());
             self.context.tasks.spawn(acceptor.quic(sockets.endpoint, server));
         }
         listeners
@@ -448,19 +450,19 @@ impl Common {
         command: fn(T) -> Command,
     ) -> impl Fn(T) -> BoxFuture<'static, bool> + use<T> {
         let commands = self.commands.clone();
-        move |news: T| -> BoxFuture<'static, bool> {
+        move |value: T| -> BoxFuture<'static, bool> {
             let commands = commands.clone();
-            Box::pin(async move { commands.send(command(news)).await.is_ok() })
+            Box::pin(async move { commands.send(command(value)).await.is_ok() })
         }
     }
 
     /// Continues the saved history of the datacenters, and announces our catalog to the others.
-    fn follow_sites(&self, saved: History) -> watch::Receiver<History> {
+    fn follow_statuses(&self, saved: History) -> watch::Receiver<History> {
         let (sender, history) = watch::channel(saved);
         let TcpContext { tasks, stop, .. } = &self.context;
-        let tell = self.sender_for(Command::Catalog);
-        tasks.spawn(catalog::follow(self.servers.clone(), self.sites.clone(), tell, stop.clone()));
-        tasks.spawn(history::follow(self.sites.clone(), sender, stop.clone()));
+        let notify = self.sender_for(Command::Catalog);
+        tasks.spawn(catalog::follow(self.servers.clone(), self.statuses.clone(), notify, stop.clone()));
+        tasks.spawn(history::follow(self.statuses.clone(), sender, stop.clone()));
         if let Some(dir) = self.config.data_dir.clone() {
             tasks.spawn(history::save(history.clone(), dir, stop.clone()));
         }
@@ -481,8 +483,8 @@ impl Common {
             stop.clone(),
         ));
         let gateway = self.config.node_name.clone();
-        let tell = self.sender_for(Command::Claims);
-        tasks.spawn(identity::persistence::share(shared_state.clone(), gateway, own_claims, tell, stop.clone()));
+        let notify = self.sender_for(Command::Claims);
+        tasks.spawn(identity::persistence::share(shared_state.clone(), gateway, own_claims, notify, stop.clone()));
         tasks.spawn(removals::share(Arc::clone(&self.removals), shared_state.clone(), stop.clone()));
     }
 }

@@ -28,21 +28,21 @@ use crate::transport::happy_eyeballs::race::{connect, tunnel};
 use crate::transport::proxy::Proxy;
 
 /// Timeout for one attempt.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for all attempts.
-const TIME: Duration = Duration::from_secs(20);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for resolving a name.
-const NAMES: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Largest response, in bytes.
-const MAX_ANSWER: usize = 256 << 10;
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// Delay between rounds over all addresses.
-const PAUSE: Duration = Duration::from_millis(500);
+const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Head starts in the first round: of QUIC over TCP, of both over a proxy, and of each address over the next.
-const BEFORE_TCP: Duration = Duration::from_millis(300);
-const BEFORE_PROXY: Duration = Duration::from_millis(500);
-const STAGGER: Duration = Duration::from_millis(150);
+const TCP_DELAY: Duration = Duration::from_millis(300);
+const PROXY_DELAY: Duration = Duration::from_millis(500);
+const ADDRESS_DELAY: Duration = Duration::from_millis(150);
 /// Most addresses tried.
-const MAX_DIALLED: usize = 16;
+const MAX_DIALLED_ADDRESSES: usize = 16;
 
 /// Key requests of a new datacenter, in the order of [`Kind::ALL`], and then that of the command line.
 #[derive(Debug)]
@@ -50,8 +50,8 @@ pub struct Keys(pub Vec<KeyRequest>);
 
 impl Keys {
     /// Generates keys, or reuses those of an attempt whose response was lost.
-    pub fn new(kept: Option<&[String]>) -> Result<Self, JoinError> {
-        let of = |i: usize| kept.and_then(|k| k.get(i)).map(String::as_str);
+    pub fn new(saved: Option<&[String]>) -> Result<Self, JoinError> {
+        let of = |i: usize| saved.and_then(|k| k.get(i)).map(String::as_str);
         Ok(Self((0..=Kind::ALL.len()).map(|i| KeyRequest::new(of(i))).collect::<Result<_, _>>()?))
     }
 
@@ -83,7 +83,7 @@ struct RedeemAttempt {
     request: Vec<u8>,
 }
 
-type Try<'a> = BoxFuture<'a, (TransportKind, String, Result<(JoinGrant, String), RedeemError>)>;
+type AttemptFuture<'a> = BoxFuture<'a, (TransportKind, String, Result<(JoinGrant, String), RedeemError>)>;
 
 /// Calls [`redeem_through`] without a proxy.
 pub async fn redeem(token: &Token, datacenter: &str, keys: &Keys) -> Result<JoinGrant, JoinError> {
@@ -120,7 +120,7 @@ pub async fn redeem_through(
     let setup =
         RedeemAttempt { endpoint, quic, tls, name: format!("gateway.{}.{}", token.issuer, token.domain), request };
 
-    let until = Instant::now() + TIME;
+    let until = Instant::now() + TOTAL_TIMEOUT;
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
     let mut first = true;
     while Instant::now() < until {
@@ -152,7 +152,7 @@ pub async fn redeem_through(
         }
 
         first = false;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ROUND_DELAY).await;
     }
 
     let all: Vec<String> = failed.into_iter().map(|(what, reason)| format!("{what}: {reason}")).collect();
@@ -170,7 +170,7 @@ async fn round(
 ) -> Result<Option<(JoinGrant, String)>, JoinError> {
     let mut resolved: Vec<(String, SocketAddr)> = Vec::new();
     for address in &token.addresses {
-        match tokio::time::timeout(NAMES, tokio::net::lookup_host(address.as_str())).await {
+        match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await {
             Ok(Ok(found)) => resolved.extend(found.map(|addr| (address.clone(), addr))),
             Ok(Err(e)) => {
                 failed.insert(address.clone(), format!("the name is not known here ({e})"));
@@ -183,33 +183,38 @@ async fn round(
 
     let mut seen = std::collections::BTreeSet::new();
     resolved.retain(|(_, addr)| seen.insert(*addr));
-    resolved.truncate(MAX_DIALLED);
+    resolved.truncate(MAX_DIALLED_ADDRESSES);
 
-    let lead = |of: Duration, i: usize| {
+    let delay = |of: Duration, i: usize| {
         let of = if first { of } else { Duration::ZERO };
-        of + STAGGER * u32::try_from(i).unwrap_or(u32::MAX)
+        of + ADDRESS_DELAY * u32::try_from(i).unwrap_or(u32::MAX)
     };
-    let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
+    let mut attempts: FuturesUnordered<AttemptFuture<'_>> = FuturesUnordered::new();
     for (i, (address, addr)) in resolved.iter().enumerate() {
-        tries.push(attempt(lead(Duration::ZERO, i), TransportKind::Quic, address, setup.by_quic(*addr)));
-        tries.push(attempt(lead(BEFORE_TCP, i), TransportKind::Tcp, address, setup.by_tcp(*addr)));
+        attempts.push(attempt(delay(Duration::ZERO, i), TransportKind::Quic, address, setup.by_quic(*addr)));
+        attempts.push(attempt(delay(TCP_DELAY, i), TransportKind::Tcp, address, setup.by_tcp(*addr)));
     }
     if let Some(proxy) = proxy {
         for (i, address) in token.addresses.iter().filter(|a| proxy.serves(a)).enumerate() {
-            tries.push(attempt(lead(BEFORE_PROXY, i), TransportKind::Proxy, address, setup.by_proxy(proxy, address)));
+            attempts.push(attempt(
+                delay(PROXY_DELAY, i),
+                TransportKind::Proxy,
+                address,
+                setup.by_proxy(proxy, address),
+            ));
         }
     }
 
-    while let Some((path, address, result)) = tries.next().await {
+    while let Some((path, address, result)) = attempts.next().await {
         match result {
             Ok(done) => return Ok(Some(done)),
             Err(failure) => {
-                let (reason, final_word) = match failure {
+                let (reason, is_hopeless) = match failure {
                     RedeemError::Final(error) => return Err(error),
                     RedeemError::Unreachable(reason) => (reason, false),
                     RedeemError::Hopeless(reason) => (reason, true),
                 };
-                *hopeless |= final_word;
+                *hopeless |= is_hopeless;
                 failed.insert(format!("{address} by {}", path.as_str()), reason);
             }
         }
@@ -222,13 +227,13 @@ fn attempt<'a>(
     path: TransportKind,
     address: &str,
     work: impl Future<Output = Result<JoinReply, RedeemError>> + Send + 'a,
-) -> Try<'a> {
+) -> AttemptFuture<'a> {
     let address = address.to_owned();
     Box::pin(async move {
         tokio::time::sleep(after).await;
-        let result = match tokio::time::timeout(ATTEMPT, work).await {
+        let result = match tokio::time::timeout(ATTEMPT_TIMEOUT, work).await {
             Ok(result) => result.and_then(|reply| granted(reply, path)).map(|granted| (granted, address.clone())),
-            Err(_) => Err(RedeemError::Unreachable(format!("no answer within {} s", ATTEMPT.as_secs()))),
+            Err(_) => Err(RedeemError::Unreachable(format!("no answer within {} s", ATTEMPT_TIMEOUT.as_secs()))),
         };
         (path, address, result)
     })
@@ -272,7 +277,7 @@ impl RedeemAttempt {
         let (mut send, mut recv) = conn.open_bi().await.map_err(|e| closed(&e))?;
         send.write_all(&self.request).await.map_err(unreachable)?;
         send.finish().map_err(unreachable)?;
-        let bytes = recv.read_to_end(MAX_ANSWER).await.map_err(|e| match &e {
+        let bytes = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(|e| match &e {
             quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(lost)) => closed(lost),
             _ => unreachable(&e),
         })?;
@@ -280,25 +285,25 @@ impl RedeemAttempt {
     }
 
     async fn by_tcp(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        self.over(connect(addr).await.map_err(unreachable)?).await
+        self.exchange(connect(addr).await.map_err(unreachable)?).await
     }
 
     async fn by_proxy(&self, proxy: &Proxy, address: &str) -> Result<JoinReply, RedeemError> {
         let (stream, _) = tunnel(proxy, address).await.map_err(failed)?;
-        self.over(stream).await
+        self.exchange(stream).await
     }
 
-    async fn over(&self, stream: TcpStream) -> Result<JoinReply, RedeemError> {
+    async fn exchange(&self, stream: TcpStream) -> Result<JoinReply, RedeemError> {
         let name = ServerName::try_from(self.name.clone()).map_err(unreachable)?;
         let connector = TlsConnector::from(Arc::clone(&self.tls));
-        let shaken = connector.connect(name, stream).await;
-        let mut stream = shaken.map_err(|error| failed(error.into()))?;
+        let handshake = connector.connect(name, stream).await;
+        let mut stream = handshake.map_err(|error| failed(error.into()))?;
         if stream.get_ref().1.alpn_protocol() != Some(causeway_certs::tls_config::join::JOIN_ALPN) {
             return Err(unreachable("the server at this address is not a gateway"));
         }
 
         write_message(&mut stream, &self.request).await.map_err(unreachable)?;
-        decoded(&read_message(&mut stream, MAX_ANSWER).await.map_err(unreachable)?)
+        decoded(&read_message(&mut stream, MAX_RESPONSE_BYTES).await.map_err(unreachable)?)
     }
 }
 

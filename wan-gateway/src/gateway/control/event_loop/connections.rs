@@ -246,7 +246,7 @@ impl Connections {
             |(ms, at): (u64, Instant)| ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(0));
         let latest_peer_clock = peer_clocks.map(advanced).max();
 
-        signed_record::times_of_records(unix_ms(SystemTime::now()), skews, latest_peer_clock)
+        signed_record::record_times(unix_ms(SystemTime::now()), skews, latest_peer_clock)
     }
 
     /// Registers a new connection and starts its task. Returns `None` if the connection is refused.

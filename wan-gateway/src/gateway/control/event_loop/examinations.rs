@@ -77,10 +77,10 @@ impl Examinations {
             config: Arc::clone(&context.config),
             dialler: context.dialler.clone(),
             material: Arc::clone(context.tls.material()),
-            sites: context.statuses.subscribe(),
+            statuses: context.statuses.subscribe(),
             anomalies: context.anomalies.load_full(),
             removed: context.removed.load_full(),
-            met: addresses.map(|addresses| (datacenter.clone(), addresses)).into_iter().collect(),
+            peer_addresses: addresses.map(|addresses| (datacenter.clone(), addresses)).into_iter().collect(),
         };
         let stop = context.stop.clone();
         context.tasks.spawn(async move {

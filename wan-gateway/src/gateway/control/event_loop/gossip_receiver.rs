@@ -121,11 +121,11 @@ impl GossipReceiver {
         connections: &Connections,
         records: &mut Records,
     ) {
-        let notices = self.context.removals.take(&received.frame.notices);
+        let notices = self.context.removals.apply_notices(&received.frame.notices);
         if notices.forged > 0 {
             self.context.limit_exceeded(now, &received.datacenter, Bound::Signature);
         }
-        if notices.news {
+        if notices.changed {
             let removals = Arc::clone(&self.context.removals);
             // `Trust::apply_removals` announces the new notices. They apply at once, even if the disk fails.
             self.context.tasks.spawn_blocking(move || removals.save_or_log());

@@ -26,7 +26,7 @@ impl NameProof {
 
     /// Whether a proof signed at `time_ms` differs from the last one that was sent. If so, it counts as sent.
     pub(super) fn take_renewal(&mut self, time_ms: u64) -> bool {
-        let current = (identity::proven_until(time_ms / 1000), self.answers.given().to_vec());
+        let current = (identity::proven_until(time_ms / 1000), self.answers.current().to_vec());
         let is_due = self.last_sent != current;
         self.last_sent = current;
         is_due
@@ -47,7 +47,7 @@ impl NameProof {
         };
         // Any other record shows the length of our signatures, and this one is needed anyway.
         let sample = signer.sign(own)?;
-        signer.sign(&with_answers(name, self.answers.given(), &sample))
+        signer.sign(&with_answers(name, self.answers.current(), &sample))
     }
 }
 

@@ -19,7 +19,7 @@ use super::context::Context;
 use super::name_proof::fits_into_claim;
 use super::records::Records;
 use super::saving::SavedFile;
-use crate::diagnostics::doctor::RENAME;
+use crate::diagnostics::doctor::RENAME_ADVICE;
 use crate::federation::identity::{
     self, Claim, Contests, Disputes, Holder, LastLinked, Names, Presence, UnprovenClaims,
 };
@@ -90,7 +90,7 @@ pub(super) fn store_proof(id: ConnId, proof: SignedRecord, connections: &mut Con
     if !fits_into_claim(&proof) {
         return;
     }
-    if let Ok(record) = signer.read_of_any_time(&proof)
+    if let Ok(record) = signer.read_ignoring_time(&proof)
         && record.datacenter == active.link.datacenter
     {
         active.gossip.peer_clock = Some((identity::proven_at(record.until).saturating_mul(1000), Instant::now()));
@@ -219,7 +219,7 @@ impl NameGuard {
         let gateway = describe_gateway(gateway, active.link.conn.remote(), active.link.conn.via());
         let by = by.map_or_else(String::new, |by| format!(" with {by}"));
         let text = format!(
-            "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME}"
+            "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME_ADVICE}"
         );
 
         // The datacenter signs the same statement anew at each attempt. Only a changed statement is announced.
@@ -237,8 +237,9 @@ impl NameGuard {
     /// Records that another datacenter refuses us because of our name.
     pub(super) fn record_own_refusal(&mut self, now: Instant, datacenter: &str) {
         let own = self.context.config.datacenter.clone();
-        let text =
-            format!("{datacenter} refuses this datacenter: another one answers to the name {own} there. {RENAME}");
+        let text = format!(
+            "{datacenter} refuses this datacenter: another one answers to the name {own} there. {RENAME_ADVICE}"
+        );
         let conflict = Conflict { until: now + REFUSAL_DISPLAY_TIME, text, refused: false, proof: None };
         self.record_conflict(now, own, conflict);
     }
@@ -319,7 +320,7 @@ impl NameGuard {
             let Some(proof) = claim.proof.as_ref().filter(|_| !liars.contains(by)) else { continue };
             let record = match verified.entry((proof.site.as_slice(), proof.certificate.as_slice())) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => match records.signer.read_of_any_time(proof) {
+                Entry::Vacant(new) => match records.signer.read_ignoring_time(proof) {
                     Ok(record) => new.insert(record),
                     Err(RecordError::Unknown) => continue,
                     Err(RecordError::Time | RecordError::Forged) => {
@@ -332,9 +333,9 @@ impl NameGuard {
                 continue;
             }
 
-            let has_answered = self.presence.is_shown(now, &record.identity, &record.answers);
+            let has_answered = self.presence.has_answered_recently(now, &record.identity, &record.answers);
             // A datacenter that is linked with ours is alive.
-            let is_recent = by == own || identity::is_there(record.until, time.as_secs());
+            let is_recent = by == own || identity::is_alive_by_proof(record.until, time.as_secs());
             self.in_doubt |= !is_recent && self.presence.is_in_doubt(now, &record.identity);
             if !is_recent && !has_answered && !is_timely(record, time) {
                 // An old proof may be a replay.
@@ -345,7 +346,7 @@ impl NameGuard {
                 since: claim.since,
                 identity: record.identity.clone(),
                 by: by.to_owned(),
-                is_there: is_recent || has_answered,
+                is_alive_by_proof: is_recent || has_answered,
             });
         }
         holders
@@ -404,9 +405,11 @@ impl NameGuard {
                 let by: BTreeSet<&str> = holders.map(|holder| holder.by.as_str()).collect();
                 let by = Vec::from_iter(by).join(" and ");
                 let text = if name == own {
-                    format!("another datacenter answers to the name {own} of this one, as seen from {by}. {RENAME}")
+                    format!(
+                        "another datacenter answers to the name {own} of this one, as seen from {by}. {RENAME_ADVICE}"
+                    )
                 } else {
-                    format!("two datacenters answer to the name {name}, as seen from {by}. {RENAME}")
+                    format!("two datacenters answer to the name {name}, as seen from {by}. {RENAME_ADVICE}")
                 };
                 (name.to_owned(), text)
             })

@@ -175,7 +175,7 @@ impl Records {
             let ours = updates.values().filter(|update| update.source.is_none());
             records.extend(ours.map(|update| update.record.clone()));
 
-            for chunk in gossip::pieces(records) {
+            for chunk in gossip::chunks(records) {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
                 if frame.chains.is_empty() {
@@ -205,7 +205,7 @@ impl Records {
         active.gossip.sent_certificates.clear();
 
         let unsigned = self.directory.unsigned_to_forward();
-        for chunk in gossip::pieces(self.directory.gossiped()) {
+        for chunk in gossip::chunks(self.directory.gossiped()) {
             frames.push(self.frame_for(&mut active.gossip, chunk, &unsigned));
         }
         self.context.send_frames(&active.link, frames);
@@ -284,13 +284,13 @@ impl Records {
         let time = time_ms / 1000;
         let until = self.directory.own().until;
         // A validity beyond a whole lifetime dates from before our clock was set back, and peers refuse it.
-        let is_fresh = until > time + (signed_record::LIFE - RENEWAL_AGE).as_secs()
-            && until <= time + signed_record::LIFE.as_secs();
+        let is_fresh = until > time + (signed_record::RECORD_LIFETIME - RENEWAL_AGE).as_secs()
+            && until <= time + signed_record::RECORD_LIFETIME.as_secs();
         if connections.is_stopping() || is_fresh && !force {
             return;
         }
 
-        self.directory.renew(time + signed_record::LIFE.as_secs());
+        self.directory.renew(time + signed_record::RECORD_LIFETIME.as_secs());
         self.own_record_changed(now);
         self.broadcast_own_record(connections);
     }

@@ -20,7 +20,7 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
 /// A retired relayed link stays open for this long and two round trips, because a call may be on its way.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
-/// The driver of the relay selection.
+/// The relay selection, and the means to carry out its actions.
 pub(super) struct RelayedLinks {
     context: Arc<Context>,
     /// The state machine that chooses the relays.

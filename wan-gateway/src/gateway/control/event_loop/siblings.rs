@@ -49,7 +49,7 @@ impl Siblings {
     ) -> SiblingReport {
         let Records { directory, signer, .. } = records;
         let digest = directory.digest();
-        let mut report = SiblingReport { sites: statuses, digest, ..SiblingReport::default() };
+        let mut report = SiblingReport { statuses, digest, ..SiblingReport::default() };
         if digest == known_digest {
             return report;
         }
@@ -76,7 +76,7 @@ impl Siblings {
             return false;
         }
 
-        self.reports.received(&sibling.name, report.sites);
+        self.reports.received(&sibling.name, report.statuses);
         self.reachable.insert(sibling.name.clone(), sibling);
 
         records.signer.learn(report.chains, certificate_time());

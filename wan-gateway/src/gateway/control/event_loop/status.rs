@@ -263,7 +263,7 @@ impl StatusSources<'_> {
                 ours: active.is_outbound,
                 state: summary.state,
                 since: self.connections.links.since(*id).unwrap_or(now),
-                born: active.opened_at,
+                opened_at: active.opened_at,
                 origin: &active.origin,
                 standing,
                 last_error: self.connections.links.gateway_error(datacenter, &summary.gateway),
