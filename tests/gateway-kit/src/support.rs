@@ -96,21 +96,12 @@ pub fn free_port(ip: IpAddr) -> u16 {
 }
 
 /// Temporary directory, deleted when dropped.
-pub struct Dir(pub PathBuf);
+pub struct Dir(pub PathBuf, #[allow(dead_code, reason = "deletes the directory when dropped")] tempfile::TempDir);
 
 impl Dir {
     pub fn new() -> Self {
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let name = format!("causeway-gw-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let dir = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
-        Self(dir)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        let temporary = tempfile::tempdir().unwrap();
+        Self(temporary.path().to_owned(), temporary)
     }
 }
 

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn kept_over_a_restart_and_damage_is_survived() {
-        let dir = std::env::temp_dir().join(format!("causeway-gateway-{}-{}", std::process::id(), line!()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("data");
         let site = |dc: &str| GatewayRecord {
             datacenter: dc.into(),
             gateway: "g".into(),
@@ -177,19 +178,18 @@ mod tests {
         assert_eq!(loaded(), (vec![], 1));
         save(&dir, sites.clone(), Vec::new()).unwrap();
         assert_eq!(loaded(), (sites, 0));
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     /// An older release saved everything that peers had sent, of any length.
     #[test]
     fn records_that_are_too_long_are_passed_over_and_the_others_read() {
-        let dir = std::env::temp_dir().join(format!("causeway-gateway-{}-{}", std::process::id(), line!()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("data");
         let good = GatewayRecord { datacenter: "b".into(), gateway: "g".into(), ..GatewayRecord::default() };
         let server = Server { name: "x".repeat(9 << 20), address: String::new() };
         let long = GatewayRecord { datacenter: "c".into(), servers: vec![server], ..good.clone() };
         save(&dir, vec![long.clone(), good.clone(), long.clone(), long], Vec::new()).unwrap();
         let kept = load(&dir);
         assert_eq!((kept.sites, kept.skipped), (vec![good], 3));
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

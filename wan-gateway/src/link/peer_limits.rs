@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::rejection::limit_reached;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
@@ -62,17 +63,13 @@ const RENEWALS_BURST: f64 = 256.0;
 /// Shortest interval between log lines about one limit and datacenter.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds the lock, and the value is valid at any time.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Cost of a gossip frame, in bytes: many small records cost more than their bytes.
 pub(crate) fn cost_of_frame(bytes: usize, records: usize) -> usize {
     bytes.max(MIN_RECORD * records)
 }
 
-/// A token bucket of bytes.
+/// A token bucket of bytes. Unlike [`causeway_util::rate::Bucket`], it takes many tokens at once, and may go into debt, which its
+/// user turns into a delay.
 #[derive(Debug)]
 pub(crate) struct TokenBucket {
     rate: f64,
@@ -231,7 +228,7 @@ impl PeerBudget {
 
     fn acquire(&self, now: Instant, room: &Arc<Semaphore>, bound: Bound) -> Result<OwnedSemaphorePermit, Status> {
         Arc::clone(room).try_acquire_owned().map_err(|_| {
-            lock(&self.refusals).debit(now, 1);
+            self.refusals.lock().debit(now, 1);
             self.count_and_log(now, bound);
             limit_reached(&self.datacenter, bound.as_str(), "gateway")
         })
@@ -240,14 +237,14 @@ impl PeerBudget {
     /// How long to delay the next request of this datacenter. Without a delay, immediate retries after refusals would keep this gateway
     /// busy.
     pub(crate) fn refusal_delay(&self, now: Instant) -> Duration {
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         refusals.fill(now);
         refusals.debt().min(MAX_REST)
     }
 
     /// How long to delay bytes of a relayed link.
     pub(crate) fn relay_delay(&self, now: Instant, bytes: usize) -> Duration {
-        let (wait, is_over) = lock(&self.relayed).debit(now, bytes);
+        let (wait, is_over) = self.relayed.lock().debit(now, bytes);
         if is_over {
             self.count_and_log(now, Bound::Relayed);
         }
@@ -256,7 +253,7 @@ impl PeerBudget {
 
     /// How long to delay the next update of a view after this one; changes in the meantime are merged.
     pub(crate) fn view_delay(&self, now: Instant) -> Duration {
-        let (wait, is_over) = lock(&self.view_writes).debit(now, 1);
+        let (wait, is_over) = self.view_writes.lock().debit(now, 1);
         if is_over {
             self.count_and_log(now, Bound::ViewWrites);
         }
@@ -265,22 +262,22 @@ impl PeerBudget {
 
     /// How long to wait before reading the next gossip frame, after one with this cost.
     pub(crate) fn gossip(&self, now: Instant, cost: usize) -> Duration {
-        lock(&self.gossip).debit(now, cost.max(MIN_FRAME)).0.min(MAX_WAIT)
+        self.gossip.lock().debit(now, cost.max(MIN_FRAME)).0.min(MAX_WAIT)
     }
 
     /// Charges for invalid signatures that this datacenter sent.
     pub(crate) fn charge_invalid_signatures(&self, now: Instant, signatures: usize) {
-        lock(&self.gossip).debit(now, signatures.saturating_mul(MIN_FORGED));
+        self.gossip.lock().debit(now, signatures.saturating_mul(MIN_FORGED));
     }
 
     /// Charges for a connectivity check that was refused: the next message of this datacenter is read later.
     pub(crate) fn charge_refused_check(&self, now: Instant) {
-        lock(&self.gossip).debit(now, REFUSED_CHECK);
+        self.gossip.lock().debit(now, REFUSED_CHECK);
     }
 
     /// Whether the datacenter may ask for another replacement of a link.
     pub(crate) fn take_renewal(&self, now: Instant) -> bool {
-        let may = lock(&self.renewals).take(now, 1);
+        let may = self.renewals.lock().take(now, 1);
         if !may {
             self.count_and_log(now, Bound::Dials);
         }
@@ -296,7 +293,7 @@ impl PeerBudget {
     fn count_and_log(&self, now: Instant, bound: Bound) {
         let datacenter = &self.datacenter;
         count(datacenter, bound);
-        let mut logged = lock(&self.logged);
+        let mut logged = self.logged.lock();
         if logged.get(&bound).is_none_or(|at| now.saturating_duration_since(*at) >= LOG_EVERY) {
             logged.insert(bound, now);
             tracing::warn!(
@@ -324,7 +321,7 @@ struct SlowedAddress {
 impl SlowedAddresses {
     /// Notes that a link from this address was refused.
     pub(crate) fn refused(&self, now: Instant, from: IpAddr) {
-        let mut slowed = lock(&self.0);
+        let mut slowed = self.0.lock();
         slowed.retain(|_, slowed| now < slowed.refused + SLOWED_FOR);
         if let Some(known) = slowed.get_mut(&from.to_canonical()) {
             known.refused = now;
@@ -335,7 +332,7 @@ impl SlowedAddresses {
 
     /// Reserves the next handshake with this address, and returns how long to wait for it.
     pub(crate) fn delay(&self, now: Instant, from: IpAddr) -> Duration {
-        let mut slowed = lock(&self.0);
+        let mut slowed = self.0.lock();
         let known = slowed.get_mut(&from.to_canonical()).filter(|slowed| now < slowed.refused + SLOWED_FOR);
         let Some(known) = known else { return Duration::ZERO };
         let turn = known.next.clamp(now, now + MAX_TURN);

@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn who_was_known_before_is_remembered_once() {
-        let dir = std::env::temp_dir().join(format!("causeway-releases-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("data");
         let known = |names: &[&str]| names.iter().map(|dc| (*dc).to_owned()).collect::<Vec<_>>();
         let mut first = load(&dir, known(&["dc2"]));
         assert_eq!(first, Releases::first(known(&["dc2"])));
@@ -95,6 +96,5 @@ mod tests {
         assert_eq!(load(&dir, known(&["dc2", "dc3"])), first, "dc3 came later");
         std::fs::write(file(&dir), b"\xff").unwrap();
         assert_eq!(load(&dir, known(&["dc2"])), Releases::default());
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -13,12 +13,10 @@ use crate::transport::tls::Tls;
 
 /// TLS configurations for gateways of some datacenters, with valid certificates.
 fn gateways(names: &[&str]) -> Vec<Tls> {
-    let dir = std::env::temp_dir().join(format!("causeway-middle-{}-{}", std::process::id(), names.len()));
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().join("data");
     let issued = issue_for_dev(&dir, "consul", names).unwrap();
-    let tls =
-        issued.into_iter().map(|f| Tls::new(Material::load(f.gateway, "consul").unwrap(), "consul", None)).collect();
-    std::fs::remove_dir_all(&dir).unwrap();
-    tls
+    issued.into_iter().map(|f| Tls::new(Material::load(f.gateway, "consul").unwrap(), "consul", None)).collect()
 }
 
 async fn connect(tls: &Tls, io: DuplexStream) -> std::io::Result<tokio_rustls::client::TlsStream<DuplexStream>> {

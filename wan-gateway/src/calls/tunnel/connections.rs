@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -18,6 +18,7 @@ use causeway_util::quota::Quotas;
 use causeway_util::tasks::Tasks;
 use futures::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls_pki_types::{ServerName, UnixTime};
 use socket2::SockRef;
@@ -313,7 +314,7 @@ impl Flows {
 
 impl Inner {
     fn sites(&self) -> MutexGuard<'_, BTreeMap<String, Peer>> {
-        self.sites.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sites.lock()
     }
 
     async fn open(self: &Arc<Self>, request: Request) -> Result<Response, Status> {

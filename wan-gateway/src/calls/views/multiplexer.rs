@@ -2,8 +2,8 @@
 //! Multiplexes remote views: one stream for all subscribers of a topic.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -112,13 +113,13 @@ impl Shared {
     }
 
     fn topic(&self) -> MutexGuard<'_, Topic> {
-        lock(&self.topic)
+        self.topic.lock()
     }
 
     /// Another remote stream continues the topic, after a response with these headers.
     fn reopened(&self, now: Instant, headers: &HeaderMap) {
         self.topic().reopened();
-        lock(&self.freshness).reopened(now, AnswerMeta::read(headers).last_contact);
+        self.freshness.lock().reopened(now, AnswerMeta::read(headers).last_contact);
     }
 
     fn finish(&self, status: Status) {
@@ -154,12 +155,8 @@ pub(crate) struct ViewMultiplexer(Arc<Inner>);
 
 impl std::fmt::Debug for ViewMultiplexer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ViewMultiplexer").field("topics", &lock(&self.0.topics).len()).finish_non_exhaustive()
+        f.debug_struct("ViewMultiplexer").field("topics", &self.0.topics.lock().len()).finish_non_exhaustive()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
@@ -252,7 +249,7 @@ impl ViewMultiplexer {
         };
         let (seat, mut headers, end) = match answer {
             Ok(mut headers) => {
-                if let Some(age) = lock(&seat.shared.freshness).age(inner.now()) {
+                if let Some(age) = seat.shared.freshness.lock().age(inner.now()) {
                     headers.insert(LAST_KNOWN, in_ms(age));
                 }
                 (seat, headers, None)
@@ -265,7 +262,7 @@ impl ViewMultiplexer {
         let changed = seat.shared.changed.subscribe();
         let position = seat.shared.topic().subscribe();
         // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
-        headers.insert(LAST_CONTACT, in_ms(lock(&seat.shared.freshness).last_contact));
+        headers.insert(LAST_CONTACT, in_ms(seat.shared.freshness.lock().last_contact));
         let subscriber = Subscriber { seat, position, changed, end };
         let stream = futures::stream::unfold(Some(subscriber), |subscriber| async move {
             let mut subscriber = subscriber?;
@@ -304,7 +301,7 @@ impl Inner {
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
-        let mut topics = lock(&self.topics);
+        let mut topics = self.topics.lock();
         let (shared, begun) = match topics.get(key) {
             Some(shared) => (Arc::clone(shared), false),
             None if topics.len() >= self.bounds.topics => return Ok(None),
@@ -332,7 +329,7 @@ impl Inner {
         reason: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
         let (key, most) = content_with.filter(|_| Reason::of(reason) == Reason::Unreachable)?;
-        let (shared, age) = lock(&self.last_known).recall(&key, self.now(), most)?;
+        let (shared, age) = self.last_known.lock().recall(&key, self.now(), most)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         // At least a millisecond, since 0 would mean current.
         headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
@@ -342,7 +339,7 @@ impl Inner {
     }
 
     fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
-        let mut topics = lock(&self.topics);
+        let mut topics = self.topics.lock();
         if topics.get(key).is_some_and(|kept| Arc::ptr_eq(kept, shared)) {
             topics.remove(key);
         }
@@ -352,7 +349,7 @@ impl Inner {
     fn show(&self, topics: &HashMap<ViewKey, Arc<Shared>>) {
         metrics::gauge!("causeway_gateway_views").set(topics.len() as f64);
         metrics::gauge!("causeway_gateway_view_subscribers").set(self.subscribers.load(Ordering::Relaxed) as f64);
-        metrics::gauge!("causeway_gateway_view_bytes").set(lock(&self.bytes).all as f64);
+        metrics::gauge!("causeway_gateway_view_bytes").set(self.bytes.lock().all as f64);
     }
 
     /// Returns once the topic has had no subscribers for a while, after removing it from the table.
@@ -364,7 +361,7 @@ impl Inner {
             if tokio::time::timeout(LINGER, subscribers.wait_for(|n| *n > 0)).await.is_ok() {
                 continue;
             }
-            let mut topics = lock(&self.topics);
+            let mut topics = self.topics.lock();
             // New subscriptions are counted under the same lock.
             if *shared.subscribers.borrow() == 0 {
                 topics.remove(key);
@@ -428,10 +425,10 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
         Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
-            let heard = lock(&shared.freshness).confirmed;
-            lock(&inner.last_known).learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
+            let heard = shared.freshness.lock().confirmed;
+            inner.last_known.lock().learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
         }
-        Reason::Denied | Reason::NoPath => lock(&inner.last_known).forget(&key),
+        Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}
     }
     inner.remove(&key, &shared);
@@ -449,7 +446,7 @@ impl ByteCount<'_> {
     /// Updates the size; returns an error if a limit is exceeded.
     fn set(&mut self, bytes: usize) -> Result<(), Status> {
         let before = std::mem::replace(&mut self.bytes, bytes);
-        let over = lock(&self.inner.bytes).change(self.datacenter, before, bytes, self.inner.bounds.bytes);
+        let over = self.inner.bytes.lock().change(self.datacenter, before, bytes, self.inner.bounds.bytes);
         over.map_or(Ok(()), |status| {
             peer_limits::count(self.datacenter, Bound::ViewBytes);
             Err(status)
@@ -460,7 +457,7 @@ impl ByteCount<'_> {
 impl Drop for ByteCount<'_> {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            lock(&self.inner.bytes).change(self.datacenter, self.bytes, 0, usize::MAX);
+            self.inner.bytes.lock().change(self.datacenter, self.bytes, 0, usize::MAX);
         }
     }
 }
@@ -476,7 +473,7 @@ async fn follow_stream(
     let mut stream = match open(inner, &head, &ask).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
-            *lock(&shared.freshness) = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
+            *shared.freshness.lock() = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
             shared.head.send_replace(Some(Ok(headers)));
             stream
         }
@@ -525,14 +522,14 @@ async fn follow_stream(
             event = tokio::time::timeout(SILENCE, stream.next()) => event,
         };
         let now = inner.now();
-        let is_late = is_late(lock(&shared.freshness).last_event, now);
+        let is_late = is_late(shared.freshness.lock().last_event, now);
         let broken = match event {
             Ok(Ok(event)) if !is_late => {
                 let (heartbeat, mut topic) = (event.mark.heartbeat, shared.topic());
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
-                lock(&shared.freshness).hear(now, heartbeat, !topic.is_renewing());
+                shared.freshness.lock().hear(now, heartbeat, !topic.is_renewing());
                 let (bytes, long, too_long) = (topic.bytes(), topic.is_long(), topic.is_too_long());
                 drop(topic);
                 shared.changed.send_modify(|n| *n += 1);

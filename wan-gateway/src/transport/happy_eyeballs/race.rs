@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls_pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -132,7 +133,7 @@ impl Dialler {
         let mut failed: BTreeMap<&'static str, DialError> = BTreeMap::new();
         let (begun, progress) = (Instant::now(), Progress::default());
         let result = tokio::time::timeout(aim.deadline, self.race(aim, &mut failed, &progress)).await;
-        let errors = progress.errors.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let errors = progress.errors.into_inner();
         if let Ok(Some(transport)) = result {
             let errors = errors.into_iter().map(|(kind, error)| (kind, error.text)).collect();
             let proxy = self.context.settings.proxy.is_some();
@@ -258,7 +259,7 @@ impl Dialler {
             match result {
                 Ok(transport) => return Ok(transport),
                 Err(reason) => {
-                    progress.errors.lock().unwrap_or_else(PoisonError::into_inner).insert(kind, reason.clone());
+                    progress.errors.lock().insert(kind, reason.clone());
                     errors.insert(kind, reason);
                 }
             }

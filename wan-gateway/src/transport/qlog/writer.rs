@@ -6,10 +6,11 @@ use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Instant, SystemTime};
 
 use causeway_util::clock::unix_ms;
+use parking_lot::Mutex;
 use quinn::{QlogConfig, QlogStream};
 use tokio::sync::watch;
 
@@ -99,7 +100,7 @@ impl Qlog {
     }
 
     fn disk(&self) -> Option<mpsc::SyncSender<Record>> {
-        let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disk = self.0.disk.lock();
         if let Some(running) = &*disk {
             return Some(running.clone());
         }

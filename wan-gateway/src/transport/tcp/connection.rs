@@ -4,8 +4,8 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use causeway_util::tasks::Tasks;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
@@ -47,11 +48,6 @@ const CALL: &str = "http://gateway/call";
 const SAY: &str = "http://gateway/say";
 
 type Inbox<T> = tokio::sync::Mutex<mpsc::Receiver<T>>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds the lock, and the value is valid at any time.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A connection over TCP or a relayed stream; closed when the last handle is dropped.
 #[derive(Debug)]
@@ -300,12 +296,12 @@ impl Tcp {
 
     /// Notes that a probe is being sent.
     pub(crate) fn probe_sent(&self) {
-        lock(&self.shared.asked).get_or_insert_with(Instant::now);
+        self.shared.asked.lock().get_or_insert_with(Instant::now);
     }
 
     /// Updates the round trip after the answer to a probe.
     pub(crate) fn probe_answered(&self) {
-        let Some(asked) = lock(&self.shared.asked).take() else { return };
+        let Some(asked) = self.shared.asked.lock().take() else { return };
         let new = u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
         let old = self.shared.rtt_us.load(Ordering::Relaxed);
         let first = !self.shared.sampled.swap(true, Ordering::Relaxed);
@@ -499,7 +495,7 @@ impl SendHalf {
             let mut rest = std::mem::take(piece);
             while !rest.is_empty() {
                 poll_fn(|cx| {
-                    let mut stream = lock(&self.0);
+                    let mut stream = self.0.lock();
                     stream.reserve_capacity(rest.len());
                     while stream.capacity() == 0 {
                         match ready!(stream.poll_capacity(cx)) {
@@ -519,17 +515,17 @@ impl SendHalf {
 
     pub(crate) fn finish(&self) {
         // Fails on a closed stream.
-        let _ = lock(&self.0).send_data(Bytes::new(), true);
+        let _ = self.0.lock().send_data(Bytes::new(), true);
     }
 
     pub(crate) fn reset(&self) {
-        lock(&self.0).send_reset(Reason::CANCEL);
+        self.0.lock().send_reset(Reason::CANCEL);
     }
 
     /// Completes once the peer has reset the stream. Poll it in the task that writes, since HTTP/2 wakes only one task.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let stream = Arc::clone(&self.0);
-        poll_fn(move |cx| lock(&stream).poll_reset(cx).map(|_| ()))
+        poll_fn(move |cx| stream.lock().poll_reset(cx).map(|_| ()))
     }
 }
 

@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Connection, SendDatagramError, UdpPoller};
 use tokio::sync::mpsc;
@@ -75,7 +76,7 @@ impl Lan {
                             IpAddr::V4(ip) if both => SocketAddr::new(ip.to_ipv6_mapped().into(), client.port()),
                             _ => client,
                         };
-                        let src_ip = self.arrivals.lock().unwrap_or_else(PoisonError::into_inner).of(client);
+                        let src_ip = self.arrivals.lock().of(client);
                         let transmit =
                             Transmit { destination, ecn: None, contents: &packet, segment_size: None, src_ip };
                         // Dropped if the socket's buffer is full.
@@ -129,7 +130,7 @@ impl SharedSocket {
             return;
         }
         if let Some(at) = meta.dst_ip {
-            self.arrivals.lock().unwrap_or_else(PoisonError::into_inner).note(client, at);
+            self.arrivals.lock().note(client, at);
         }
         let mut ours = Vec::with_capacity(received.len());
         for packet in received.chunks(stride) {
@@ -171,7 +172,7 @@ impl SharedSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbox = self.inbox.lock();
         let mut count = 0;
         for (buffer, meta) in buffers.iter_mut().zip(metas.iter_mut()) {
             // Ends when the gateway stops.
