@@ -80,6 +80,26 @@ pub(crate) enum ReadError {
     Lost(String),
 }
 
+/// Error while opening a stream, or sending a message on one.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    /// The QUIC connection is closed.
+    #[error(transparent)]
+    QuicConnection(#[from] quinn::ConnectionError),
+    /// The QUIC stream cannot be written.
+    #[error(transparent)]
+    QuicStream(#[from] quinn::WriteError),
+    /// The HTTP/2 connection or stream failed.
+    #[error(transparent)]
+    Http2(#[from] h2::Error),
+    /// The HTTP/2 request that opens the stream cannot be built.
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    /// The HTTP/2 stream cannot be written.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// Result of receiving a message.
 #[derive(Debug)]
 pub(crate) enum ReceivedFrame {

@@ -425,7 +425,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
     };
     let (out, incoming) = match opened {
         Err(_) => return Err(Failure::Unsent(link.id, "cannot open a stream".to_owned(), rest)),
-        Ok(Err(reason)) => return Err(Failure::Unsent(link.id, reason, rest)),
+        Ok(Err(error)) => return Err(Failure::Unsent(link.id, error.to_string(), rest)),
         Ok(Ok((out, incoming))) => {
             let traffic = &link.traffic;
             (Outgoing::new(out, call.class.priority, Arc::clone(traffic)), Incoming::new(incoming, Arc::clone(traffic)))

@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 
 use super::fault::{DialError, Fault};
 pub(crate) use super::tcp::connection::{Tcp, TcpPeer};
-use super::{CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, TransportKind, quic, tcp};
+use super::{CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError, TransportKind, quic, tcp};
 
 /// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee cannot continue.
 const CANCELLED: VarInt = VarInt::from_u32(1);
@@ -215,10 +215,10 @@ impl Transport {
     }
 
     /// Opens a stream for a call; waits while the peer's limit is reached.
-    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), String> {
+    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), SendError> {
         match self {
             Self::Quic(conn) => {
-                let (send, recv) = conn.open_bi().await.map_err(|e| e.to_string())?;
+                let (send, recv) = conn.open_bi().await?;
                 Ok((SendHalf::Quic(send), RecvHalf::Quic(recv)))
             }
             Self::Tcp(tcp) => tcp.open_bi().await.map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
@@ -237,12 +237,12 @@ impl Transport {
     }
 
     /// Sends a message on a stream of its own; `heard`: waits until the peer has received it.
-    pub(crate) async fn send_message(&self, bytes: Vec<u8>, heard: bool) -> Result<(), String> {
+    pub(crate) async fn send_message(&self, bytes: Vec<u8>, heard: bool) -> Result<(), SendError> {
         match self {
             Self::Quic(conn) => {
-                let mut stream = conn.open_uni().await.map_err(|e| e.to_string())?;
+                let mut stream = conn.open_uni().await?;
                 let _ = stream.set_priority(GOSSIP_PRIORITY);
-                stream.write_all(&bytes).await.map_err(|e| e.to_string())?;
+                stream.write_all(&bytes).await?;
                 // Dropping a finished stream does not cancel what was written.
                 let _ = stream.finish();
                 if heard {

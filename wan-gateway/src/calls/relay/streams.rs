@@ -23,7 +23,7 @@ use tonic::body::Body;
 
 use super::{PATH, Refusal, RelayDecision, RelayRequest};
 use crate::calls::frame;
-use crate::calls::frame::Item;
+use crate::calls::frame::{FrameError, Item};
 use crate::calls::routes::Routes;
 use crate::calls::siblings::Sibling;
 use crate::calls::stream::{Incoming, Outgoing};
@@ -31,11 +31,11 @@ use crate::config::Config;
 use crate::link::State;
 use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::peer_limits::PeerBudget;
-use crate::transport::TransportKind;
 use crate::transport::connection::{Tcp, TcpPeer, Transport};
 use crate::transport::happy_eyeballs::race::{Dialler, TcpContext};
 use crate::transport::tls::{RELAY_ALPN, Tls};
 use crate::transport::traffic::Traffic;
+use crate::transport::{SendError, TransportKind};
 
 /// Stream priority of relayed data, below everything of our own.
 pub(crate) const PRIORITY: i32 = -10;
@@ -301,13 +301,25 @@ async fn pause(time: Duration) {
     }
 }
 
-async fn open(link: &Link, ask: &RelayRequest) -> Result<(Outgoing, Incoming), String> {
-    let head = ask.head().map_err(|e| e.to_string())?;
+/// Error while requesting a relayed link from a neighbour.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Encode(#[from] FrameError),
+    #[error(transparent)]
+    Stream(#[from] SendError),
+    #[error(transparent)]
+    Write(#[from] std::io::Error),
+}
+
+/// Opens a stream to a neighbour, and sends the request for a relayed link on it.
+async fn open(link: &Link, ask: &RelayRequest) -> Result<(Outgoing, Incoming), OpenError> {
+    let head = ask.head()?;
     let (send, recv) = link.conn.open_bi().await?;
     // Counted as relayed traffic by the caller, and not as calls.
     let apart = Arc::new(Traffic::default());
     let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&apart));
-    out.write(&mut [head]).await.map_err(|e| e.to_string())?;
+    out.write(&mut [head]).await?;
     Ok((out, Incoming::new(recv, apart)))
 }
 
@@ -352,7 +364,7 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
 pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str) -> Result<Transport, String> {
     let ask = RelayRequest { target: target.to_owned(), passed: vec![own.to_owned()] };
     let began = Instant::now();
-    let (out, incoming) = open(link, &ask).await?;
+    let (out, incoming) = open(link, &ask).await.map_err(|e| e.to_string())?;
     let refused: Arc<OnceLock<String>> = Arc::default();
     let io = pipe(incoming, out, Arc::clone(&refused), None, &dialler.context);
     let name = ServerName::try_from(format!("gateway.{target}.{}", dialler.context.settings.domain))

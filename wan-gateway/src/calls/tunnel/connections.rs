@@ -46,7 +46,7 @@ use crate::transport::quic::socket::io::Socket;
 use crate::transport::quic::socket::{are_far, is_bulk};
 use crate::transport::tls::Tls;
 use crate::transport::traffic::Traffic;
-use crate::transport::{CloseCode, Settings, TransportKind, quic};
+use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
 
 /// Stream priority of flows on a link, below that of calls.
 const PRIORITY: i32 = -5;
@@ -103,6 +103,33 @@ pub(crate) struct Parts {
     pub(crate) services: Option<Channel>,
     pub(crate) tasks: Tasks,
     pub(crate) stop: CancellationToken,
+}
+
+/// Why no connection for flows was established. Flows then use the link.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("the last dial failed")]
+    RecentFailure,
+    /// The link leads through a proxy or a relay, so there is no address to dial.
+    #[error("the link is over {}", .0.as_str())]
+    IndirectLink(TransportKind),
+    #[error("{0}: no answer")]
+    Timeout(SocketAddr),
+    #[error("the other gateway, which must dial, does not")]
+    PeerDidNotDial,
+    /// TLS, QUIC or HTTP/2 could not be set up at this end.
+    #[error("{0}")]
+    Setup(Box<dyn std::error::Error + Send + Sync>),
+    /// Connecting to this address, or the handshake, failed.
+    #[error("{0}: {1}")]
+    Dial(SocketAddr, Box<dyn std::error::Error + Send + Sync>),
+    /// The dials over QUIC and over TCP both failed.
+    #[error("{0}; {1}")]
+    Both(Box<Self>, Box<Self>),
+    #[error("{0} was removed from the federation")]
+    Removed(String),
+    #[error("{0} has {max} connections for flows", max = EACH)]
+    TooManyConnections(String),
 }
 
 /// A connection that carries flows.
@@ -188,7 +215,7 @@ enum FlowPath {
 }
 
 impl FlowPath {
-    async fn open(&self) -> Result<(SendHalf, RecvHalf, Arc<Traffic>), String> {
+    async fn open(&self) -> Result<(SendHalf, RecvHalf, Arc<Traffic>), SendError> {
         let (transport, traffic) = match self {
             Self::Own(connection) => (&connection.transport, &connection.traffic),
             Self::Link(link) => (&link.conn, &link.traffic),
@@ -294,7 +321,7 @@ impl Flows {
         self.0.parts.tasks.spawn(async move {
             let wanted = Box::pin(inner.connection_beside(&link, EACH));
             if let Some(Err(reason)) = stop.run_until_cancelled(wanted).await {
-                tracing::debug!(datacenter = link.datacenter, why = reason, "cannot connect for flows");
+                tracing::debug!(datacenter = link.datacenter, why = reason.to_string(), "cannot connect for flows");
             }
             drop(asked);
         });
@@ -334,7 +361,7 @@ impl Inner {
         let (send, recv, traffic) = timeout(OPEN, way.open())
             .await
             .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
-            .map_err(unreachable)?;
+            .map_err(|e| unreachable(e.to_string()))?;
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
         out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
         let (unwanted, stop) = (out.cancelled(), self.parts.stop.clone());
@@ -412,7 +439,7 @@ impl Inner {
             return Ok(match connected {
                 Ok(connection) => FlowPath::Own(connection),
                 Err(reason) => {
-                    tracing::debug!(datacenter, why = reason, "flows use the link");
+                    tracing::debug!(datacenter, why = reason.to_string(), "flows use the link");
                     FlowPath::Link(link)
                 }
             });
@@ -450,7 +477,11 @@ impl Inner {
 
     /// Returns a connection for flows between the gateways of this link. Unless there are `enough`, the end that can dial opens another
     /// one.
-    async fn connection_beside(self: &Arc<Self>, link: &Arc<Link>, enough: usize) -> Result<Arc<Connection>, String> {
+    async fn connection_beside(
+        self: &Arc<Self>,
+        link: &Arc<Link>,
+        enough: usize,
+    ) -> Result<Arc<Connection>, ConnectError> {
         let datacenter = &link.datacenter;
         let (dialling, arrived) = {
             let mut sites = self.sites();
@@ -463,7 +494,7 @@ impl Inner {
         }
         // Flows that waited for a dial that failed do not repeat it one after the other.
         if enough == 1 && self.uses_links(datacenter) {
-            return Err("the last dial failed".to_owned());
+            return Err(ConnectError::RecentFailure);
         }
         let connected = self.connect_beside(link, &arrived).await;
         if connected.is_err() && enough == 1 {
@@ -473,10 +504,14 @@ impl Inner {
     }
 
     /// Dials a connection beside this link, or has the other end dial it.
-    async fn connect_beside(self: &Arc<Self>, link: &Arc<Link>, arrived: &Notify) -> Result<Arc<Connection>, String> {
+    async fn connect_beside(
+        self: &Arc<Self>,
+        link: &Arc<Link>,
+        arrived: &Notify,
+    ) -> Result<Arc<Connection>, ConnectError> {
         let (datacenter, kind) = (&link.datacenter, link.conn.kind());
         if !matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
-            return Err(format!("the link is over {}", kind.as_str()));
+            return Err(ConnectError::IndirectLink(kind));
         }
         if let Some(addr) = link.conn.dialled() {
             let dialled = async {
@@ -489,7 +524,7 @@ impl Inner {
                     over_tcp.await
                 }
             };
-            let transport = timeout(DIAL, Box::pin(dialled)).await.map_err(|_| format!("{addr}: no answer"))??;
+            let transport = timeout(DIAL, Box::pin(dialled)).await.map_err(|_| ConnectError::Timeout(addr))??;
             return self.add_connection(transport, datacenter.clone());
         }
         let arrival = arrived.notified();
@@ -498,37 +533,44 @@ impl Inner {
             arrival.await;
         };
         let _ = timeout(ARRIVAL, asked).await;
-        self.best_connection(datacenter, 1).ok_or_else(|| "the other gateway, which must dial, does not".to_owned())
+        self.best_connection(datacenter, 1).ok_or(ConnectError::PeerDidNotDial)
     }
 
-    async fn dial(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, String> {
-        let crypto = QuicClientConfig::try_from(self.parts.tls.flows_client(datacenter)).map_err(|e| e.to_string())?;
+    async fn dial(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, ConnectError> {
+        let crypto = QuicClientConfig::try_from(self.parts.tls.flows_client(datacenter))
+            .map_err(|e| ConnectError::Setup(e.into()))?;
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(quic::endpoint::connection(&self.parts.settings, None));
         let name = format!("gateway.{datacenter}.{}", self.parts.settings.domain);
-        let connecting = self.parts.endpoint.connect_with(client, addr, &name).map_err(|e| e.to_string())?;
-        connecting.await.map(Transport::Quic).map_err(|e| format!("{addr}: {e}"))
+        let connecting =
+            self.parts.endpoint.connect_with(client, addr, &name).map_err(|e| ConnectError::Setup(e.into()))?;
+        connecting.await.map(Transport::Quic).map_err(|e| ConnectError::Dial(addr, e.into()))
     }
 
-    async fn dial_tcp(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, String> {
+    async fn dial_tcp(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, ConnectError> {
         let Parts { settings, tls, tasks, stop, .. } = &self.parts;
         let name = format!("gateway.{datacenter}.{}", settings.domain);
-        let name = ServerName::try_from(name).map_err(|e| e.to_string())?;
-        let stream = connect(addr).await.map_err(|e| format!("{addr}: {e}"))?;
+        let name = ServerName::try_from(name).map_err(|e| ConnectError::Setup(e.into()))?;
+        let stream = connect(addr).await.map_err(|e| ConnectError::Dial(addr, e.into()))?;
         tune_for_flows(&SockRef::from(&stream));
         let connecting = TlsConnector::from(tls.flows_client(datacenter)).connect(name, stream);
-        let stream = connecting.await.map_err(|e| format!("{addr}: {e}"))?;
+        let stream = connecting.await.map_err(|e| ConnectError::Dial(addr, e.into()))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let kind = TransportKind::Tcp;
         let made = TcpPeer { remote: addr, kind, via: None, dialler: true, handshake_time: None, chain };
-        Ok(Transport::Tcp(Box::new(Tcp::start(stream, made, settings, tasks, stop).await?)))
+        let tcp = Tcp::start(stream, made, settings, tasks, stop).await.map_err(|e| ConnectError::Setup(e.into()))?;
+        Ok(Transport::Tcp(Box::new(tcp)))
     }
 
     /// Adds a connection, and serves its streams.
-    fn add_connection(self: &Arc<Self>, transport: Transport, datacenter: String) -> Result<Arc<Connection>, String> {
+    fn add_connection(
+        self: &Arc<Self>,
+        transport: Transport,
+        datacenter: String,
+    ) -> Result<Arc<Connection>, ConnectError> {
         if self.parts.removed.load().contains(&datacenter) {
             transport.close(CloseCode::Removed);
-            return Err(format!("{datacenter} was removed from the federation"));
+            return Err(ConnectError::Removed(datacenter));
         }
         transport.allow_streams(u32::try_from(FIRST_STREAMS).unwrap_or(u32::MAX));
         let places = {
@@ -553,7 +595,7 @@ impl Inner {
                     self.parts.slowed.refused(Instant::now().into_std(), connection.transport.remote().ip());
                 }
                 peer_limits::count(&datacenter, Bound::FlowLinks);
-                return Err(format!("{datacenter} has {EACH} connections for flows"));
+                return Err(ConnectError::TooManyConnections(datacenter));
             }
             site.connections.push(Arc::clone(&connection));
             self.widen(site);
@@ -747,13 +789,13 @@ fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool
 
 /// Returns the first connection that is established. The second dial starts after `head_start`, or once the first one has failed.
 async fn first_to_connect<T>(
-    first: impl Future<Output = Result<T, String>>,
-    second: impl Future<Output = Result<T, String>>,
+    first: impl Future<Output = Result<T, ConnectError>>,
+    second: impl Future<Output = Result<T, ConnectError>>,
     head_start: Duration,
-) -> Result<T, String> {
+) -> Result<T, ConnectError> {
     let mut first = pin!(first);
     let mut second = pin!(second);
-    let both = |first: String, second: String| format!("{first}; {second}");
+    let both = |first, second| ConnectError::Both(Box::new(first), Box::new(second));
     match timeout(head_start, &mut first).await {
         Ok(Ok(connected)) => return Ok(connected),
         Ok(Err(failed)) => return second.await.map_err(|error| both(failed, error)),
@@ -968,21 +1010,21 @@ mod tests {
     #[tokio::test]
     async fn the_first_connection_wins() {
         let (at_once, never) = (Duration::ZERO, Duration::MAX);
-        let silent = std::future::pending::<Result<&str, String>>;
+        let silent = std::future::pending::<Result<&str, ConnectError>>;
         let connects = |name| async move { Ok(name) };
-        let fails = |reason: &'static str| async move { Err::<&str, _>(reason.to_owned()) };
-        assert_eq!(first_to_connect(connects("quic"), silent(), never).await, Ok("quic"));
-        assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await, Ok("tcp"));
-        assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await, Ok("tcp"));
+        let fails = |reason: &'static str| async move { Err::<&str, _>(ConnectError::Setup(reason.into())) };
+        assert_eq!(first_to_connect(connects("quic"), silent(), never).await.unwrap(), "quic");
+        assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await.unwrap(), "tcp");
+        assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await.unwrap(), "tcp");
         let (failed, told) = tokio::sync::oneshot::channel();
-        let late = async { told.await.map(|()| "quic").map_err(|_| "never told".to_owned()) };
+        let late = async { told.await.map(|()| "quic").map_err(|_| ConnectError::PeerDidNotDial) };
         let refused = async {
             failed.send(()).unwrap();
-            Err("refused".to_owned())
+            Err(ConnectError::Setup("refused".into()))
         };
-        assert_eq!(first_to_connect(late, refused, at_once).await, Ok("quic"));
+        assert_eq!(first_to_connect(late, refused, at_once).await.unwrap(), "quic");
         let error = first_to_connect(fails("refused"), fails("closed"), never).await;
-        assert_eq!(error, Err("refused; closed".to_owned()));
+        assert_eq!(error.unwrap_err().to_string(), "refused; closed");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::body::Body;
 
 use crate::calls::frame::{self, Item};
-use crate::calls::stream::{Incoming, Outgoing};
+use crate::calls::stream::{Incoming, Outgoing, StreamError};
 
 /// Bytes collected before they are forwarded, since QUIC delivers one packet at a time.
 const BATCH: usize = 64 << 10;
@@ -29,7 +29,7 @@ pub(super) fn body<H: Future<Output = ()> + Send + 'static>(
         let (mut incoming, mut given_up) = state?;
         let gathered = tokio::select! {
             biased;
-            gathered = gather(&mut incoming, hold) => gathered,
+            gathered = gather(&mut incoming, hold) => gathered.map_err(|error| error.to_string()),
             () = &mut given_up => Err(SILENT.to_owned()),
         };
         match gathered {
@@ -75,11 +75,14 @@ impl Batch {
 ///
 /// Streams take turns packet by packet, and forwarding a packet costs almost as much as forwarding a frame. The last byte that a program
 /// wrote ends a frame, so it never waits.
-async fn gather<H: Future<Output = ()>>(incoming: &mut Incoming, hold: fn() -> H) -> Result<Option<Bytes>, String> {
+async fn gather<H: Future<Output = ()>>(
+    incoming: &mut Incoming,
+    hold: fn() -> H,
+) -> Result<Option<Bytes>, StreamError> {
     let mut batch = match incoming.next().await {
         Ok(Some(Item::Data(data))) => Batch::new(data, incoming.missing()),
         Ok(_) => return Ok(None),
-        Err(cut) => return Err(cut.to_string()),
+        Err(error) => return Err(error),
     };
     // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
     if incoming.missing() > 0 {

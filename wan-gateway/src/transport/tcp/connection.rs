@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_PAYLOAD, PIECE, PREFIX, parse, prefix};
-use crate::transport::{CloseCode, DisconnectReason, ReadError, ReceivedFrame, Settings, TransportKind};
+use crate::transport::{CloseCode, DisconnectReason, ReadError, ReceivedFrame, SendError, Settings, TransportKind};
 
 /// Buffer between HTTP/2 and the framing, in bytes.
 const PIPE: usize = 128 << 10;
@@ -223,15 +223,15 @@ impl Tcp {
     }
 
     /// Opens a stream for a call.
-    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), String> {
+    pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), SendError> {
         let (answer, send) = self.request(CALL).await?;
         Ok((SendHalf(Arc::new(Mutex::new(send))), RecvHalf::Asked(answer)))
     }
 
-    async fn request(&self, uri: &'static str) -> Result<(ResponseFuture, SendStream<Bytes>), String> {
-        let mut requests = self.requests.clone().ready().await.map_err(|e| e.to_string())?;
-        let request = http::Request::post(uri).body(()).map_err(|e| e.to_string())?;
-        requests.send_request(request, false).map_err(|e| e.to_string())
+    async fn request(&self, uri: &'static str) -> Result<(ResponseFuture, SendStream<Bytes>), SendError> {
+        let mut requests = self.requests.clone().ready().await?;
+        let request = http::Request::post(uri).body(())?;
+        Ok(requests.send_request(request, false)?)
     }
 
     /// Accepts the next call from the peer.
@@ -244,12 +244,13 @@ impl Tcp {
     }
 
     /// Sends a message; completes when the peer has received it.
-    pub(crate) async fn send_message(&self, bytes: Vec<u8>) -> Result<(), String> {
+    pub(crate) async fn send_message(&self, bytes: Vec<u8>) -> Result<(), SendError> {
         let (answer, send) = self.request(SAY).await?;
         let send = SendHalf(Arc::new(Mutex::new(send)));
-        send.write(&mut [Bytes::from(bytes)]).await.map_err(|e| e.to_string())?;
+        send.write(&mut [Bytes::from(bytes)]).await?;
         send.finish();
-        answer.await.map(|_| ()).map_err(|e| e.to_string())
+        answer.await?;
+        Ok(())
     }
 
     /// Receives the next message from the peer.
