@@ -67,10 +67,12 @@ where
     C: Fn() -> F + Clone + Send + Sync + 'static,
 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
-    let (done, before) = (Arc::new(AtomicU64::new(0)), cpu());
+    let done = Arc::new(AtomicU64::new(0));
+    let before = cpu();
     let mut tasks = Vec::new();
     for _ in 0..CONCURRENT {
-        let (call, done) = (call.clone(), Arc::clone(&done));
+        let call = call.clone();
+        let done = Arc::clone(&done);
         tasks.push(tokio::spawn(async move {
             while Instant::now() < end {
                 assert_eq!(call().await, MESSAGE, "a call went wrong");
@@ -138,7 +140,8 @@ fn transport() -> Arc<quinn::TransportConfig> {
 
 impl Bare {
     async fn start(federation: &Federation) -> Self {
-        let (near, far) = (runtime(), runtime());
+        let near = runtime();
+        let far = runtime();
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
         let crypto = QuicServerConfig::try_from(tls_config::wan_server(&federation.material("dc2"))).unwrap();
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
@@ -160,6 +163,7 @@ impl Bare {
                 });
             }
         });
+
         let crypto =
             QuicClientConfig::try_from(tls_config::wan_client(&federation.material("dc1"), Some("dc2"))).unwrap();
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
@@ -213,7 +217,9 @@ fn median(values: &mut [f64]) -> f64 {
 
 fn main() {
     let number = |name: &str, default: f64| std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default);
-    let (rounds, seconds) = (number("ROUNDS", 5.0) as usize, number("SECONDS", 4.0));
+    let rounds = number("ROUNDS", 5.0) as usize;
+    let seconds = number("SECONDS", 4.0);
+
     // The load runs on a separate runtime, as the callers of a gateway do.
     runtime().block_on(async {
         let federation = Federation::new(&["dc1", "dc2"]);
@@ -222,17 +228,22 @@ fn main() {
         let shared = bare.near.spawn(Bare::open(bare.conn.clone())).await.unwrap();
         let (message, mut found) = (message(), [const { Vec::new() }; 4]);
         for round in 0..rounds {
-            let (channel, body) = (gateways.channel.clone(), message.clone());
+            let channel = gateways.channel.clone();
+            let body = message.clone();
             found[0].push(measure(seconds, move || Gateways::call(channel.clone(), body.clone())).await);
-            let (requests, body) = (shared.clone(), message.clone());
+            let requests = shared.clone();
+            let body = message.clone();
             found[1].push(measure(seconds, move || Bare::call(requests.clone(), body.clone())).await);
-            let (conn, body) = (bare.conn.clone(), message.clone());
+            let conn = bare.conn.clone();
+            let body = message.clone();
             let anew = move || {
-                let (conn, body) = (conn.clone(), body.clone());
+                let conn = conn.clone();
+                let body = body.clone();
                 async move { Bare::call(Bare::open(conn).await, body).await }
             };
             found[2].push(measure(seconds, anew).await);
-            let (conn, body) = (bare.raw.clone(), message.clone());
+            let conn = bare.raw.clone();
+            let body = message.clone();
             found[3].push(measure(seconds, move || Bare::raw_call(conn.clone(), body.clone())).await);
             let last: Vec<String> = found.iter().filter_map(|v| Some(format!("{:.0}", v.last()?))).collect();
             println!("round {round}: {} calls per CPU-second", last.join(", "));

@@ -48,7 +48,8 @@ fn yielding() -> Runtime {
 }
 
 fn main() {
-    let (yielding, runtime) = (yielding(), Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap());
+    let yielding = yielding();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(measure(&yielding));
 }
 
@@ -84,6 +85,7 @@ impl Neighbours {
                 sink.rest.lock().unwrap().clear();
             }
         });
+
         let datacenter = if gateway.plan.config.datacenter == "dc2" { "dc2" } else { "dc4" };
         let prey = LimitTarget {
             federation: Arc::clone(federation),
@@ -96,6 +98,7 @@ impl Neighbours {
             at_once: 5000,
             pause: ms(1),
         };
+
         let greedy = {
             let _on_its_threads = yielding.enter();
             Greedy::at(limit, prey)
@@ -109,9 +112,12 @@ impl Neighbours {
 async fn pair(federation: &Federation, [one, two]: [&'static str; 2]) -> (Site, Site, Wan) {
     // As many streams as an idle peer can hold open at a time, and fewer calls and views, so that these limits are reached first.
     let limits = |config: &mut causeway_gateway::Config| {
-        (config.limits.streams_in, config.limits.flow_streams) = (1024, 512);
-        (config.limits.calls_in, config.limits.views_in) = (512, 512);
-        (config.limits.calls_out, config.limits.view_bytes) = (512, 16 << 20);
+        config.limits.streams_in = 1024;
+        config.limits.flow_streams = 512;
+        config.limits.calls_in = 512;
+        config.limits.views_in = 512;
+        config.limits.calls_out = 512;
+        config.limits.view_bytes = 16 << 20;
     };
     // Only through the emulated network.
     let nowhere = |config: &mut causeway_gateway::Config| config.advertise = vec!["127.0.0.1:1".into()];
@@ -134,22 +140,29 @@ async fn measure(yielding: &Runtime) {
     metrics();
     let wanted: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let number = |name: &str, default| std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(default);
-    let (time, rounds) = (Duration::from_secs(number("SECONDS", 2)), number("ROUNDS", 5));
+    let time = Duration::from_secs(number("SECONDS", 2));
+    let rounds = number("ROUNDS", 5);
     println!(
         "{:<16} {:>10} {:>14} {:>10} {:>14} {:>10} {:>12}",
         "p99, ms; limit", "alone", "at another", "at dc2", "of at another", "of alone", "memory, MB"
     );
+
     // New names for each round: metrics tell which datacenter reached a limit, but not at which gateway.
     let rogues: Vec<[&'static str; 2]> =
         (0..rounds).map(|n| ["elsewhere", "greedy"].map(|name| &*format!("{name}-{n}").leak())).collect();
     let names: Vec<&str> = ["dc1", "dc2", "dc3", "dc4", "sink"].into_iter().chain(rogues.concat()).collect();
+
     for limit in LIMITS.into_iter().filter(|limit| wanted.is_empty() || wanted.iter().any(|wanted| wanted == limit)) {
         let federation = Arc::new(Federation::new(&names));
         let (one, two, _wan) = pair(&federation, ["dc1", "dc2"]).await;
         let (_three, four, _their_wan) = pair(&federation, ["dc3", "dc4"]).await;
         let silent = Silent::start().await;
         let p99 = |figures: Figures| 1e3 * figures.percentile(99).as_secs_f64();
-        let (mut alone, mut elsewhere, mut during, mut grown) = (vec![], vec![], vec![], vec![]);
+        let mut alone = vec![];
+        let mut elsewhere = vec![];
+        let mut during = vec![];
+        let mut grown = vec![];
+
         for [other, greedy] in &rogues {
             alone.push(p99(watched(&one, &two, time).await));
             let rogue = Neighbours::at(limit, other, &four, silent.port, &federation, yielding).await;
@@ -161,6 +174,7 @@ async fn measure(yielding: &Runtime) {
             grown.push(memory() - held);
             drop(rogue);
         }
+
         let [alone, elsewhere, during, grown] = [alone, elsewhere, during, grown].map(median);
         let times = [during / elsewhere, during / alone];
         println!(

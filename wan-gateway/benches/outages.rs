@@ -55,6 +55,7 @@ async fn blocked() {
         until("TCP", || one.path("dc2") == "tcp").await;
         row(what, begun.elapsed(), goal);
     }
+
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
     let proxy = ConnectProxy::start(None, two.addr()).await;
@@ -75,7 +76,8 @@ async fn alone() {
             let (_federation, wan, one, two) = pair().await;
             standby(&one, &two).await;
             wan.loss(50);
-            let (channel, mut took) = (one.channel(), Vec::new());
+            let channel = one.channel();
+            let mut took = Vec::new();
             for _ in 0..200 {
                 let begun = Instant::now();
                 ask(&channel, GET, "dc2", "x").await.unwrap();
@@ -108,9 +110,11 @@ async fn relay() {
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
     let two = federation.site("dc2").with(nowhere).start().await;
     let four = federation.site("dc4").with(nowhere).start().await;
-    let (by_two, by_four) = (Wan::to(two.addr()).await, Wan::to(four.addr()).await);
+    let by_two = Wan::to(two.addr()).await;
+    let by_four = Wan::to(four.addr()).await;
     by_two.delay(ms(5), Duration::ZERO);
     by_four.delay(ms(40), Duration::ZERO);
+
     let spoke = |dc: &str, peers: &[std::net::SocketAddr]| federation.site(dc).outbound_only().dials(peers);
     let one = spoke("dc1", &[by_two.addr, by_four.addr]).start().await;
     let three = spoke("dc3", &[two.addr(), four.addr()]).start().await;
@@ -120,6 +124,7 @@ async fn relay() {
         begun.elapsed()
     };
     carries("relay via dc2").await;
+
     let both = median(&one, "dc2").await + median(&three, "dc2").await;
     let more = median(&one, "dc3").await.saturating_sub(both);
     row("a call through dc2, above the round trips to and from it, median", more, ms(5));
@@ -170,6 +175,7 @@ async fn crowd() {
         site.linked("dc0").await;
         (site, begun.elapsed())
     };
+
     let before = usage::cpu();
     let (sites, mut took): (Vec<Site>, Vec<Duration>) =
         futures::future::join_all(plans.iter().map(link)).await.into_iter().unzip();
@@ -177,6 +183,7 @@ async fn crowd() {
     row("24 64 gateways dial one at once: linked, p99", took[COUNT * 99 / 100], ms(250));
     println!("24 CPU until then, of all {} gateways with their start: {:.2} s", COUNT + 1, usage::cpu() - before);
     all_linked(&hub, COUNT).await;
+
     let hub = hub.kill().await.start().await;
     let begun = Instant::now();
     all_linked(&hub, COUNT).await;
@@ -233,11 +240,13 @@ async fn removal() {
 /// Ten thousand garbage packets per second at the port of dc2.
 async fn junk() {
     let (_federation, _wan, one, two) = pair().await;
-    let (stop, target) = (CancellationToken::new(), two.addr());
+    let stop = CancellationToken::new();
+    let target = two.addr();
     let stopped = stop.clone();
     let junk = tokio::task::spawn_blocking(move || {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (begun, mut sent) = (Instant::now(), 0_u32);
+        let begun = Instant::now();
+        let mut sent = 0_u32;
         while !stopped.is_cancelled() {
             let mut packet = [0_u8; 1200];
             packet[..6].copy_from_slice(&[0xc3, 0, 0, 0, 1, 8]);
@@ -250,6 +259,7 @@ async fn junk() {
             }
         }
     });
+
     let load = Load::start(both(&one, &two), ms(20));
     pass(ms(5000)).await;
     let figures = load.end().await;
@@ -293,6 +303,7 @@ async fn measure(on: impl Fn(&str) -> bool) {
             row(what, figures.percentile(99), RTT.mul_f64(trips));
         }
     }
+
     if on("alone") {
         alone().await;
     }

@@ -120,6 +120,7 @@ impl Directory {
             gateways: vec![Gateway { name: gateway.to_owned(), addresses }],
             ..GatewayRecord::default()
         };
+
         let mut directory = Self {
             whole: own.clone(),
             own,
@@ -259,7 +260,8 @@ impl Directory {
         if self::merge::is_plausible(self.whole.incarnation, unix_ms) {
             return false;
         }
-        (self.whole.incarnation, self.whole.version) = (unix_ms, 1);
+        self.whole.incarnation = unix_ms;
+        self.whole.version = 1;
         self.write();
         true
     }
@@ -306,11 +308,13 @@ impl Directory {
     /// Merges records without signatures.
     pub fn merge(&mut self, now: Instant, source: Source<'_>, sites: Vec<GatewayRecord>) -> MergeResult {
         let mut merged = MergeResult { full: sites.len().saturating_sub(MAX_RECORDS), ..MergeResult::default() };
-        let (mut second_hand, mut edges) = (None, None);
+        let mut second_hand = None;
+        let mut edges = None;
         // Records that the source itself knows by hearsay, by the datacenter that told it.
         let mut heard = None;
         // False once the search for a rumour to evict, which goes through all records, has found none.
         let mut has_rumours = true;
+
         for site in sites.into_iter().take(MAX_RECORDS) {
             let Some(mut site) = checked(site) else {
                 merged.refused += 1;
@@ -320,12 +324,15 @@ impl Directory {
                 sources if sources.is_empty() => Origin::Own,
                 sources => Origin::Others(sources),
             };
+
             let is_hearsay = matches!(from, Origin::Others(_)) && !source.datacenter.is_empty();
             let known = self.records.get(&(site.datacenter.clone(), site.gateway.clone()));
             if is_hearsay && known.is_none() && self.signs(&site.datacenter) {
                 // Its signing gateways announce each other, and also those that do not sign yet.
                 continue;
             }
+
+            // Limit the neighbours that the peer reports for gateways of other datacenters.
             if is_hearsay {
                 let edges = edges.get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
                 let before = known.filter(|r| r.sole_source() == Some(source.datacenter)).map_or(0, edges_of);
@@ -339,6 +346,8 @@ impl Directory {
                 }
                 *edges += site.neighbours.len();
             }
+
+            // Limit the number of gateways that are known through this peer alone.
             if known.is_none() && is_hearsay {
                 if source.signs
                     && let Origin::Others(sources) = &from
@@ -352,6 +361,7 @@ impl Directory {
                     }
                     *heard += 1;
                 }
+
                 let second_hand = second_hand.get_or_insert_with(|| self.second_hand(source.datacenter).count());
                 if *second_hand >= MAX_SECOND_HAND {
                     // Gateways to which the source is linked take precedence over those that it knows by hearsay.
@@ -365,6 +375,7 @@ impl Directory {
                 }
                 *second_hand += 1;
             }
+
             self.apply(now, source.unix_ms, site, from, &mut merged);
         }
         merged
@@ -422,6 +433,7 @@ impl Directory {
         if self.is_of_another(&site) {
             return;
         }
+
         let key = (site.datacenter.clone(), site.gateway.clone());
         if let Some(record) = self.records.get_mut(&key) {
             let news = record.merge(now, unix_ms, site, from);
@@ -434,6 +446,7 @@ impl Directory {
             }
             return;
         }
+
         if !self.make_room(&site.datacenter, !matches!(from, Origin::Others(_))) {
             merged.full += 1;
             return;
@@ -452,7 +465,9 @@ impl Directory {
             // The record of another datacenter with our name.
             return false;
         }
-        let (theirs, ours) = (rank(site, unix_ms), rank(&self.own, unix_ms));
+
+        let theirs = rank(site, unix_ms);
+        let ours = rank(&self.own, unix_ms);
         let same = order(site) == order(&self.own);
         // Older releases forward it without these fields.
         let differs = || {
@@ -483,6 +498,7 @@ impl Directory {
         if same && !differs() || !same && theirs < ours {
             return false;
         }
+
         // Two incarnations that receive the same old record must not announce different data under the same number.
         let raised = site.incarnation.saturating_add(1 + self.birth % APART);
         if !self::merge::is_plausible(raised, unix_ms) {

@@ -459,6 +459,7 @@ impl Links {
             Event::Heard { .. } | Event::Acknowledged { .. } | Event::Doubted { .. } | Event::Transferring { .. }
         ) || matches!(event, Event::Tick) && !self.dials_due(now);
         let before = self.effects.len();
+
         match event {
             Event::Targets(targets) => self.set_targets(now, targets),
             Event::DialFailed { key, attempt, reason } => {
@@ -511,6 +512,7 @@ impl Links {
             }
             Event::Tick => self.tick(now),
         }
+
         if !routine || self.effects.iter().skip(before).any(|e| !matches!(e, Effect::Probe(_))) {
             self.drain_given_up(now);
             self.dial(now);
@@ -540,6 +542,7 @@ impl Links {
         let replaced = |c: &Conn| {
             c.gateway.as_ref().is_some_and(|g| fresh.contains(&(c.datacenter.clone(), g.clone(), c.kind.is_quic())))
         };
+
         let over: Vec<ConnId> =
             self.conns.iter().filter(|(_, c)| up(c) && c.renew && replaced(c)).map(|(id, _)| *id).collect();
         for id in over {
@@ -615,6 +618,7 @@ impl Links {
             self.effects.push(Effect::Close(id, CloseCode::OwnSite));
             return;
         }
+
         // The silent link recovered while we dialled: keep it, with its calls in flight.
         let identity = dialled.as_ref().and_then(|(key, _)| self.dialings.get(key)?.identity());
         let back = identity.is_some_and(|(dc, gateway)| {
@@ -630,6 +634,7 @@ impl Links {
             self.effects.push(Effect::Close(id, CloseCode::Superseded));
             return;
         }
+
         let wanted = dialled.as_ref().and_then(|(key, attempt)| {
             let standby = self.standbys.iter().find(|(_, standby)| standby.is_attempt(*attempt));
             let learnt = self.dialings.get(key).and_then(|dialing| dialing.target.learnt.as_ref());
@@ -641,6 +646,7 @@ impl Links {
             }
             key
         });
+
         self.conns.insert(
             id,
             Conn {
@@ -672,19 +678,25 @@ impl Links {
         if conn.state != State::Greeting {
             return;
         }
+
+        // Behind a shared address, another gateway may answer than the one that was dialled.
         if let Some((attempt, _)) = conn.wanted.take_if(|(_, wanted)| *wanted != gateway)
             && !self.shares_address(now, id, attempt, &gateway)
         {
             return;
         }
+
         let Some(conn) = self.conns.get_mut(&id) else { return };
         conn.gateway = Some(gateway.clone());
         conn.life = life;
-        let (datacenter, dialled, class) = (conn.datacenter.clone(), conn.dialled.clone(), conn.kind.class());
+        let datacenter = conn.datacenter.clone();
+        let dialled = conn.dialled.clone();
+        let class = conn.kind.class();
         if let Some(dialing) = dialled.as_ref().and_then(|key| self.dialings.get_mut(key)) {
             dialing.set_identity(&datacenter, &gateway);
         }
         self.set_state(now, id, State::Up);
+
         // The newest connection replaces an older one dialled from the same end, and any that is silent. Two that were dialled from both
         // ends at once both stay: if each end chose one, both might be closed.
         let older: Vec<ConnId> = self
@@ -701,6 +713,7 @@ impl Links {
             })
             .map(|(other, _)| *other)
             .collect();
+
         for other in older {
             let works = |c: &&Conn| c.state == State::Up && c.life == life && life != 0;
             let Some(old) = self.conns.get(&other).filter(works) else {
@@ -715,6 +728,7 @@ impl Links {
                 self.set_state(now, other, State::Draining);
             }
         }
+
         self.retire(now);
     }
 
@@ -751,13 +765,16 @@ impl Links {
     /// that the others do not forward to. Returns whether to keep the connection: only if it is the first to the gateway that answered.
     fn shares_address(&mut self, now: Instant, id: ConnId, attempt: u64, gateway: &str) -> bool {
         let Some(conn) = self.conns.get(&id) else { return false };
-        let (datacenter, class) = (conn.datacenter.clone(), conn.kind.class());
+        let datacenter = conn.datacenter.clone();
+        let class = conn.kind.class();
+
         if let Some(dialing) = conn.dialled.as_ref().and_then(|key| self.dialings.get_mut(key)) {
             dialing.other_gateway_answered(now, gateway, &mut self.rng);
         }
         for standby in self.standbys.values_mut() {
             standby.ended(now, attempt, "another gateway answered, which shares the address", &mut self.rng);
         }
+
         let linked = self.conns.iter().any(|(other, c)| {
             let same = c.datacenter == datacenter && c.gateway.as_deref() == Some(gateway) && c.kind.class() == class;
             *other != id && same && c.state == State::Up && !c.renew
@@ -782,12 +799,15 @@ impl Links {
     fn heard(&mut self, now: Instant, id: ConnId, rtt: Duration, since: Instant) {
         let standby = self.is_standby(id);
         let Some(conn) = self.conns.get_mut(&id) else { return };
+
         conn.rtt = rtt;
         conn.heard = now;
         let back = std::mem::take(&mut conn.misses) > 0;
         // Packets sent before the gateway died may arrive up to a round trip later. Anything after that proves that it lives, and normal
         // timeouts apply again.
         conn.tcp_closed_at = conn.tcp_closed_at.filter(|at| since < *at + TCP_CLOSED_AGAIN.max(rtt));
+
+        // The outstanding probe counts as answered: schedule the next one.
         if conn.asked.take().is_some() {
             let every = match conn.relayed() {
                 _ if conn.tcp_closed_at.is_some() => rtt.max(TCP_CLOSED_AGAIN),
@@ -799,6 +819,7 @@ impl Links {
             };
             conn.next_probe = now + every;
         }
+
         if matches!(conn.state, State::Suspected | State::Lost) {
             self.set_state(now, id, State::Up);
         }
@@ -807,11 +828,13 @@ impl Links {
     fn closed(&mut self, now: Instant, id: ConnId, end: End, reason: String) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.effects.push(Effect::State(id, State::Closed));
+
         let talked = matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy) && conn.gateway.is_some();
         let may_be_forwarded = self.is_behind_shared_address(&conn);
         if may_be_forwarded && conn.state == State::Up {
             self.broken.insert(conn.datacenter.clone(), now);
         }
+
         if end == End::Gone && talked && conn.state != State::Draining && !may_be_forwarded {
             // The kernel of a killed gateway closes TCP at once; probe QUIC to confirm.
             for other in self.conns.values_mut().filter(|c| {
@@ -822,6 +845,7 @@ impl Links {
                 other.next_probe = now;
             }
         }
+
         if let Some(dialing) = conn.dialled.and_then(|key| self.dialings.get_mut(&key)) {
             dialing.ended(now, end, reason, &mut self.rng);
         }
@@ -845,9 +869,12 @@ impl Links {
 
     fn tick(&mut self, now: Instant) {
         self.discount_pause(now);
+
         let due: Vec<ConnId> = self.conns.iter().filter(|(_, c)| c.due() <= now).map(|(id, _)| *id).collect();
         for id in due {
             let Some(conn) = self.conns.get_mut(&id) else { continue };
+
+            // Close the connection if its state has timed out.
             let age = now.saturating_duration_since(conn.since);
             match conn.state {
                 State::Greeting if age >= HELLO => {
@@ -864,6 +891,8 @@ impl Links {
                 }
                 _ => {}
             }
+
+            // Count a probe that was not answered in time.
             if conn.asked.is_some_and(|asked| asked + conn.window() <= now) {
                 conn.misses = conn.misses.saturating_add(1);
                 conn.asked = None;
@@ -872,14 +901,18 @@ impl Links {
                     self.probe_others(now, id);
                 }
             }
+
             let missed = self.conns.get(&id).is_some_and(|c| c.state == State::Up && c.misses > 0);
             let beside = missed && self.other_just_suspected(now, id);
             let awaits_dial = self.state(id) == State::Suspected && self.is_dialled_again(id);
             let Some(conn) = self.conns.get_mut(&id) else { continue };
+
+            // Send the next probe.
             if conn.asked.is_none() && conn.next_probe <= now {
                 conn.asked = Some(now);
                 self.effects.push(Effect::Probe(id));
             }
+
             let tcp_closed_at = conn.tcp_closed_at.is_some();
             // The peer gets time to answer, counted from the break of the TCP connection: the network may just have recovered. QUIC's next
             // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
@@ -889,6 +922,8 @@ impl Links {
                     let silent = at.saturating_duration_since(conn.heard);
                     now >= at + TCP_CLOSED_WINDOW.max(conn.rtt * 2).max(silent)
                 });
+
+            // Change the state if enough probes were missed.
             if conn.state == State::Greeting && conn.dialled.is_some() && conn.misses >= MISSES {
                 // The handshake got through, but nothing after it: UDP is partly blocked.
                 self.drop_conn(id, CloseCode::Silent);
@@ -968,11 +1003,13 @@ impl Links {
                 dialing.set_connected(direct().filter(own).all(|c| c.state == State::Up));
                 continue;
             }
+
             dialing.advance(now, &mut self.rng);
             if let Some((answered, since)) = dialing.ready(now) {
                 ready.push((!answered, since, key.clone()));
             }
         }
+
         if !ready.is_empty() {
             // Gateways that answered before come first, then those that have waited longest.
             ready.sort();
@@ -983,7 +1020,10 @@ impl Links {
 
     /// Starts attempts in this order; those beyond a limit stay queued.
     fn start(&mut self, now: Instant, ready: impl Iterator<Item = String>) {
-        let (mut all, mut new, mut each) = (0, 0, BTreeMap::<String, usize>::new());
+        // Count the attempts in flight against each limit.
+        let mut all = 0;
+        let mut new = 0;
+        let mut each = BTreeMap::<String, usize>::new();
         let mut new_addresses = BTreeMap::<String, usize>::new();
         for dialing in self.dialings.values() {
             let Some((datacenter, answered)) = dialing.under_way() else { continue };
@@ -992,6 +1032,7 @@ impl Links {
             new += usize::from(!answered);
             *each.entry(datacenter.to_owned()).or_default() += 1;
         }
+
         for key in ready {
             let Some(dialing) = self.dialings.get_mut(&key) else { continue };
             if let Some((datacenter, _)) = dialing.target.learnt.clone() {
@@ -1009,11 +1050,13 @@ impl Links {
                     }
                     continue;
                 }
+
                 all += 1;
                 new += usize::from(!answered);
                 *there += 1;
                 *addresses += wanted;
             }
+
             dialing.start(now, &mut self.attempts);
             self.effects.push(dialing.effect());
         }
@@ -1027,6 +1070,8 @@ impl Links {
             .filter(|c| !c.relayed() && c.state == State::Up && !c.renew)
             .filter_map(|c| Some((c.datacenter.as_str(), c.gateway.as_deref()?, c.kind.is_quic())))
             .collect();
+
+        // Find the gateways that are linked over only one of QUIC and TCP.
         let mut missing: BTreeMap<(String, String), MissingLink> = BTreeMap::new();
         for dialing in self.dialings.values() {
             let Some((dc, gateway)) = dialing.identity() else { continue };
@@ -1040,6 +1085,7 @@ impl Links {
             aim.addresses.extend(dialing.target.addresses.iter().cloned());
             aim.patient |= dialing.target.patient;
         }
+
         self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|aim| aim.quic == standby.quic));
         for (identity, MissingLink { addresses, patient, quic }) in missing {
             let rng = &mut self.rng;

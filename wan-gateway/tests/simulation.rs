@@ -50,6 +50,7 @@ fn random(rng: &mut StdRng, sites: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)
         }
         plans.push(plan(i, &peers, rng.random_bool(0.7) || i == 0));
     }
+
     // Configured peers must have an address.
     for i in 0..sites {
         let dialled = plans.iter().any(|p| p.peers.contains(&i.to_string()));
@@ -77,7 +78,9 @@ fn fault(world: &mut World) {
     let i = world.rng.random_range(0..n);
     let j = (i + world.rng.random_range(1..n)) % n;
     let mut time = |from: u64, to: u64| Duration::from_millis(world.rng.random_range(from..to));
-    let (short, long) = (time(200, 4000), time(500, 12_000));
+    let short = time(200, 4000);
+    let long = time(500, 12_000);
+
     match world.rng.random_range(0..13) {
         0 | 1 => world.kill(i, Some(short)),
         2 => world.kill(i, Some(long)),
@@ -140,6 +143,7 @@ fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Dur
         w.check_circles();
         false
     });
+
     world.heal_all();
     let last = settle(&mut world, BOUND, "the last fault");
     // Connections broken by a fault may time out only now. After that, nothing may change.
@@ -149,6 +153,7 @@ fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Dur
     };
     world.run(Duration::from_secs(8), quiet);
     settle(&mut world, BOUND, "what was broken was given up");
+
     let digest = world.gateways[0].digest();
     world.run(Duration::from_secs(3), quiet);
     assert_eq!(world.unsettled(), None, "{}: it did not stay settled", world.at());
@@ -170,7 +175,11 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 #[test]
 fn after_any_weather_everyone_knows_everyone() {
     let began = Instant::now();
-    let (mut first, mut last, mut happenings, mut turned, mut n) = (Duration::ZERO, Duration::ZERO, 0, 0, 0);
+    let mut first = Duration::ZERO;
+    let mut last = Duration::ZERO;
+    let mut happenings = 0;
+    let mut turned = 0;
+    let mut n = 0;
     for seed in seeds(16) {
         let shown = weather(seed);
         first = first.max(shown.first);

@@ -80,7 +80,8 @@ pub fn metrics() -> &'static PrometheusHandle {
 
 /// Channel to servers as agents and gateways have it, with its limits for requests and answers of other datacenters.
 pub fn limited(servers: Channel, datacenter: &str) -> Channel {
-    let (dialer, members) = (Dialer::new(None, datacenter, "consul"), watch::channel(Members::default()).1);
+    let dialer = Dialer::new(None, datacenter, "consul");
+    let members = watch::channel(Members::default()).1;
     Servers::new(members, dialer, datacenter.to_owned(), Some(servers), CancellationToken::new()).channel()
 }
 
@@ -240,11 +241,15 @@ async fn hold((send, mut recv): Stream, refusals: Arc<Mutex<Vec<String>>>) {
 
 async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<String>>>) {
     let name = prey.rogue.datacenter.clone();
-    let (to, own) = ([("causeway-dc", prey.datacenter), ("grpc-timeout", "300S")], name.as_str());
+    let to = [("causeway-dc", prey.datacenter), ("grpc-timeout", "300S")];
+    let own = name.as_str();
     let relay = |target| [("causeway-relay-to", target), ("causeway-relay-passed", own)];
-    let (mut held, mut links, mut linked_again) = (tokio::task::JoinSet::new(), Vec::<Peer>::new(), None::<Peer>);
+    let mut held = tokio::task::JoinSet::new();
+    let mut links = Vec::<Peer>::new();
+    let mut linked_again = None::<Peer>;
     let material = prey.federation.material(own);
     prepare(&prey.rogue, limit);
+
     for turn in 1_u64.. {
         if linked_again.as_ref().unwrap_or(&prey.rogue).conn().close_reason().is_some() {
             let peer = Peer::dial(&material, own, prey.datacenter, prey.gateway).await;

@@ -50,7 +50,8 @@ impl Load {
         StallMonitor::start();
         let task = tokio::spawn(async move {
             let begun = Instant::now();
-            let (mut calls, mut ticks) = (JoinSet::new(), tokio::time::interval(every));
+            let mut calls = JoinSet::new();
+            let mut ticks = tokio::time::interval(every);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let mut next = channels.iter().cycle();
             while !stopped.is_cancelled() {

@@ -117,8 +117,11 @@ impl Peer {
     /// process may get no processor time for longer than the idle timeout.
     pub fn redial(&mut self) {
         self.redials = true;
-        let (conn, dialer, ears) = (self.conn.clone(), self.dialer.clone(), self.ears());
-        let (told, tasks) = (Arc::clone(&self.told), Arc::clone(&self.tasks));
+        let conn = self.conn.clone();
+        let dialer = self.dialer.clone();
+        let ears = self.ears();
+        let told = Arc::clone(&self.told);
+        let tasks = Arc::clone(&self.tasks);
         let redialling = tokio::spawn(async move {
             loop {
                 let ended = conn.borrow().clone();
@@ -242,7 +245,8 @@ struct Ears {
 impl Ears {
     /// Accepts streams and datagrams of a connection until it ends.
     fn listen(&self, conn: &quinn::Connection) -> [JoinHandle<()>; 3] {
-        let (ears, into) = (conn.clone(), Arc::clone(&self.streams));
+        let ears = conn.clone();
+        let into = Arc::clone(&self.streams);
         let one_way = tokio::spawn(async move {
             while let Ok(mut stream) = ears.accept_uni().await {
                 if let Ok(bytes) = stream.read_to_end(MAX_STREAM).await {
@@ -250,11 +254,16 @@ impl Ears {
                 }
             }
         });
-        let (ears, into, known) = (conn.clone(), Arc::clone(&self.rest), Arc::clone(&self.answers));
-        let (name, next) = (self.datacenter.clone(), Arc::clone(&self.onward));
+
+        let ears = conn.clone();
+        let into = Arc::clone(&self.rest);
+        let known = Arc::clone(&self.answers);
+        let name = self.datacenter.clone();
+        let next = Arc::clone(&self.onward);
         let calls = tokio::spawn(async move {
             while let Ok((mut send, mut recv)) = ears.accept_bi().await {
-                let (into, known) = (Arc::clone(&into), Arc::clone(&known));
+                let into = Arc::clone(&into);
+                let known = Arc::clone(&known);
                 let (name, next) = (name.clone(), next.lock().unwrap().clone());
                 tokio::spawn(async move {
                     if let Some(next) = next {
@@ -279,7 +288,9 @@ impl Ears {
                 });
             }
         });
-        let (ears, into) = (conn.clone(), Arc::clone(&self.rest));
+
+        let ears = conn.clone();
+        let into = Arc::clone(&self.rest);
         let datagrams = tokio::spawn(async move {
             while let Ok(bytes) = ears.read_datagram().await {
                 into.lock().unwrap().push(bytes.to_vec());
@@ -316,6 +327,7 @@ async fn carry(datacenter: &str, next: &quinn::Connection, send: SendStream, mut
     recv.read_exact(&mut head).await.ok()?;
     let mut bytes = Bytes::from([&prefix[..], &head].concat());
     let Ok(Some(Item::Head { path, mut headers, .. })) = Decoder::default().next(&mut bytes) else { return None };
+
     let passed = format!("{},{datacenter}", headers.get("causeway-relay-passed")?.to_str().ok()?);
     headers.insert("causeway-relay-passed", HeaderValue::from_str(&passed).ok()?);
     let (mut there, back) = next.open_bi().await.ok()?;

@@ -96,8 +96,10 @@ impl Silent {
     pub async fn start() -> Self {
         let (listener, socket) = both_transports("0.0.0.0:0").await;
         let port = listener.local_addr().unwrap().port();
-        let (quic, tcp) = (Arc::<Mutex<BTreeSet<Vec<u8>>>>::default(), Arc::<AtomicUsize>::default());
-        let (ids, opened) = (Arc::clone(&quic), Arc::clone(&tcp));
+        let quic = Arc::<Mutex<BTreeSet<Vec<u8>>>>::default();
+        let tcp = Arc::<AtomicUsize>::default();
+        let ids = Arc::clone(&quic);
+        let opened = Arc::clone(&tcp);
         let packets = tokio::spawn(async move {
             let mut packet = vec![0; 2048];
             while let Ok((length, _)) = socket.recv_from(&mut packet).await {
@@ -108,6 +110,7 @@ impl Silent {
                 }
             }
         });
+
         let connections = tokio::spawn(async move {
             let mut held = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {

@@ -64,6 +64,7 @@ pub async fn blackout() -> Figures {
     tokio::join!(one.state("dc2", Some(SiteState::Unreachable), SOON), light);
     one.linked("dc2").await;
     pass(ms(1500)).await;
+
     let figures = load.end().await;
     // Numbers from the far end's buffers come first.
     for _ in 0..50 {
@@ -117,7 +118,8 @@ pub async fn beside_transfers(time: Duration) -> Figures {
     wan.loss(10);
     wan.rate(Some(50_000_000 / 8));
     let stop = CancellationToken::new();
-    let (channel, stopped) = (one.channel(), stop.clone());
+    let channel = one.channel();
+    let stopped = stop.clone();
     let bulk = tokio::spawn(async move {
         while !stopped.is_cancelled() {
             ask(&channel, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
@@ -146,6 +148,7 @@ pub async fn gateway_killed() -> Figures {
         wan.delay(RTT / 2, Duration::ZERO);
         far.push((site, wan));
     }
+
     let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
     for (site, _) in &far {
         standby(&one, site).await;
@@ -170,6 +173,7 @@ pub async fn flapping(count: usize, times: usize) -> [Figures; 2] {
         site.linked("dc0").await;
         sites.push(site);
     }
+
     let mut flaps = sites.pop().unwrap();
     let load = || Load::start(vec![(hub.channel(), "dc1"), (sites[0].channel(), "dc0")], ms(10));
     let quiet = load();

@@ -123,7 +123,9 @@ impl SimGateway {
     }
 
     fn touched(&mut self) {
-        (self.digest, self.stale, self.table_stale) = (None, true, true);
+        self.digest = None;
+        self.stale = true;
+        self.table_stale = true;
     }
 
     pub fn frame_of(&self, sites: Vec<GatewayRecord>) -> GossipFrame {
@@ -171,6 +173,7 @@ impl SimGateway {
             self.effects.push(Effect::Close(conn, CloseCode::Removed));
             self.links.handle(now, Event::Closed { conn, end: End::Gone, reason: "its datacenter was removed".into() });
         }
+
         let versions = |directory: &Directory| -> BTreeSet<_> {
             directory.sites().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()
         };
@@ -178,6 +181,7 @@ impl SimGateway {
         if self.directory.forget_hearsay_from(&removed) {
             self.directory_changed = now;
         }
+
         let now_known = versions(&self.directory);
         self.forgotten.extend(before.difference(&now_known).map(|(dc, gateway, ..)| (dc.clone(), gateway.clone())));
         self.touched();
@@ -199,9 +203,11 @@ impl SimGateway {
                 self.send_whole(now, conn);
             }
         }
+
         self.hear_removals(now, &frame.notices);
         // Records from a removed datacenter may return by way of others.
-        let (removed, mut sites) = (self.membership.removed(), frame.sites.clone());
+        let removed = self.membership.removed();
+        let mut sites = frame.sites.clone();
         sites.retain(|site| !site.told_by.iter().any(|dc| removed.contains(dc)));
         let source = self.source(now, &frame.from_datacenter);
         let merged = self.directory.merge(now, source, sites);
@@ -219,6 +225,7 @@ impl SimGateway {
                 }
             }
         }
+
         if merged.own {
             self.touched();
             self.directory_changed = now;
@@ -281,6 +288,7 @@ impl SimGateway {
                 self.links.handle(now, Event::Targets(targets));
             }
         }
+
         if self.links.next_wakeup().is_some_and(|due| due <= now) {
             self.links.handle(now, Event::Tick);
         }
@@ -289,6 +297,7 @@ impl SimGateway {
             self.table_stale = true;
             self.speak(now);
         }
+
         for effect in effects {
             if let Effect::Close(id, _) = effect
                 && !self.held.contains_key(&id)
@@ -317,7 +326,8 @@ impl SimGateway {
         let up = self.links.up().filter_map(|(id, dc, _, _)| Some((id, dc, self.held.get(&id)?.rtt)));
         let direct: Vec<DirectLink<'_>> =
             up.map(|(conn, datacenter, rtt)| DirectLink { conn, datacenter, rtt }).collect();
-        let (mut graph, removed) = (self.directory.graph(), self.membership.removed());
+        let mut graph = self.directory.graph();
+        let removed = self.membership.removed();
         graph.edges.retain(|datacenter, _| !removed.contains(datacenter));
         for near in graph.edges.values_mut() {
             near.retain(|datacenter, _| !removed.contains(datacenter));

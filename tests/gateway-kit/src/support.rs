@@ -206,6 +206,7 @@ impl Plan {
         if let Some(any) = config.listen.as_mut().filter(|listen| listen.port() == 0) {
             any.set_port(free_port(any.ip()));
         }
+
         // Its own server, as tests count the calls that the datacenter's servers get.
         let services = Some(channel(&own()));
         let extras = Extras { shared_state: self.shared_state.clone(), services, ..Extras::default() };
@@ -217,6 +218,7 @@ impl Plan {
             .await
             .unwrap()
             .unwrap();
+
         let mut plan = self.clone();
         if let Some(listen) = &mut plan.config.listen {
             *listen = gateway.local_addr();
@@ -375,6 +377,7 @@ async fn toy_answer(toy: Arc<Toy>, request: Request) -> Response {
         return unary(&summary);
     }
     toy.begun.fetch_add(1, Ordering::SeqCst);
+
     let mut guard = Guard(Arc::clone(&toy), false);
     *toy.last_peer.lock().unwrap() = request.extensions().get::<Peer>().cloned();
     *toy.last_headers.lock().unwrap() = request.headers().clone();
@@ -382,6 +385,7 @@ async fn toy_answer(toy: Arc<Toy>, request: Request) -> Response {
     let named = meta::IdempotencyKey::of(request.headers()).map(|call| call.id);
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
+
     let body = match path.as_str() {
         NEVER => std::future::pending().await,
         // Sends a number every few milliseconds, forever.
@@ -482,7 +486,8 @@ pub async fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 /// Waits until a gateway has this address in its file, which it writes some time after a change.
 pub async fn wait_for_saved_address(dir: &Path, address: SocketAddr) {
-    let (file, address) = (dir.join("wan-sites.pb"), address.to_string());
+    let file = dir.join("wan-sites.pb");
+    let address = address.to_string();
     let has = |bytes: Vec<u8>| bytes.windows(address.len()).any(|text| text == address.as_bytes());
     until("the address on disk", || std::fs::read(&file).is_ok_and(has)).await;
 }

@@ -42,12 +42,14 @@ async fn tunnel(client: TcpStream, server: TcpStream, idle: Option<Duration>) ->
             }
         }
     }
+
     let passed = Arc::new(Notify::new());
     let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
     let still = async {
         let Some(idle) = idle else { return std::future::pending().await };
         while tokio::time::timeout(idle, passed.notified()).await.is_ok() {}
     };
+
     tokio::select! {
         () = one_way(client_in, server_out, Arc::clone(&passed)) => false,
         () = one_way(server_in, client_out, Arc::clone(&passed)) => false,
@@ -62,13 +64,16 @@ impl ConnectProxy {
 
     pub async fn with(password: Option<&'static str>, target: SocketAddr, manners: ProxyBehaviour) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (opened, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let opened = Arc::new(AtomicU64::new(0));
+        let ended = Arc::new(AtomicU64::new(0));
         let addr = listener.local_addr().unwrap();
-        let (count, over) = (Arc::clone(&opened), Arc::clone(&ended));
+        let count = Arc::clone(&opened);
+        let over = Arc::clone(&ended);
         let task = tokio::spawn(async move {
             loop {
                 let Ok((mut client, _)) = listener.accept().await else { continue };
-                let (count, over) = (Arc::clone(&count), Arc::clone(&over));
+                let count = Arc::clone(&count);
+                let over = Arc::clone(&over);
                 tokio::spawn(async move {
                     let mut head = Vec::new();
                     while !head.ends_with(b"\r\n\r\n") {

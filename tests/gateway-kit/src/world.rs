@@ -170,6 +170,7 @@ impl World {
             delays[a][b] = delay;
             delays[b][a] = delay;
         }
+
         let gateways: Vec<SimGateway> = plans
             .into_iter()
             .enumerate()
@@ -181,6 +182,7 @@ impl World {
                 station
             })
             .collect();
+
         Self {
             seed,
             now: start,
@@ -384,14 +386,17 @@ impl World {
             return;
         }
         let old = &self.gateways[i];
-        let (plan, life, clock) = (old.plan.clone(), old.life + 1, old.clock);
+        let plan = old.plan.clone();
+        let life = old.life + 1;
+        let clock = old.clock;
         let membership = old.membership.clone();
         let disk = if self.rng.random_bool(0.7) { old.disk.clone() } else { Vec::new() };
         let wall = EPOCH_MS + clock + i64::try_from((self.now - self.start).as_millis()).unwrap();
         let seed = self.rng.random();
         self.gateways[i] = SimGateway::new(plan, self.now, wall, life, seed, disk);
         self.gateways[i].directory.forget_hearsay_from(&membership.removed());
-        (self.gateways[i].clock, self.gateways[i].membership) = (clock, membership);
+        self.gateways[i].clock = clock;
+        self.gateways[i].membership = membership;
         self.wakes[i] = Some(self.now);
     }
 
@@ -452,6 +457,7 @@ impl World {
                 }
             }
         }
+
         let now = self.now;
         match best {
             Some((time, to, kind)) => {
@@ -473,6 +479,7 @@ impl World {
             }
             return self.send(wire, 1 - end, Payload::Gone(Some(CloseCode::Removed)), 0);
         }
+
         let station = &mut self.gateways[at];
         let conn = station.next;
         station.next += 1;
@@ -591,6 +598,7 @@ impl World {
             self.wakes[i] = None;
             return;
         }
+
         loop {
             let now = self.now;
             let station = &mut self.gateways[i];
@@ -600,10 +608,12 @@ impl World {
             if effects.is_empty() && letters.is_empty() {
                 break;
             }
+
             for letter in letters {
                 let station = &self.gateways[i];
                 let Some(held) = station.held.get(&letter.conn) else { continue };
-                let (wire, to) = (held.wire, 1 - held.end);
+                let wire = held.wire;
+                let to = 1 - held.end;
                 let load = Payload::Frame(Rc::new(station.frame_of(letter.sites)));
                 if letter.surely || !self.wires[wire].kind.is_quic() {
                     self.send(wire, to, load, 0);
@@ -611,6 +621,7 @@ impl World {
                     self.send_once(wire, to, load);
                 }
             }
+
             for effect in effects {
                 match effect {
                     Effect::Dial { key, attempt, addresses, expect, gateway, ways, deadline } => {
@@ -620,7 +631,8 @@ impl World {
                     Effect::Probe(conn) => {
                         let digest = self.gateways[i].digest();
                         if let Some(held) = self.gateways[i].held.get(&conn) {
-                            let (wire, end) = (held.wire, held.end);
+                            let wire = held.wire;
+                            let end = held.end;
                             self.probe(wire, end, digest);
                         }
                     }
@@ -770,7 +782,8 @@ impl World {
 
     /// Runs the simulation for this time; calls `each` every quarter of a second, and ends early if that returns `true`.
     pub fn run(&mut self, time: Duration, each: impl FnMut(&mut Self) -> bool) -> bool {
-        (self.look, self.looks) = (self.now, 0);
+        self.look = self.now;
+        self.looks = 0;
         self.go_on(self.now + time, each)
     }
 
@@ -802,6 +815,7 @@ impl World {
                     return true;
                 }
             }
+
             while let Some(entry) = self.queue.first_entry() {
                 if entry.key().0 > self.now {
                     break;
@@ -827,6 +841,7 @@ impl World {
         for (datacenter, gateway) in forgotten {
             self.invariants.taken.remove(&(i, station.life, datacenter, gateway));
         }
+
         for mut site in news {
             site.told_by.clear();
             let state = (site.incarnation, site.version);
@@ -852,7 +867,8 @@ impl World {
     /// Follows the path of a call hop by hop, by each datacenter's own table. Costs differ between datacenters, so tables alone might send
     /// a call back; as in relaying, no datacenter is passed twice. Returns the path, and whether it arrives.
     pub fn follow(&mut self, from: usize, target: &str) -> (Vec<usize>, bool) {
-        let (mut at, mut seen) = (from, vec![from]);
+        let mut at = from;
+        let mut seen = vec![from];
         let mut passed: Vec<String> = Vec::new();
         loop {
             if self.gateways[at].plan.datacenter == target {
@@ -931,9 +947,11 @@ impl World {
                 return Some(format!("{i} knows of {removed} removals"));
             }
         }
+
         for i in members.iter().copied() {
             for j in members.iter().copied().filter(|j| *j != i) {
-                let (dc, gateway) = (self.gateways[j].plan.datacenter.clone(), self.gateways[j].plan.gateway.clone());
+                let dc = self.gateways[j].plan.datacenter.clone();
+                let gateway = self.gateways[j].plan.gateway.clone();
                 if dc == self.gateways[i].plan.datacenter {
                     continue;
                 }
@@ -943,6 +961,7 @@ impl World {
                 }
             }
         }
+
         // Last, since it copies the records.
         let own: Vec<GatewayRecord> = members.iter().map(|i| self.gateways[*i].directory.own().clone()).collect();
         for i in members {

@@ -148,10 +148,12 @@ mod tests {
         );
         assert_eq!(secrets(&releases, true, false, None), of("dc3", "dc3 new"));
         assert!(releases.take(&BTreeSet::from(["dc2"])) && !releases.take(&BTreeSet::from(["dc2"])));
+
         // Its later claims do not matter, even after restarts.
         let releases = Releases::decode(releases.encode_to_vec().as_slice()).unwrap();
         assert_eq!(secrets(&releases, false, false, None), of("dc3", "dc3 new"));
         assert_eq!(secrets(&releases, false, false, Some(&[])), of("", "dc3 new"));
+
         // An operator may decide otherwise, for a datacenter that was downgraded; but not while it accepts derived tokens.
         assert_eq!(secrets(&releases, false, false, Some(&["dc2"])), of("dc2", "dc2 dc3 new"));
         assert_eq!(secrets(&releases, true, false, Some(&["dc2"])), of("", "dc3 new"));
@@ -175,6 +177,7 @@ mod tests {
         assert_eq!(sent("dc2", SECRET.as_bytes()), DerivedToken::new(SECRET, "dc2").text());
         assert!(sent("dc2", b"\xff").starts_with("derived:"));
         assert!(sent("old", SECRET.as_bytes()).contains(SECRET));
+
         // A token derived by another datacenter is not forwarded.
         let theirs = DerivedToken::new(SECRET, "dc3").text();
         let mut headers = HeaderMap::new();

@@ -118,6 +118,7 @@ async fn attempt_all(
         return Err(Reason::Invalid.status("this call is for the gateway's own datacenter: send it to a server"));
     }
     admission::hops(&meta)?;
+
     let until = admission::time_limit(class.kind, &parts.headers).map(|limit| Instant::now() + limit);
     let permit = {
         let table = routes.load();
@@ -138,6 +139,7 @@ async fn attempt_all(
             ))
         })?
     };
+
     {
         let table = routes.load();
         let now = std::time::Instant::now();
@@ -145,6 +147,7 @@ async fn attempt_all(
             return Err(table.unreachable(now, target));
         }
     }
+
     // The servers recognise a retried write by this key.
     let name = (class.kind == Kind::Write).then(|| meta.call.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
     let keyed = name.map(|name| (name, Instant::now()));
@@ -156,8 +159,10 @@ async fn attempt_all(
             Reason::TooLarge.status(format!("the request is too large to forward: {request_limit} bytes are allowed"))
         );
     }
+
     let waits = meta.min_index > 0;
-    let (sent, begun) = (AtomicUsize::new(0), Arc::default());
+    let sent = AtomicUsize::new(0);
+    let begun = Arc::default();
     let call = OutboundCall { target, parts: &parts, keyed, sent, kept, request_limit, class, waits, begun };
     let first = Box::pin(first_response(routes, &call, rest));
     let begun = Instant::now();
@@ -171,6 +176,7 @@ async fn attempt_all(
         let pause = crowd.min(MAX_DELAY).mul_f64(rand::random_range(0.0..1.0));
         let _ = within(until, tokio::time::sleep(pause)).await;
     }
+
     let mut answer = outcome.map_err(|status| call.or_uncertain(status))?;
     answer.until = until;
     answer.permit = Some(permit);
@@ -243,6 +249,7 @@ async fn first_response(
     let mut attempts = 0;
     let mut last_failure = Instant::now();
     let mut doubts: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
+
     loop {
         if attempts_in_flight.is_empty() {
             if attempts >= MAX_ATTEMPTS {
@@ -271,6 +278,7 @@ async fn first_response(
             doubts = Box::pin(should_hedge(Arc::clone(&link), call.waits, call.late()));
             attempts_in_flight.push(attempt(link, call, rest.take()));
         }
+
         let failure = tokio::select! {
             Some(result) = attempts_in_flight.next() => match result {
                 Ok(answer) => {
@@ -300,7 +308,8 @@ async fn first_response(
                     // Hedge later: when there is another link, or this one works again.
                     None => {
                         let last = tried.last().and_then(|id| table.link(target, *id));
-                        let (waits, late) = (call.waits, call.late());
+                        let waits = call.waits;
+                        let late = call.late();
                         doubts = Box::pin(async move {
                             table.replaced().await;
                             // If the link is still silent, it may have been replaced, and nothing will suspect it any more. If it works
@@ -314,6 +323,7 @@ async fn first_response(
                 continue;
             }
         };
+
         last_failure = Instant::now();
         let (link, reason, again) = match failure {
             Failure::Unsent(link, reason, body) => {
@@ -323,6 +333,7 @@ async fn first_response(
             Failure::Broken(link, reason) => (link, reason, repeatable),
             Failure::Status(status) => return Err(status),
         };
+
         tracing::debug!(datacenter = target, link, again, why = reason, "a link gave no answer to a call");
         metrics::counter!("causeway_gateway_call_failures_total", "datacenter" => target.to_owned()).increment(1);
         if !again {
@@ -352,6 +363,7 @@ async fn should_hedge(link: Arc<Link>, waits: bool, late: Option<Arc<AtomicBool>
             std::future::pending::<()>().await;
         }
     };
+
     tokio::select! {
         () = suspected => {}
         () = doubted => {}
@@ -372,7 +384,8 @@ async fn within<T>(until: Option<Instant>, future: impl Future<Output = T>) -> O
 
 /// Buffers a request body up to [`MAX_BUFFERED`]; returns the rest of a longer one.
 async fn buffer_body(mut body: Body) -> Result<(Vec<Bytes>, Option<Body>), Status> {
-    let (mut kept, mut size) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut size = 0;
     while !body.is_end_stream() {
         match body.frame().await {
             None => break,
@@ -431,6 +444,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
             (Outgoing::new(out, call.class.priority, Arc::clone(traffic)), Incoming::new(incoming, Arc::clone(traffic)))
         }
     };
+
     let head = call.head().map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
     call.sent.fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
     let mut first = vec![head];
@@ -449,12 +463,14 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
         ready: VecDeque::new(),
         _busy: InFlightCall::new(link),
     };
+
     let broken = |reason| match reason {
         ResponseError::Link(reason) => Failure::Broken(id, reason),
         ResponseError::Frame(reason) => Failure::Status(Reason::Internal.status(reason)),
     };
     let head = answer.next_item().await.map_err(broken)?;
     call.begun.store(true, Ordering::Relaxed);
+
     match head {
         Some(Item::Head { status, headers, .. }) => {
             let status = http::StatusCode::from_u16(status).map_err(|_| {
@@ -465,6 +481,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
         }
         _ => return Err(Failure::Status(Reason::Internal.status("the other gateway sent no response headers"))),
     }
+
     // Short responses are read completely first, so that the call can still be retried without the caller noticing.
     let mut size = 0;
     while call.class.kind != Kind::Stream && answer.stage != Stage::Over && size < MAX_READ_AHEAD {

@@ -181,6 +181,7 @@ impl Decoder {
                 self.frame = (left > piece.len()).then(|| (kind, left - piece.len()));
                 return Ok(Some(Item::Data(piece)));
             }
+
             let take = input.len().min(left);
             self.gathered.extend_from_slice(&input.split_to(take));
             if take < left {
@@ -188,6 +189,7 @@ impl Decoder {
                 return Ok(None);
             }
             self.frame = None;
+
             let message: HeadMessage =
                 prost::Message::decode(self.gathered.split().freeze()).map_err(|_| FrameError::Head)?;
             let headers = header_map(message.headers)?;
@@ -264,7 +266,10 @@ mod tests {
     type Read = (Option<String>, Vec<u8>, Option<HeaderMap>);
 
     fn read(bytes: &[u8], mut cut: impl FnMut() -> usize) -> Result<Read, FrameError> {
-        let (mut decoder, mut path, mut body, mut last) = (Decoder::default(), None, Vec::new(), None);
+        let mut decoder = Decoder::default();
+        let mut path = None;
+        let mut body = Vec::new();
+        let mut last = None;
         let mut rest = Bytes::copy_from_slice(bytes);
         while !rest.is_empty() {
             let mut piece = rest.split_to(cut().clamp(1, rest.len()));
@@ -280,6 +285,7 @@ mod tests {
                 }
             }
         }
+
         decoder.end()?;
         Ok((path, body, last))
     }
@@ -319,7 +325,8 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..2000 {
             let garbage: Vec<u8> = (0..rng.random_range(1..200)).map(|_| rng.random_range(0..6)).collect();
-            let (mut decoder, mut bytes) = (Decoder::default(), Bytes::from(garbage));
+            let mut decoder = Decoder::default();
+            let mut bytes = Bytes::from(garbage);
             while let Ok(Some(_)) = decoder.next(&mut bytes) {}
         }
         let mut data_first = Bytes::from_static(&[DATA, 0, 0, 0, 1, 9]);

@@ -224,15 +224,18 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
     for datacenter in from.suspected {
         names.entry(datacenter).or_insert(NameStatus::Yes);
     }
+
     // Linked before its record arrived, or despite it: a datacenter that left has no working link.
     names.extend(from.up.iter().map(|link| (link.datacenter.as_str(), NameStatus::Yes)));
     permits.retain(|name, _| names.contains_key(name.as_str()));
     let mut sites = HashMap::with_capacity(names.len());
+
     for (name, known) in names {
         let links = from.up.iter().filter(|l| l.datacenter == name).cloned().collect();
         let permits = permits.entry(name.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(from.calls)));
         let may_recover = from.suspected.contains(name) || from.promising.contains_key(name);
-        let (redial_until, permits) = (from.redialled.get(name).copied(), Arc::clone(permits));
+        let redial_until = from.redialled.get(name).copied();
+        let permits = Arc::clone(permits);
         let route =
             Route { known, links, siblings: Vec::new(), may_recover, redial_until, permits, unlinked_since: None };
         sites.insert(name.to_owned(), route);

@@ -61,6 +61,7 @@ impl Incoming {
             if !self.open {
                 return Ok(None);
             }
+
             match self.stream.read().await {
                 Ok(Some(bytes)) => {
                     self.traffic.rpc.received(bytes.len());

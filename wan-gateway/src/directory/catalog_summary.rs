@@ -91,20 +91,24 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut pace = AnnouncementLimiter::default();
         assert_eq!(pace.take(at(0), 2), None);
+
         pace.update(catalog(5, 1));
         assert_eq!(pace.take(at(0), 2), Some(catalog(5, 1)));
         assert_eq!(pace.due(2), Some(Due::At(at(300_000))));
         pace.update(catalog(6, 2));
         assert_eq!(pace.take(at(999), 2), None);
+
         pace.update(catalog(7, 3));
         assert_eq!(pace.take(at(1000), 2), Some(catalog(7, 3)));
         // From a server that lags behind.
         pace.update(catalog(6, 2));
         assert_eq!(pace.due(2), Some(Due::At(at(301_000))));
+
         // Only the index changes.
         pace.update(catalog(8, 3));
         assert_eq!(pace.take(at(30_999), 2), None);
         assert_eq!(pace.take(at(31_000), 2), Some(catalog(8, 3)));
+
         // With many datacenters.
         pace.update(catalog(9, 4));
         assert_eq!(pace.take(at(35_999), 50), None);
@@ -118,7 +122,10 @@ mod tests {
         use rand::{RngExt, SeedableRng};
         for seed in 0..50 {
             let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
-            let (start, mut pace, mut told, mut last) = (Instant::now(), AnnouncementLimiter::default(), 0, None);
+            let start = Instant::now();
+            let mut pace = AnnouncementLimiter::default();
+            let mut told = 0;
+            let mut last = None;
             for ms in 0..20_000 {
                 if ms < 15_000 && rng.random_bool(0.05) {
                     let newest = catalog(ms + 1, rng.random_range(0..3));

@@ -94,6 +94,8 @@ impl Record {
         let rank = |site: &GatewayRecord| rank(site, unix_ms);
         let order = |site: &GatewayRecord| (site.incarnation, site.version);
         let first_hand = sources.is_empty();
+
+        // A first-hand record competes with the last first-hand one, and hearsay with the newest of all.
         let own = if self.sources.is_empty() { Some(&self.newest) } else { self.own.as_ref() };
         let known = if first_hand { own } else { Some(&self.newest) };
         // A signature that arrives after the record makes it one that can be forwarded.
@@ -101,13 +103,18 @@ impl Record {
         if known.is_some_and(|known| rank(&site) < rank(known) || rank(&site) == rank(known) && !proves) {
             return RecordChange::No;
         }
+
+        // Hearsay never changes a signed record.
         if !first_hand && self.proof.is_some() {
             return RecordChange::No;
         }
+
         let news = match rank(&site).cmp(&rank(&self.newest)) {
             // Signed: unsigned reports no longer matter.
             Ordering::Less | Ordering::Equal if proof.is_some() => {
-                (self.newest, self.sources, self.own) = (site, sources, None);
+                self.newest = site;
+                self.sources = sources;
+                self.own = None;
                 RecordChange::Here
             }
             // From its own datacenter, while others report a newer one.
@@ -117,7 +124,9 @@ impl Record {
             }
             // Confirms what others reported before.
             Ordering::Equal => {
-                (self.newest, self.sources, self.own) = (site, sources, None);
+                self.newest = site;
+                self.sources = sources;
+                self.own = None;
                 RecordChange::Here
             }
             Ordering::Greater => {
@@ -137,6 +146,8 @@ impl Record {
                 if catalog { RecordChange::CatalogSummary } else { RecordChange::Yes }
             }
         };
+
+        // The signature belongs to the newest record.
         if news != RecordChange::Here || self.own.is_none() {
             self.proof = proof;
         }
@@ -163,7 +174,8 @@ impl Record {
     /// Whether a signed record would change anything.
     pub(super) fn needs(&self, site: &GatewayRecord, unix_ms: u64) -> bool {
         let own = if self.sources.is_empty() { Some(&self.newest) } else { self.own.as_ref() };
-        let (new, known) = (rank(site, unix_ms), own.map(|own| rank(own, unix_ms)));
+        let new = rank(site, unix_ms);
+        let known = own.map(|own| rank(own, unix_ms));
         known.is_none_or(|known| new > known || new == known && self.proof.is_none())
     }
 
@@ -205,7 +217,9 @@ impl Record {
             return true;
         }
         let Some(own) = self.own.take() else { return false };
-        (self.newest, self.sources, self.site) = (own.clone(), Vec::new(), own);
+        self.newest = own.clone();
+        self.sources = Vec::new();
+        self.site = own;
         true
     }
 }
@@ -221,6 +235,7 @@ fn with_reports(own: &GatewayRecord, told: &GatewayRecord) -> GatewayRecord {
         site.neighbours.push(neighbour.clone());
         site.neighbour_rtt_us.push(told.neighbour_rtt_us.get(i).copied().unwrap_or(0));
     }
+
     for Gateway { name, addresses } in &told.gateways {
         match site.gateways.iter_mut().find(|g| g.name == *name) {
             Some(gateway) => {
@@ -231,6 +246,7 @@ fn with_reports(own: &GatewayRecord, told: &GatewayRecord) -> GatewayRecord {
             None => site.gateways.push(Gateway { name: name.clone(), addresses: addresses.clone() }),
         }
     }
+
     site.catalog = told.catalog.or(own.catalog);
     site
 }
@@ -270,6 +286,7 @@ mod tests {
         assert_eq!(record.site.neighbours, ["n1", "n2"]);
         assert_eq!(record.site.gateways[0].addresses, ["10.0.0.1:443", "10.0.0.2:443"]);
         assert_eq!(record.merge(now, NOW, told, others()), RecordChange::No);
+
         // The same after a restart.
         let mut again: Option<Record> = None;
         for mut site in record.saved() {
@@ -281,15 +298,18 @@ mod tests {
             }
         }
         assert_eq!(again.unwrap().site, record.site);
+
         // Its own record counts, although another one has a higher number. Once it is the newest, it alone counts.
         assert_eq!(record.merge(now, NOW, site(NOW, 3), Origin::Own), RecordChange::Here);
         assert_eq!(record.site.neighbours, ["n3", "n2"]);
         assert_eq!(record.merge(now, NOW, site(NOW + 2, 4), Origin::Own), RecordChange::Yes);
         assert_eq!(record.site, site(NOW + 2, 4));
+
         // Also once the datacenters that reported more are removed.
         record.merge(now, NOW, site(NOW + 3, 5), others());
         assert!(record.forget(&BTreeSet::from(["x".to_owned()])) && record.site.neighbours.len() == 2);
         assert!(record.forget(&BTreeSet::from(["c".to_owned()])) && record.site == site(NOW + 2, 4));
+
         let mut second_hand = Record::new(now, site(NOW, 1), others());
         assert!(second_hand.sole_source() == Some("c") && !second_hand.forget(&BTreeSet::from(["c".to_owned()])));
     }

@@ -54,7 +54,9 @@ impl Directory {
         if whole.left || same {
             return false;
         }
-        (whole.neighbour_identities, whole.contested, whole.claims) = (identities, contested, claims);
+        whole.neighbour_identities = identities;
+        whole.contested = contested;
+        whole.claims = claims;
         whole.question = question;
         self.revise();
         true
@@ -103,7 +105,8 @@ impl Directory {
     pub fn linked_elsewhere<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let signed = self.first_hand(name).filter(|r| r.proof().is_some() && !r.site.identity.is_empty());
         signed.filter_map(move |record| {
-            let (identity, neighbours) = (record.site.identity.as_str(), &record.site.neighbours);
+            let identity = record.site.identity.as_str();
+            let neighbours = &record.site.neighbours;
             let says_so = |other: &&String| {
                 **other != self.own.datacenter
                     && self.first_hand(other).any(|r| linked_with(&r.site, name) == short(identity))
@@ -189,14 +192,17 @@ mod tests {
                 directory.linked_elsewhere("dc2").map(|(identity, by)| format!("{identity} {by}")).collect();
             (disputed.join("; "), elsewhere.join("; "))
         };
+
         let quiet = (String::new(), String::new());
         assert_eq!(hear(vec![site("dc1", "x", &[("dc2", "one")])]), quiet, "dc2 did not say so");
         let one = site("dc2", "one", &[("dc1", "x")]);
         assert_eq!(hear(vec![one]), (String::new(), "one dc1".into()));
+
         // A datacenter that is unreachable may report outdated links.
         assert_eq!(hear(vec![site("gone", "y", &[("dc2", "zero")])]).0, "");
         let two = vec![site("dc3", "z", &[("dc2", "two")]), site("dc2", "two", &[("dc3", "z")])];
         assert_eq!(hear(two), ("dc2".into(), "one dc1; two dc3".into()));
+
         let refuses = GatewayRecord { contested: vec!["dc4".into()], ..site("dc5", "v", &[]) };
         assert_eq!(hear(vec![refuses]).0, "dc2; dc4");
     }
@@ -216,12 +222,14 @@ mod tests {
             known.map(|site| format!("{} {}", site.gateway, site.identity)).collect::<Vec<_>>()
         };
         assert_eq!(hear(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
+
         let holders = BTreeMap::from([("dc2".to_owned(), "one".to_owned())]);
         assert!(directory.assign_names(holders.clone()) && !directory.assign_names(holders));
         assert_eq!(directory.sites().len(), 3, "what the second said is gone");
         assert_eq!(hear(&mut directory), ["dc2-one one", "old ", "dc3-two two"]);
         assert!(directory.assign_names(BTreeMap::new()));
         assert_eq!(hear(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
+
         // Records of another datacenter with our own name are rejected too.
         directory.set_identity("ours".into());
         let all = ["ours", "", "another"].map(|identity| (site("dc4", identity, &[]), SignedRecord::default()));

@@ -116,6 +116,7 @@ impl Topology {
                 })
                 .or_insert(*link);
         }
+
         let passed: BTreeSet<usize> =
             avoid.iter().map(String::as_str).chain([own]).filter_map(|name| self.number(name)).collect();
         for (first, link) in &best {
@@ -130,6 +131,7 @@ impl Topology {
                 });
             }
         }
+
         for ways in table.values_mut() {
             ways.sort_by_key(|w| (w.hops > 1, w.cost, w.hops, w.conn));
         }
@@ -143,6 +145,7 @@ impl Topology {
         if let Some(start) = found.get_mut(from) {
             *start = Some((Duration::ZERO, 0));
         }
+
         while let Some(Reverse((cost, hops, at))) = queue.pop() {
             // Superseded by a better path.
             if found.get(at).is_none_or(|best| *best != Some((cost, hops))) {

@@ -162,11 +162,13 @@ mod tests {
             (kept.sites, kept.skipped)
         };
         assert_eq!(loaded(), (vec![], 0));
+
         let key = reset_key(&dir).unwrap();
         assert_eq!(reset_key(&dir).unwrap(), key);
         save(&dir, sites.clone(), vec!["b/g".to_owned()]).unwrap();
         assert_eq!(loaded(), (sites.clone(), 0));
         assert_eq!(load(&dir).linked, BTreeSet::from(["b/g".to_owned()]));
+
         save(&dir, sites.clone(), Vec::new()).unwrap();
         let whole = std::fs::read(file(&dir)).unwrap();
         for cut in 1..whole.len() {
@@ -176,6 +178,7 @@ mod tests {
         }
         std::fs::write(file(&dir), b"\xff\xff\xff").unwrap();
         assert_eq!(loaded(), (vec![], 1));
+
         save(&dir, sites.clone(), Vec::new()).unwrap();
         assert_eq!(loaded(), (sites, 0));
     }

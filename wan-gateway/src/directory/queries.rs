@@ -204,6 +204,7 @@ impl Directory {
                 open.insert(site.datacenter.clone());
             }
         }
+
         graph.closed = graph.edges.keys().filter(|dc| !open.contains(*dc)).cloned().collect();
         graph
     }
@@ -213,10 +214,12 @@ impl Directory {
         let own = Some((true, &self.own)).filter(|(_, own)| own.datacenter == datacenter);
         let records = self.records_of(datacenter).map(|record| (record.is_confirmed(), &record.site));
         let mut all: Vec<(bool, &GatewayRecord)> = own.into_iter().chain(records).collect();
+
         // Gateways known by hearsay add to confirmed ones, but replace none of their data.
         all.sort_by_key(|(speaks, s)| (!s.left, *speaks, s.incarnation, s.version));
         let all: Vec<&GatewayRecord> = all.into_iter().map(|(_, site)| site).collect();
         let newest = (*all.last()?).clone();
+
         // Gateways of older releases have no identity.
         let identity = all.iter().rev().map(|s| &s.identity).find(|identity| !identity.is_empty());
         let all = self.identified(all);

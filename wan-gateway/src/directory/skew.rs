@@ -27,6 +27,7 @@ impl SkewWarnings {
             self.seen.remove(&link);
             return false;
         }
+
         // Forget old entries, so that datacenters that come and go take up no memory.
         self.told.retain(|_, told| now.saturating_duration_since(*told) < QUIET);
         self.seen.retain(|_, (since, _)| now.saturating_duration_since(*since) < STEADY * 6);
@@ -35,7 +36,8 @@ impl SkewWarnings {
         }
         let (since, first_ms) = self.seen.entry(link).or_insert((now, skew_ms));
         if first_ms.abs_diff(skew_ms) > STEADY_MS {
-            (*since, *first_ms) = (now, skew_ms);
+            *since = now;
+            *first_ms = skew_ms;
         }
         if now.saturating_duration_since(*since) < STEADY {
             return false;
@@ -53,7 +55,8 @@ mod tests {
     /// `probes`: second, datacenter, measured difference, and whether a warning is due.
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn expect(probes: &[(u64, &str, i64, bool)]) {
-        let (start, mut warnings) = (Instant::now(), SkewWarnings::default());
+        let start = Instant::now();
+        let mut warnings = SkewWarnings::default();
         for &(second, datacenter, skew_ms, wanted) in probes {
             let now = start + Duration::from_secs(second);
             assert!(!warnings.due(now, datacenter, 0, 0), "another gateway there has the right time");

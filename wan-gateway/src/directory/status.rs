@@ -48,6 +48,7 @@ impl Status {
         let own = directory.own().datacenter.clone();
         let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
+
         // A refused datacenter may have no record.
         for (dc, _) in links
             .iter()
@@ -55,6 +56,7 @@ impl Status {
         {
             all.entry(dc).or_insert(NameStatus::Yes);
         }
+
         let none = LinkView::default();
         let mut out: Vec<SiteStatus> = Vec::with_capacity(all.len());
         for (dc, known) in all {
@@ -65,6 +67,7 @@ impl Status {
                 NameStatus::Left => SiteState::Left,
                 _ => SiteState::Unreachable,
             };
+
             out.push(SiteStatus {
                 site: directory
                     .merged(dc)
@@ -129,6 +132,7 @@ mod tests {
             left,
             ..GatewayRecord::default()
         };
+
         for (from, dc, left) in [("b", "b", false), ("c", "c", false), ("d", "d", true), ("b", "hearsay", false)] {
             directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![site(dc, left)]);
         }
@@ -136,6 +140,7 @@ mod tests {
         let mut status = Status::default();
         let links = BTreeMap::from([("c".to_owned(), up)]);
         status.show(now, &directory, &links);
+
         let shown = status.show(now + Duration::from_secs(3), &directory, &links);
         let states: Vec<_> =
             shown.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
@@ -148,6 +153,7 @@ mod tests {
                 ("d", SiteState::Left, 3000)
             ]
         );
+
         let shown = status.show(now + Duration::from_secs(4), &directory, &BTreeMap::new());
         let c = shown.iter().find(|s| s.site.as_ref().unwrap().datacenter == "c").unwrap();
         assert_eq!((c.state(), c.since_ms), (SiteState::Unreachable, 0));

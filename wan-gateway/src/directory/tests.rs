@@ -13,25 +13,31 @@ fn site(dc: &str, gw: &str, incarnation: u64, version: u64) -> GatewayRecord {
 #[test]
 fn a_catalogue_is_news_and_makes_no_difference() {
     let now = Instant::now_for_tests();
-    let (mut a, mut b) = (Directory::new("a", "g", 5, vec![]), Directory::new("b", "g", 6, vec![]));
+    let mut a = Directory::new("a", "g", 5, vec![]);
+    let mut b = Directory::new("b", "g", 6, vec![]);
     b.merge(now, HUB, a.sites());
     a.merge(now, HUB, b.sites());
-    let (digest, before) = (a.digest(), a.own().clone());
+    let digest = a.digest();
+    let before = a.own().clone();
     assert_eq!(digest, b.digest());
+
     a.catalog(CatalogSummary { index: 7, services: 3, ..CatalogSummary::default() });
     assert_eq!(a.digest(), digest);
     let told = b.merge(now, HUB, vec![a.own().clone()]);
     assert!(told.news.len() == 1 && !told.ways, "{told:?}");
     assert_eq!(b.digest(), digest);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().index, 7);
+
     // A record that arrives again or late changes nothing, and our own earlier record does not raise our incarnation.
     assert_eq!(b.merge(now, HUB, vec![a.own().clone(), before.clone()]), MergeResult::default());
     assert_eq!(a.merge(now, HUB, vec![before.clone()]), MergeResult::default());
+
     // A new version includes the current catalog.
     a.update(Vec::new(), BTreeSet::from(["b".to_owned()]));
     let told = b.merge(now, HUB, vec![a.own().clone()]);
     assert!(told.news.len() == 1 && told.ways);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().services, 3);
+
     // Of two gateways of a datacenter, the more recent summary counts.
     let catalog = Some(CatalogSummary { index: 9, number: 1, ..CatalogSummary::default() });
     b.merge(now, HUB, vec![GatewayRecord { catalog, ..site("a", "h", 1, 1) }]);
@@ -44,7 +50,8 @@ fn catalogues_agree_in_any_order() {
     let now = Instant::now_for_tests();
     for seed in 0..50 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut author, mut told) = (Directory::new("a", "g", 1, vec![]), Vec::new());
+        let mut author = Directory::new("a", "g", 1, vec![]);
+        let mut told = Vec::new();
         for step in 0..40 {
             if rng.random_bool(0.7) {
                 author.catalog(CatalogSummary { index: rng.random_range(1..9), ..CatalogSummary::default() });
@@ -68,8 +75,10 @@ fn the_higher_record_wins_in_any_order() {
     let seed = 3;
     let mut rng = StdRng::seed_from_u64(seed);
     let mut told: Vec<GatewayRecord> = Vec::new();
+
     for _ in 0..200 {
-        let (i, v) = (rng.random_range(1..4), rng.random_range(1..4));
+        let i = rng.random_range(1..4);
+        let v = rng.random_range(1..4);
         told.push(GatewayRecord {
             // Equal (incarnation, version) always means equal content.
             neighbours: vec![format!("n{i}{v}")],
@@ -160,19 +169,23 @@ fn a_gateway_is_learnt_of_from_another_of_its_site() {
     let mut one = Directory::new("a", "g1", 1, vec!["h1:1".into()]);
     assert!(one.set_colleagues(vec![gateway("g2", "h2:1"), gateway("g1", "h9:1")]));
     assert!(!one.set_colleagues(vec![gateway("g2", "h2:1")]));
+
     let mut other = Directory::new("b", "g", 1, vec![]);
     other.merge(now, HUB, vec![one.own().clone()]);
     let known = |d: &Directory| -> Vec<String> {
         d.dialable().map(|found| format!("{} {} {}", found.gateway, found.addresses.join(" "), found.seen)).collect()
     };
     assert_eq!(known(&other), ["g1 h1:1 false", "g2 h2:1 true"]);
+
     // Its own address comes first. The one seen by its colleague counts too, as it may have moved since it last announced itself.
     other.merge(now, HUB, vec![Directory::new("a", "g2", 1, vec!["h3:1".into()]).own().clone()]);
     assert_eq!(known(&other), ["g1 h1:1 false", "g2 h3:1 h2:1 true"]);
+
     // The colleague no longer sees it.
     assert!(one.set_colleagues(vec![]));
     other.merge(now, HUB, vec![one.own().clone()]);
     assert_eq!(known(&other), ["g1 h1:1 false", "g2 h3:1 false"]);
+
     // A third gateway with an older record makes no difference.
     let mut third = Directory::new("a", "g3", 1, vec!["h1:1".into()]);
     third.set_colleagues(vec![gateway("g2", "h9:1")]);
@@ -195,7 +208,8 @@ fn a_gateway_that_moved_is_dialled_where_it_is() {
 #[test]
 fn a_gateway_that_restarts_with_its_clock_ahead_is_heard() {
     let now = Instant::now_for_tests();
-    let (before, hour) = (HUB.unix_ms - 1000, 3_600_000);
+    let before = HUB.unix_ms - 1000;
+    let hour = 3_600_000;
     let from_a = Source { datacenter: "a", ..HUB };
     let mut other = Directory::new("b", "g", 1, vec![]);
     let at = |d: &Directory| d.dialable().map(|found| found.addresses).collect::<Vec<_>>();
@@ -296,6 +310,7 @@ fn one_datacenter_has_a_part_of_the_directory() {
     let made_up = |by: &str| (0..MAX_RECORDS).map(|n| site(&format!("{by}-{n}"), "g", 1, 1)).collect::<Vec<_>>();
     let merged = d.merge(now, from("c"), made_up("c"));
     assert_eq!((merged.news.len(), merged.full), (MAX_SECOND_HAND, MAX_RECORDS - MAX_SECOND_HAND));
+
     // Another datacenter still has room, for itself and for others.
     assert_eq!(d.merge(now, from("hub"), vec![site("hub", "g", 1, 1), site("b", "g", 1, 1)]).news.len(), 2);
     for by in ["e", "f", "h"] {
@@ -305,6 +320,7 @@ fn one_datacenter_has_a_part_of_the_directory() {
     assert_eq!(d.merge(now, from("i"), vec![site("j", "g", 1, 1)]).full, 1);
     assert_eq!(d.merge(now, from("i"), vec![site("i", "g", 1, 1)]).news.len(), 1, "who speaks for itself is heard");
     assert_eq!(d.sites().len(), MAX_RECORDS + 1);
+
     // Of one datacenter's gateways, the latest are kept.
     for n in 0..MAX_GATEWAYS + 10 {
         now += Duration::from_secs(1);
@@ -319,11 +335,13 @@ fn one_datacenter_has_a_part_of_the_directory() {
 #[test]
 fn no_more_unsigned_records_are_passed_on_than_are_taken() {
     let now = Instant::now_for_tests();
-    let (mut hub, mut other) = (Directory::new("hub", "g", 5, vec![]), Directory::new("own", "g", 5, vec![]));
+    let mut hub = Directory::new("hub", "g", 5, vec![]);
+    let mut other = Directory::new("own", "g", 5, vec![]);
     let made_up = (0..1000).map(|n| site(&format!("a-{n}"), "g", 1, 1)).collect();
     hub.merge(now, Source { datacenter: "liar", ..HUB }, made_up);
     let signed = (0..100).map(|n| (site(&format!("signed-{n}"), "g", 1, 1), SignedRecord::default()));
     hub.merge_signed(now, HUB.unix_ms, signed.collect());
+
     let mut told = |hub: &Directory| {
         let told = hub.unsigned_to_forward();
         let is_told = |site: &GatewayRecord| told.contains(&(site.datacenter.clone(), site.gateway.clone()));
@@ -333,11 +351,13 @@ fn no_more_unsigned_records_are_passed_on_than_are_taken() {
         (told.len(), other.known("old-299"))
     };
     assert_eq!(told(&hub), (MAX_UNSIGNED, NameStatus::No));
+
     for old in (0..300).map(|n| format!("old-{n}")) {
         hub.merge(now, Source { datacenter: &old, ..HUB }, vec![site(&old, "g", 1, 1)]);
     }
     assert_eq!(told(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes), "all of the release before are known");
     assert_eq!(told(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes));
+
     // Regardless of what a neighbour sends.
     let merged = other.merge(now, Source { signs: true, ..HUB }, hub.sites());
     assert!(
@@ -388,12 +408,14 @@ fn gateways_that_others_tell_of_replace_nothing() {
         vec![GatewayRecord { servers: server("s1"), ..site("b", "g", 1, 1) }],
     );
     d.merge_signed(now, HUB.unix_ms, vec![(site("signs", "g", 1, 1), SignedRecord::default())]);
+
     let further = |dc: &str| GatewayRecord { servers: server("made-up"), ..site(dc, "made-up", 9, 9) };
     d.merge(now, HUB, ["b", "signs", "made-up"].map(further).into());
     assert_eq!(d.merged("b").unwrap().servers, server("s1"));
     assert_eq!((d.of("b").count(), d.of("signs").count()), (2, 1), "of one that signs nothing is to be told");
     assert_eq!(d.counted(&BTreeSet::new()).into_keys().collect::<Vec<_>>(), ["b", "signs"]);
     assert!(d.gossiped().iter().all(|site| site.datacenter != "made-up"));
+
     // Its only signing gateway leaves; the remaining one does not sign yet.
     let gone = GatewayRecord { left: true, ..site("signs", "g", 1, 2) };
     d.merge_signed(now, HUB.unix_ms, vec![(gone, SignedRecord::default())]);

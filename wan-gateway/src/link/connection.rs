@@ -95,6 +95,7 @@ async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<
             Ok(ReceivedFrame::Broken) => (None, 0),
             Err(closed) => return closed,
         };
+
         wait = budget.gossip(Instant::now(), cost);
         if let Some(event) = event {
             let _ = events.send(event).await;
@@ -130,6 +131,7 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
             }
             continue;
         }
+
         let Ok(probe) = Probe::decode(bytes) else { continue };
         let event = if probe.reply {
             link.probe_answered();

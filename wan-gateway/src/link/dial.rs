@@ -144,7 +144,8 @@ impl Dialing {
         if self.target.addresses != target.addresses || target.seen && !self.target.seen {
             self.answered_by_others = 0;
             if !self.answered {
-                (self.failures, self.outage) = (0, None);
+                self.failures = 0;
+                self.outage = None;
             }
             if let DialState::Pause(until) = &mut self.state {
                 *until = (*until).min(now + PAUSE_NEW);
@@ -288,11 +289,13 @@ impl Dialing {
             Some(TransportKind::Proxy) => (BEFORE_TCP, Duration::ZERO),
             Some(TransportKind::Quic | TransportKind::Relay) | None => (BEFORE_TCP, BEFORE_PROXY),
         };
+
         let mut ways = vec![
             way(TransportKind::Quic, Duration::ZERO),
             way(TransportKind::Tcp, tcp),
             way(TransportKind::Proxy, proxy),
         ];
+
         if self.failures > 0 {
             let mut again = |kind, first: Duration| {
                 let times = (0..).map(|n| first + AGAIN * n).take_while(|after| *after < self.deadline);
@@ -326,7 +329,8 @@ impl Dialing {
     }
 
     fn set_error(&mut self, reason: String) {
-        (self.error, self.explained) = (reason, false);
+        self.error = reason;
+        self.explained = false;
     }
 
     /// Retries after a growing pause.
@@ -366,12 +370,15 @@ impl Dialing {
             return;
         }
         self.distrusted |= matches!(end, End::Distrusted | End::Untimely);
+
         // TLS over TCP reports only that a certificate was refused. QUIC reports the reason, which is kept.
         let is_refused = matches!(end, End::Gone | End::Distrusted | End::Untimely) && self.greeting;
         let explains = is_refused && self.won.is_some_and(TransportKind::is_quic);
         if explains || !(is_refused && self.explained) {
-            (self.error, self.explained) = (reason, explains);
+            self.error = reason;
+            self.explained = explains;
         }
+
         match end {
             // The peer refused us after the handshake: in TLS 1.3 the client finishes before the server has checked its certificate. Over
             // TCP this may look like a broken connection.

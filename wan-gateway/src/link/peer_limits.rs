@@ -146,7 +146,8 @@ impl PacedBucket {
 
     /// Takes tokens in any case. Returns how long to wait, and whether the limit itself was exceeded and not only its pace.
     fn debit(&mut self, now: Instant, bytes: usize) -> (Duration, bool) {
-        let (all, pace) = (self.all.debit(now, bytes), self.pace.debit(now, bytes));
+        let all = self.all.debit(now, bytes);
+        let pace = self.pace.debit(now, bytes);
         (all.max(pace), !all.is_zero())
     }
 }
@@ -463,6 +464,7 @@ mod tests {
         let budget = PeerBudget::new(start, "dc3", parts);
         let held = [budget.call(start, false), budget.call(start, true), budget.relay(start), budget.stream(start)];
         assert!(held.iter().all(Result::is_ok) && !budget.is_idle());
+
         let refused = [budget.call(start, false), budget.call(start, true), budget.relay(start)];
         for (refused, name) in refused.iter().zip(["calls", "views", "relayed_links"]) {
             let status = refused.as_ref().unwrap_err();
@@ -471,10 +473,12 @@ mod tests {
         }
         let subjects = [Bound::Links, Bound::Examine, Bound::Gossip].map(Bound::subject);
         assert_eq!(subjects, ["links", "connectivity checks", "gossip"], "not all of these are records");
+
         drop(held);
         assert!(budget.is_idle() && budget.call(start, false).is_ok());
         let wide: Vec<_> = (0..LINKS_EACH).filter_map(|_| budget.wide_link()).collect();
         assert_eq!(wide.len(), WIDE_LINKS);
+
         drop(wide);
         assert!(budget.wide_link().is_some());
         // 1,000 bytes at once, 8,000 at twice the rate, and 64,000 a second.
@@ -482,6 +486,7 @@ mod tests {
         assert_eq!(budget.relay_delay(start, 1280), Duration::from_millis(10));
         assert_eq!(budget.relay_delay(start, 37_720), Duration::from_millis(500));
         assert_eq!(budget.relay_delay(start + Duration::from_secs(1), 1000), Duration::ZERO);
+
         // A large directory is read completely, but spread over time; after it, even an empty frame has to wait.
         assert_eq!(budget.gossip(start, 1 << 20), Duration::ZERO);
         assert_eq!(budget.gossip(start, 23 << 20), Duration::from_millis(5750));
@@ -504,30 +509,37 @@ mod tests {
         assert_eq!((refused(100), budget.refusal_delay(start)), (100, Duration::from_millis(100)));
         assert_eq!(budget.refusal_delay(after(100)), Duration::ZERO);
         assert_eq!((refused(9000), budget.refusal_delay(after(100))), (9000, MAX_REST), "it is heard again");
+
         drop(held);
         // Views that change all the time are delayed.
         assert_eq!((0..40_000).take_while(|_| budget.view_delay(start).is_zero()).count(), 64);
+
         // After a rest they may change twice as often for a while.
         let all_written = |ms: u64| (0..15).all(|_| budget.view_delay(after(ms)).is_zero());
         assert!((1..=4500).all(all_written));
         assert!(!(4501..=5500).all(all_written));
+
         // Frames with invalid signatures are delayed: 16 of them cost as much as a quarter of a megabyte.
         let frame = || budget.gossip(start, 1000);
         assert_eq!([frame(), frame()], [Duration::ZERO; 2]);
         (0..8).for_each(|_| budget.charge_invalid_signatures(start, 16));
         assert!((200..300).contains(&frame().as_millis()));
+
         (0..800).for_each(|_| budget.charge_invalid_signatures(start, 16));
         assert_eq!(frame(), MAX_WAIT);
         // So are further requests after connectivity checks that were refused: 64 of them cost a megabyte.
         let asking = PeerBudget::new(start, "dc4", parts);
         (0..128).for_each(|_| asking.charge_refused_check(start));
         assert!((250..260).contains(&asking.gossip(start, 20).as_millis()));
+
         // A datacenter that may have few views may change them as seldom.
         let few = PeerBudget::new(start, "dc5", LimitSettings { views: 4, ..parts });
         assert_eq!((0..100).map(|_| few.view_delay(start)).max(), Some(Duration::from_millis(8500)));
+
         // Links are replaced only as often as certificates may change.
         assert_eq!((0..1000).filter(|_| budget.take_renewal(start)).count(), 256);
         assert!(budget.take_renewal(after(1000)) && !budget.take_renewal(after(1000)));
+
         // Handshakes with an address that had too many links are delayed.
         let (slowed, [greedy, other]) = (SlowedAddresses::default(), [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from));
         assert_eq!(slowed.delay(start, greedy), Duration::ZERO);

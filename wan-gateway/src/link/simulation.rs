@@ -53,7 +53,8 @@ impl GatewayRecord {
 
     /// Asks the machine once after each event, since it searches all its links.
     fn due(&mut self) -> Option<Instant> {
-        let (links, alive) = (&self.links, self.alive);
+        let links = &self.links;
+        let alive = self.alive;
         (*self.due.get_or_insert_with(|| links.next_wakeup())).filter(|_| alive)
     }
 }
@@ -135,6 +136,7 @@ impl World {
         if !self.sites[at].alive {
             return;
         }
+
         match packet {
             Packet::Dial { key, attempt, from, life } => {
                 let conn = self.sites[at].next;
@@ -242,12 +244,14 @@ impl World {
         let neighbours = self.sites[at].links.neighbours();
         self.sites[at].directory.update(Vec::new(), neighbours);
         let site = &self.sites[at];
+
         // Only the first two datacenters are configured as peers.
         let configured = (0..2_usize).filter(|i| *i != at).map(|i| Target {
             key: format!("peer{i}"),
             addresses: vec![i.to_string()],
             ..Target::default()
         });
+
         let learnt = site.directory.dialable().map(|found| Target {
             key: found.datacenter.to_owned(),
             learnt: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
@@ -260,6 +264,7 @@ impl World {
             self.sites[at].targets.clone_from(&targets);
             self.sites[at].tell(self.now, Event::Targets(targets));
         }
+
         let digest = self.sites[at].directory.digest();
         for (wire, end) in self.sites[at].wires.values().copied().collect::<Vec<_>>() {
             let (other, life, _) = self.wires[wire].ends[1 - end];
@@ -279,6 +284,7 @@ impl World {
             }
             let timer = self.sites.iter_mut().filter_map(GatewayRecord::due).min();
             let next = [Some(second), self.queue.peek().map(|q| q.0.0), timer];
+
             // In steps, which is faster than packet by packet.
             self.now = next.into_iter().flatten().min().unwrap_or(second).max(self.now + STEP);
             if self.now >= second {
@@ -291,6 +297,7 @@ impl World {
                     }
                 }
             }
+
             while self.queue.peek().is_some_and(|q| q.0.0 <= self.now) {
                 let Some(std::cmp::Reverse((_, id, to))) = self.queue.pop() else { break };
                 if let Some(packet) = self.packets.remove(&id) {
@@ -298,6 +305,7 @@ impl World {
                     self.effects(to);
                 }
             }
+
             let now = self.now;
             for site in self.sites.iter_mut().filter(|s| s.alive) {
                 if site.due().is_some_and(|due| due <= now) {

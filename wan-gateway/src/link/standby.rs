@@ -77,12 +77,14 @@ impl Standby {
         *attempts += 1;
         self.attempt = Some(*attempts);
         self.next = now + ATTEMPT + SLACK;
+
         let way = |kind, after| DelayedTransport { kind, after };
         let ways = if self.quic {
             vec![way(TransportKind::Quic, Duration::ZERO)]
         } else {
             vec![way(TransportKind::Tcp, Duration::ZERO), way(TransportKind::Proxy, BEFORE_PROXY)]
         };
+
         let (datacenter, gateway) = identity;
         Some(Effect::Dial {
             key: format!("second/{datacenter}/{gateway}"),

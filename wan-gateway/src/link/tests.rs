@@ -200,23 +200,28 @@ fn of_two_connections_that_were_dialled_at_once_both_ends_keep_the_same() {
     for (links, is_dialler, order) in [(&mut dialler, true, [1, 2]), (&mut other, false, [2, 1])] {
         for conn in order {
             let dialled = is_dialler.then(|| (format!("b:{conn}"), conn));
-            let (datacenter, kind) = ("b".to_owned(), TransportKind::Quic);
+            let datacenter = "b".to_owned();
+            let kind = TransportKind::Quic;
             links.handle(t0, Event::Connected { conn, dialled, datacenter, kind });
         }
         for conn in order {
             links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: 7 });
         }
     }
+
     for effect in dialler.effects() {
         if let Effect::Farewell(conn) = effect {
             other.handle(t0, Event::Drain { conn });
         }
     }
+
     for links in [&dialler, &other] {
         assert_eq!((links.state(1), links.state(2)), (State::Draining, State::Up));
     }
+
     // Later, a new connection means that the old one is broken at the other end.
-    let (later, datacenter) = (t0 + CROSSING, "b".to_owned());
+    let later = t0 + CROSSING;
+    let datacenter = "b".to_owned();
     other.handle(later, Event::Connected { conn: 3, dialled: None, datacenter, kind: TransportKind::Quic });
     other.handle(later, Event::Hello { conn: 3, gateway: "g".into(), life: 7 });
     assert_eq!((other.state(2), other.state(3)), (State::Draining, State::Up));
@@ -228,7 +233,8 @@ fn a_connection_that_is_given_up_is_used_until_its_successor_is_known() {
     for is_good in [true, false] {
         let (mut links, t0) = start();
         for conn in [1, 2] {
-            let (datacenter, kind) = ("b".to_owned(), TransportKind::Quic);
+            let datacenter = "b".to_owned();
+            let kind = TransportKind::Quic;
             links.handle(t0, Event::Connected { conn, dialled: None, datacenter, kind });
             if conn == 1 {
                 links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: 7 });
@@ -306,12 +312,14 @@ fn a_gateway_whose_tcp_connection_broke_is_known_dead_soon() {
     links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
     let gone = |conn| Event::Closed { conn, end: End::Gone, reason: String::new() };
     links.handle(t0 + ms(10), gone(2));
+
     // An answer sent before the break proves nothing, a later one does.
     links.handle(t0 + ms(50), Event::Heard { conn: 1, rtt: ms(10) });
     run(&mut links, t0 + ms(50), t0 + ms(350), |_, _, _| {});
     links.handle(t0 + ms(350), Event::Heard { conn: 1, rtt: ms(10) });
     run(&mut links, t0 + ms(350), t0 + ms(700), |_, _, _| {});
     assert_eq!(links.state(1), State::Up);
+
     links.handle(t0 + ms(700), Event::Heard { conn: 1, rtt: ms(10) });
     links.handle(
         t0 + ms(700),
@@ -321,6 +329,7 @@ fn a_gateway_whose_tcp_connection_broke_is_known_dead_soon() {
     links.handle(t0 + ms(700), gone(3));
     run(&mut links, t0 + ms(700), t0 + ms(720), |_, _, _| {});
     links.handle(t0 + ms(720), Event::Heard { conn: 1, rtt: ms(10) });
+
     let mut changes = Vec::new();
     run(&mut links, t0 + ms(720), t0 + ms(2000), |_, now, effect| {
         if let Effect::State(1, state) = effect {
@@ -363,7 +372,8 @@ fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
         links.handle(t0, Event::Targets(targets.to_vec()));
         let dialled = || theirs.then(|| (learnt_key("b", "g"), 0));
         up(&mut links, t0, 1, "g", dialled());
-        let (datacenter, kind) = ("b".to_owned(), TransportKind::Tcp);
+        let datacenter = "b".to_owned();
+        let kind = TransportKind::Tcp;
         links.handle(t0, Event::Connected { conn: 2, dialled: dialled(), datacenter, kind });
         links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
         links.handle(t0, Event::Heard { conn: 1, rtt: ms(1) });
@@ -445,6 +455,7 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
     let doubted = t0 + ms(20);
     links.handle(doubted, Event::Doubted { conn: 1 });
     assert_eq!(links.next_wakeup(), Some(doubted));
+
     links.handle(doubted, Event::Tick);
     assert_eq!(links.effects(), [Effect::Probe(1)]);
     // Already probed: another doubt changes nothing.
@@ -452,6 +463,7 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
     links.handle(doubted + ms(10), Event::Tick);
     assert_eq!(links.effects(), []);
     assert!(!links.silent(1));
+
     let overdue = doubted + PROBE_WINDOW;
     links.handle(overdue, Event::Tick);
     assert!(links.silent(1) && links.state(1) == State::Up);
@@ -463,7 +475,8 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
 fn in_an_outage_no_second_of_an_attempt_passes_without_a_first_packet() {
     let (mut links, t0) = start();
     links.handle(t0, Event::Targets(vec![target("b")]));
-    let (mut attempts, mut seen) = (0, Vec::new());
+    let mut attempts = 0;
+    let mut seen = Vec::new();
     run(&mut links, t0, t0 + ms(30_000), |links, now, effect| {
         if let Effect::Dial { key, attempt, ways, deadline, .. } = effect {
             attempts += 1;
@@ -487,7 +500,10 @@ fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> 
     up(&mut links, t0, 1, "g", None);
     links.handle(t0, Event::Heard { conn: 1, rtt });
     let mut answers = std::collections::VecDeque::new();
-    let (mut now, mut probes, mut alarms) = (t0, 0, 0);
+    let mut now = t0;
+    let mut probes = 0;
+    let mut alarms = 0;
+
     while now < t0 + time {
         let next = [links.next_wakeup(), answers.front().copied()].into_iter().flatten().min();
         now = next.expect("a link is asked again and again").max(now);
@@ -496,11 +512,13 @@ fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> 
             links.handle(now, Event::Heard { conn: 1, rtt });
         }
         links.handle(now, Event::Tick);
+
         for effect in links.effects() {
             match effect {
                 Effect::Probe(1) => {
                     probes += 1;
-                    let (there, back) = (now - t0 + rtt / 2, now - t0 + rtt);
+                    let there = now - t0 + rtt / 2;
+                    let back = now - t0 + rtt;
                     if passes(there) && passes(back) {
                         answers.push_back(now + rtt);
                     }
@@ -512,6 +530,7 @@ fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> 
         }
     }
     assert!(probes > time.as_secs() / 4, "{probes} probes in {time:?}");
+
     println!("{time:?} at a round trip of {rtt:?}: {probes} probes, {alarms} times suspected, never lost");
     alarms
 }
@@ -532,7 +551,8 @@ fn s5_ten_minutes_of_bursts_lose_no_link() {
     for seed in 0..10 {
         let mut rng = StdRng::seed_from_u64(seed);
         println!("seed {seed}");
-        let (mut bad, mut at) = (false, Duration::ZERO);
+        let mut bad = false;
+        let mut at = Duration::ZERO;
         suspected(ms(300), Duration::from_secs(600), |when| {
             // Gilbert's model, a packet every 10 ms: 20 in a burst, 180 between two.
             while at < when {
@@ -575,10 +595,12 @@ fn a_silent_link_is_asked_once_more_when_tcp_breaks() {
             }
         });
         assert_eq!(links.state(1), State::Suspected);
+
         links.handle(t0 + ms(2000), Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
         // QUIC's next retransmission may come only after as long as the silence lasted.
         run(&mut links, t0 + ms(2000), t0 + ms(2900), |_, _, _| {});
         assert_eq!(links.state(1), State::Suspected, "no time to answer");
+
         if answers {
             links.handle(t0 + ms(2900), Event::Heard { conn: 1, rtt: ms(80) });
         }
@@ -629,7 +651,11 @@ fn dials(targets: Vec<Target>, time: Duration) -> (usize, usize, Vec<Duration>) 
     let (mut links, t0) = start();
     links.handle(t0, Event::Targets(targets));
     let mut ends: BTreeMap<Instant, Vec<(String, u64)>> = BTreeMap::new();
-    let (mut now, mut all, mut each, mut began) = (t0, 0, 0, Vec::new());
+    let mut now = t0;
+    let mut all = 0;
+    let mut each = 0;
+    let mut began = Vec::new();
+
     while now < t0 + time {
         let next = [links.next_wakeup(), ends.keys().next().copied()].into_iter().flatten().min();
         now = next.expect("it is dialled again and again").max(now);
@@ -782,7 +808,8 @@ fn the_reason_of_a_refusal_outlives_refusals_without_one() {
             } else {
                 (TransportKind::Tcp, "alert: certificate unknown")
             };
-            let (conn, dialled) = (dials, Some((key, attempt)));
+            let conn = dials;
+            let dialled = Some((key, attempt));
             links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind });
             links.handle(now, Event::Tick);
             links.handle(now, Event::Closed { conn, end: End::Gone, reason: reason.into() });
@@ -802,13 +829,17 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
         ..Target::default()
     };
     links.handle(t0, Event::Targets(["g1", "g2", "g3"].map(target).to_vec()));
+
     // The first gateway answers all dials at first; later the others can be reached too.
     let back = t0 + ms(600_000);
-    let (mut next, mut dials, mut given_up) = (1, 0, 0);
+    let mut next = 1;
+    let mut dials = 0;
+    let mut given_up = 0;
     run(&mut links, t0, back + ms(400_000), |links, now, effect| match effect {
         Effect::Dial { key, attempt, gateway, ways, .. } => {
             dials += u32::from(now < back);
-            let (conn, gateway) = (next, if now < back { "g1".to_owned() } else { gateway.unwrap() });
+            let conn = next;
+            let gateway = if now < back { "g1".to_owned() } else { gateway.unwrap() };
             next += 1;
             let kind = ways[0].kind;
             links.handle(now, Event::Connected { conn, dialled: Some((key, attempt)), datacenter: "b".into(), kind });
@@ -820,6 +851,7 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
     });
     assert!((3..=30).contains(&dials), "{dials} dials in ten minutes");
     assert_eq!(given_up, 0, "no link was given up for another to the same gateway");
+
     let mut up: Vec<&str> = links.up().map(|(_, _, gateway, _)| gateway).collect();
     up.sort_unstable();
     assert_eq!(up, ["g1", "g1", "g2", "g2", "g3", "g3"], "by QUIC and TCP each");
@@ -832,7 +864,8 @@ fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it(
     let target = |seen| Target { addresses: vec!["shared:443".into()], seen, ..learnt("b", "g2") };
     links.handle(t0, Event::Targets(vec![target(false)]));
     let back = t0 + ms(3_600_000);
-    let (mut next, mut dialled) = (1, Vec::new());
+    let mut next = 1;
+    let mut dialled = Vec::new();
     let mut answer = |links: &mut Links, now: Instant, effect| match effect {
         Effect::Dial { key, attempt, .. } => {
             dialled.push(now);
@@ -862,7 +895,8 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
         let learnt = Some(("b".into(), "g".into()));
         let target = Target { key: learnt_key("b", "g"), addresses: vec!["h:1".into()], learnt, ..Target::default() };
         links.handle(t0, Event::Targets(vec![target]));
-        let (mut before, mut longest) = (t0, Duration::ZERO);
+        let mut before = t0;
+        let mut longest = Duration::ZERO;
         run(&mut links, t0, t0 + ms(1_200_000), |links, now, effect| {
             if let Effect::Dial { key, attempt, .. } = effect {
                 longest = longest.max(now - before);

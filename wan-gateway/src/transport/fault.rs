@@ -241,6 +241,7 @@ mod tests {
         assert_eq!(certificate(CertificateError::UnknownIssuer), Fault::Authority);
         assert_eq!(certificate(CertificateError::Other(OtherError(Arc::new(wrong_time)))), Fault::Time);
         assert_eq!(certificate(CertificateError::Revoked), Fault::Certificate);
+
         let old = BeforeReadmission { datacenter: "dc3".into(), issued: "then".into(), readmitted: "later".into() };
         let old = rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(old))));
         let told = DialError::from(io::Error::other(old.clone()));
@@ -252,6 +253,7 @@ mod tests {
         assert_eq!(DialError::from(io::Error::from(io::ErrorKind::ConnectionRefused)).fault, Fault::Refused);
         assert_eq!(DialError::from(io::Error::from(io::ErrorKind::NetworkUnreachable)).fault, Fault::NoRoute);
         assert_eq!(DialError::from(ConnectionError::TimedOut).fault, Fault::Silent);
+
         // Unknown authority, certificate expired, no protocol.
         assert_eq!(
             [0x130, 0x12d, 0x178].map(|code| Fault::of_code(code, true)),

@@ -161,6 +161,7 @@ mod tests {
         let none = BTreeMap::new();
         let refused = BTreeMap::from([(TransportKind::Tcp, "10.0.0.1:443: refused".to_owned())]);
         let ms = Duration::from_millis;
+
         for (won, ways, took, errors, before, wanted) in [
             (TransportKind::Quic, &race[..], ms(3), &none, "", "UDP answered first, in 3.0 ms"),
             (TransportKind::Quic, &race[..1], ms(3), &none, "", "UDP answers again, in 3.0 ms"),
@@ -187,6 +188,7 @@ mod tests {
         for addr in ["198.51.100.7:443", "10.0.0.6:8443", "10.0.0.5:443", "[2001:db8::1]:443"] {
             assert!(allowed(&usual, addr), "{addr}");
         }
+
         for addr in [
             "127.0.0.1:8500",
             "[::1]:8500",
@@ -207,6 +209,7 @@ mod tests {
         ] {
             assert!(!allowed(&usual, addr), "{addr}");
         }
+
         for (address, wanted) in [
             ("gw.example:443", true),
             ("198.51.100.7:443", true),
@@ -216,10 +219,12 @@ mod tests {
         ] {
             assert_eq!(usual.allows_by_proxy(address), wanted, "{address}");
         }
+
         // Several datacenters on one machine.
         let dev = Guard::new(&list(&["127.0.0.2:8443"]), None, &[]);
         assert!(allowed(&dev, "127.0.0.3:8443") && !allowed(&dev, "127.0.0.2:8443"));
         assert!(!allowed(&dev, "169.254.169.254:80"));
+
         let outbound = |peer: &str| Guard::new(&[], None, &list(&[peer]));
         assert!(allowed(&outbound("127.0.0.3:1"), "127.0.0.4:1") && !allowed(&outbound("10.0.0.1:1"), "127.0.0.4:1"));
     }

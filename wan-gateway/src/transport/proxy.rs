@@ -64,6 +64,7 @@ impl Proxy {
             Some((credentials, address)) => (Some(decoded(credentials).ok_or(ProxyError::Form)?), address),
             None => (None, rest),
         };
+
         let credentials = credentials.map(|c| if c.contains(':') { c } else { c + ":" });
         let address = match address.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => address.to_owned(),
@@ -207,10 +208,12 @@ mod tests {
             let reason = proxy.judge(answer).unwrap_err().text;
             assert!(reason.contains(says) && !reason.contains("secret"), "{reason}");
         }
+
         let ntlm = "HTTP/1.1 407 No\r\nProxy-Authenticate: NTLM\r\nProxy-Authenticate: Negotiate\r\n\r\n";
         let error = with.judge(ntlm).unwrap_err();
         assert_eq!(error.fault, Fault::ProxyScheme);
         assert!(error.text.contains("NTLM and Negotiate only"), "{error}");
+
         let basic = with.judge("HTTP/1.1 407 No\r\nproxy-authenticate: Basic realm=\"x\"\r\n\r\n").unwrap_err();
         assert_eq!(basic.fault, Fault::ProxyLogin);
     }

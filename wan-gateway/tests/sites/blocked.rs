@@ -71,7 +71,9 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
         through(|wan| wan.delay(Duration::from_millis(5), Duration::from_millis(2))).await;
     on(&one, "dc2", "quic").await;
     standby(&one, &two).await;
-    let (since, mut failed) = (Instant::now(), Vec::new());
+    let since = Instant::now();
+    let mut failed = Vec::new();
+
     for n in 0..200 {
         if n == 50 {
             wan.block_udp(true);
@@ -84,6 +86,7 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(failed.is_empty() || longest_stall(since) > STILL, "{failed:?}");
+
     on(&one, "dc2", "tcp").await;
     // QUIC itself has given up by then, so that the gateway has to dial again.
     tokio::time::sleep(Duration::from_secs(7)).await;
@@ -93,8 +96,10 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
     on(&one, "dc2", "quic").await;
     on(&two, "dc1", "quic").await;
     both_ways(&one, &two).await;
+
     // The links have theirs: the next handshake is for flows.
-    let (handshakes, end) = (wan.handshakes(), Instant::now() + SOON);
+    let handshakes = wan.handshakes();
+    let end = Instant::now() + SOON;
     while wan.handshakes() == handshakes {
         assert!(Instant::now() < end, "flows stay on TCP");
         flow(&one, "dc2").await.unwrap();

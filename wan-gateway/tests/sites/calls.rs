@@ -20,7 +20,8 @@ use tonic::body::Body;
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_both_ways_over_one_connection() {
     let (_federation, one, two) = linked_pair().await;
-    let (from_one, from_two) = (one.channel(), two.channel());
+    let from_one = one.channel();
+    let from_two = two.channel();
     assert_eq!(ask(&from_one, GET, "dc2", "hello").await.unwrap(), ("dc2".into(), "hello".into()));
     assert_eq!(ask(&from_two, GET, "dc1", "back").await.unwrap(), ("dc1".into(), "back".into()));
     assert!(gateway_of(&two.toy, "dc1") && gateway_of(&one.toy, "dc2"));
@@ -132,7 +133,8 @@ async fn a_call_that_is_dropped_before_its_answer_is_dropped_at_the_far_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deadline_ends_a_call_at_both_ends() {
     let (_federation, _wan, one, two) = one_link().await;
-    let (begun, dropped) = (|| two.toy.begun.load(Ordering::SeqCst), || two.toy.dropped.load(Ordering::SeqCst));
+    let begun = || two.toy.begun.load(Ordering::SeqCst);
+    let dropped = || two.toy.dropped.load(Ordering::SeqCst);
     // A call may time out before it arrives.
     let end = Instant::now() + SOON;
     while begun() == 0 {
@@ -164,7 +166,9 @@ async fn what_does_not_cross_and_where_there_is_no_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn too_many_calls_to_one_site_are_refused_and_others_are_not_harmed() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let (two, three) = (federation.hub().await, federation.site("dc3").start().await);
+    let two = federation.hub().await;
+    let three = federation.site("dc3").start().await;
+
     // A single link.
     let wan = Wan::to(two.addr()).await;
     wan.block_tcp(true);
@@ -172,6 +176,7 @@ async fn too_many_calls_to_one_site_are_refused_and_others_are_not_harmed() {
     let one = one.with(|c| c.limits.calls_out = 8).start().await;
     one.linked("dc2").await;
     one.linked("dc3").await;
+
     let mut held = tokio::task::JoinSet::new();
     for _ in 0..8 {
         let channel = one.channel();
@@ -180,6 +185,7 @@ async fn too_many_calls_to_one_site_are_refused_and_others_are_not_harmed() {
     until("eight calls wait", || two.toy.begun.load(Ordering::SeqCst) == 8).await;
     assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
     assert!(ask(&one.channel(), GET, "dc3", "").await.is_ok());
+
     held.abort_all();
     until("their end is seen", || two.toy.dropped.load(Ordering::SeqCst) == 8).await;
     assert!(ask(&one.channel(), GET, "dc2", "").await.is_ok());

@@ -116,7 +116,8 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_that_hangs_is_named() {
     let federation = Federation::new(&["a", "b", "c"]);
-    let (a, c) = (federation.site("a").start().await, federation.site("c").start().await);
+    let a = federation.site("a").start().await;
+    let c = federation.site("c").start().await;
     let b = federation.site("b").outbound_only().dials(&[a.addr(), c.addr()]).start().await;
     b.linked("a").await;
     b.linked("c").await;
@@ -260,7 +261,8 @@ async fn a_rotated_authority_is_not_taken_for_inspection() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let (cert, key) = (write("new-cert.pem", &own.cert_pem), write("new-key.pem", &own.key_pem));
+    let cert = write("new-cert.pem", &own.cert_pem);
+    let key = write("new-key.pem", &own.key_pem);
     let files = Files { ca: vec![write("new-ca.pem", new.cert_pem())], cert: Some(cert), key: Some(key) };
     let a = Plan::new("a", Material::load(files, "consul").unwrap()).start().await;
     let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;

@@ -67,7 +67,8 @@ async fn a_call_outlasts_many_broken_links() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_without_room_for_another_link_says_so() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
-    let (two, three) = (federation.site("dc2").start().await, federation.site("dc3").start().await);
+    let two = federation.site("dc2").start().await;
+    let three = federation.site("dc3").start().await;
     let one = federation.site("dc1").dials(&[two.addr(), three.addr()]).with(|c| c.limits.connections = 1);
     let one = one.start().await;
     until("the limit as the reason", || {
@@ -160,6 +161,7 @@ async fn nonsense_on_streams_does_no_harm() {
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let dial = async || endpoint.connect_with(client.clone(), two.addr(), "gateway.dc2.consul").unwrap().await.unwrap();
     let mut conn = dial().await;
+
     for n in 0..50_u8 {
         let nonsense: Vec<u8> = (0..2000_u32).map(|i| (i.wrapping_mul(31) as u8) ^ n).collect();
         // The gateway closes connections that do not identify themselves in time.
@@ -188,6 +190,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
     let good = client(causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2")));
     let conn = endpoint.connect_with(good, two.addr(), "gateway.dc2.consul").unwrap().await.unwrap();
     let mut held = Vec::new();
+
     // QUIC's stream limit holds up the next stream.
     while let Ok(Ok((mut send, recv))) = tokio::time::timeout(Duration::from_secs(1), conn.open_bi()).await {
         // The gateway closes connections that do not identify themselves in time.
@@ -197,6 +200,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
         held.push((send, recv));
         assert!(held.len() < 20_000, "streams without end");
     }
+
     let mut unis = Vec::new();
     while let Ok(Ok(mut uni)) = tokio::time::timeout(Duration::from_secs(1), conn.open_uni()).await {
         if uni.write_all(&[1]).await.is_err() {
@@ -205,6 +209,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
         unis.push(uni);
         assert!(unis.len() < 20_000, "streams without end");
     }
+
     // The clients run on a thread of their own, so that their part of the handshakes does not delay the gateway.
     let stranger = Federation::new(&["dc1"]);
     let bad = client(causeway_certs::tls_config::wan_client(&stranger.material("dc1"), Some("dc2")));
@@ -234,8 +239,10 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
 async fn handshakes_that_never_end_keep_no_other_address_out() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.site("dc2").with(|config| config.limits.handshakes = 4).start().await;
-    let (to, opened) = (two.addr(), Arc::<AtomicUsize>::default());
+    let to = two.addr();
+    let opened = Arc::<AtomicUsize>::default();
     let mut greedy = tokio::task::JoinSet::new();
+
     for n in 0..32_u8 {
         let opened = Arc::clone(&opened);
         greedy.spawn(async move {
@@ -255,7 +262,8 @@ async fn handshakes_that_never_end_keep_no_other_address_out() {
     let mut tls = causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2")).as_ref().clone();
     tls.alpn_protocols = vec![b"causeway-wan-tcp/1".to_vec()];
     let tls = tokio_rustls::TlsConnector::from(Arc::new(tls));
-    let (mut done, mut refused) = (0, 0);
+    let mut done = 0;
+    let mut refused = 0;
     let shaken = async {
         while done < 10 {
             let begun = Instant::now();

@@ -9,7 +9,8 @@ use causeway_gateway_testkit::support::*;
 async fn a_gateway_that_is_gone_is_forgotten_everywhere() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let gateway = |name: &str| federation.site("dc2").with(|c| c.node_name = name.to_owned());
-    let (a, b) = (gateway("a").start().await, gateway("b").start().await);
+    let a = gateway("a").start().await;
+    let b = gateway("b").start().await;
     let one = federation.site("dc1").dials(&[a.addr(), b.addr()]).start().await;
     // dc3 knows both from dc1 only.
     let three = federation.site("dc3").outbound_only().dials(&[one.addr()]).start().await;

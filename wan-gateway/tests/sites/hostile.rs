@@ -97,10 +97,12 @@ async fn datacenters_behind_a_hub_that_signs_nothing_are_linked() {
     let silent = Silent::start().await;
     let nowhere = vec![format!("127.0.0.1:{}", silent.port)];
     let apart = async |name| federation.site(name).with(|c| c.advertise = nowhere.clone()).start().await;
-    let (one, two) = (apart("dc1").await, apart("dc2").await);
+    let one = apart("dc1").await;
+    let two = apart("dc2").await;
     let hub = [Rogue::link(&federation, "hub", &one).await, Rogue::link(&federation, "hub", &two).await];
     hub[0].relay_to(&hub[1]);
     hub[1].relay_to(&hub[0]);
+
     // The hub forwards the record of each end once that names the hub as neighbour.
     let of = |rogue: &Rogue, datacenter: &str| {
         let records = rogue.frames().into_iter().flat_map(|frame| frame.sites);
@@ -109,6 +111,7 @@ async fn datacenters_behind_a_hub_that_signs_nothing_are_linked() {
     };
     let known = || [of(&hub[0], "dc1"), of(&hub[1], "dc2")];
     eventually("the hub knows both", || known().iter().all(Option::is_some)).await;
+
     let [first, second] = known().map(Option::unwrap);
     let own = GatewayRecord { neighbours: vec!["dc1".into(), "dc2".into()], version: 2, ..hub[0].record() };
     hub[0].tell(vec![own.clone(), second]).await;
@@ -131,6 +134,7 @@ async fn made_up_gateways_are_dialled_a_few_at_a_time() {
         name: format!("g{record}-{n}"),
         addresses: (1..=10).map(|host| format!("127.{}.{n}.{host}:{}", record + 1, silent.port)).collect(),
     };
+
     let records = (0..16).map(|r| GatewayRecord {
         gateways: (0..16).map(|n| gateway(r, n)).collect(),
         ..record("dc3", &format!("g{r}-0"), 1)
@@ -139,6 +143,7 @@ async fn made_up_gateways_are_dialled_a_few_at_a_time() {
     eventually("it is dialled", || silent.dials().0 > 0 && silent.dials().1 > 0).await;
     let begun = Instant::now();
     tokio::time::sleep(Duration::from_secs(5)).await;
+
     // Upper bound: two gateways with two dials at a time to eight addresses each, twice in 1.5 s.
     let ((quic, tcp), time) = (silent.dials(), begun.elapsed());
     println!("{quic} handshakes over QUIC and {tcp} connections over TCP in {time:?}");
@@ -154,6 +159,7 @@ async fn nobody_has_us_look_through_our_own_network() {
     let two = federation.site("dc2").start().await;
     let silent = Silent::start().await;
     let rogue = Rogue::link(&federation, "dc3", &two).await;
+
     // The rogue is linked from the first address. The second one stands for another machine in the network of dc2.
     let addresses = ["127.0.0.1", "127.77.0.1"].map(|ip| format!("{ip}:{}", silent.port)).to_vec();
     let gateways = vec![Gateway { name: rogue.gateway.clone(), addresses: addresses.clone() }];
@@ -163,15 +169,18 @@ async fn nobody_has_us_look_through_our_own_network() {
         sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.gateways.iter().any(|g| g.addresses == addresses)))
     };
     eventually("the addresses are known", told).await;
+
     let question = |nonce: u64| [&[9][..], &nonce.to_le_bytes()].concat();
     rogue.say(EXAMINE, &question(1)).await;
     eventually("an answer", || !rogue.heard(REPORT).is_empty()).await;
     let answer = String::from_utf8_lossy(&rogue.heard(REPORT)[0]).into_owned();
+
     // The rogue dials dc2 itself, so dc2 does not have to reach it.
     assert!(answer.contains("SKIP") && answer.contains(&addresses[0]), "{answer:?}");
     for word in [addresses[1].as_str(), "timed out", "answer", "refused", "firewall", "proxy"] {
         assert!(!answer.contains(word), "{word}: {answer:?}");
     }
+
     // The limit of one check per minute holds across links.
     let other = Rogue::link(&federation, "dc3", &two).await;
     other.say(EXAMINE, &question(2)).await;
@@ -210,9 +219,11 @@ async fn nobody_speaks_for_another_datacenter() {
     rogue.tell(vec![highest.clone()]).await;
     rogue.tell((0..4096).map(|n| record(&format!("made-up-{n}"), "g", 1)).collect()).await;
     eventually("there is no room for all", || is_counted("talker", "gossip_records")).await;
+
     // dc1 learns of a new datacenter through the flooded one.
     let five = federation.site("dc5").outbound_only().dials(&[two.addr()]).start().await;
     answered(&one, "dc5").await;
+
     // dc1 knows dc4 by gossip only, too.
     answered(&one, "dc4").await;
     // A plausible incarnation changes nothing either, as dc4 signs its records.
@@ -223,6 +234,7 @@ async fn nobody_speaks_for_another_datacenter() {
     let left = |s: &SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == "dc4") && s.state() == SiteState::Left;
     let gone = sites.wait_for(|sites| sites.iter().any(left));
     assert!(tokio::time::timeout(Duration::from_secs(2), gone).await.is_err(), "dc4 is taken for one that left");
+
     answered(&one, "dc4").await;
     drop((four, five));
 }
@@ -235,7 +247,8 @@ async fn others_under_load_are_answered_whatever_a_datacenter_says() {
     let one = federation.site("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
-    let (silent, others) = (Silent::start().await, CallingPair::ask_each_other(&one, &two));
+    let silent = Silent::start().await;
+    let others = CallingPair::ask_each_other(&one, &two);
     let rogue = Rogue::link(&federation, "dc3", &two).await;
     let dead = |n: u8| {
         let addresses = vec![format!("127.{n}.0.1:{}", silent.port)];
@@ -244,6 +257,7 @@ async fn others_under_load_are_answered_whatever_a_datacenter_says() {
             ..record("dc3", &format!("g{n}"), 1)
         }
     };
+
     for records in [
         vec![with_long_name(record("dc3", "long", 1), 3 << 20)],
         (1..=16).map(dead).collect(),
@@ -268,11 +282,13 @@ async fn calls_are_answered_beside_a_made_up_graph() {
     one.linked("dc2").await;
     two.linked("dc1").await;
     let mut rogue = Rogue::link(&federation, "dc3", &two).await;
+
     // As gateways do: the link may end by itself while the test gets no processor time.
     rogue.redial();
     let names: Vec<String> = (0..300).map(|n| format!("s{n}")).collect();
     let graph = |version| names.iter().map(move |name| (name, version));
     let mut took = Vec::new();
+
     for version in 1..=8 {
         let told = graph(version)
             .map(|(name, version)| GatewayRecord { neighbours: names.clone(), ..record(name, "g", version) });
@@ -281,6 +297,7 @@ async fn calls_are_answered_beside_a_made_up_graph() {
             took.push(answered(&one, "dc2").await);
         }
     }
+
     seen(&rogue, &two).await;
     assert!(!knows(&two, "s1"));
     took.sort();

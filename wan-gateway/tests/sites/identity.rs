@@ -49,13 +49,16 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     says(&one, "the gateway second").await;
     says(&second, "dc1 refuses").await;
     says(&first, "another datacenter answers to the name dc2 of this one, as seen from dc1").await;
+
     let found = second.gateway().doctor(None).await.unwrap();
     let mut named = found.iter().filter(|f| f.check == "name" && f.verdict.as_str() == "FAIL");
     let words = "give one of the two datacenters another name, or stop it";
     assert!(named.any(|f| f.found.ends_with("answers to the name dc2 there") && f.advice.contains(words)), "{found:?}");
+
     // The first cluster stays linked.
     eventually("the first is linked", || first.path("dc1") == "quic").await;
     answered(&one, "dc2").await;
+
     // The gateway of the second cluster is never listed as one of the first, neither now nor after its end.
     second.kill().await;
     eventually("the first has one gateway", || {
@@ -73,7 +76,8 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     let silent = Silent::start().await;
     let nowhere = vec![format!("127.0.0.1:{}", silent.port)];
     let apart = async |name| federation.site(name).with(|c| c.advertise = nowhere.clone()).start().await;
-    let (one, three) = (apart("dc1").await, apart("dc3").await);
+    let one = apart("dc1").await;
+    let three = apart("dc3").await;
     let first = cluster(&federation, "gw-dc2", &one).await;
     eventually("dc1 knows the identity of the first", || !identity(&one).is_empty()).await;
     let second = cluster(&federation, "gw-dc2", &three).await;
@@ -108,14 +112,17 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
 /// Gateways of one datacenter are not linked with each other, and each may have met another cluster first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
-    let (federation, shared_state) = (Federation::new(&["dc1", "dc2"]), SharedState::memory());
+    let federation = Federation::new(&["dc1", "dc2"]);
+    let shared_state = SharedState::memory();
     let gateway = async |name: &str| {
         let plan = federation.site("dc1").with(|c| c.node_name = name.to_owned());
         Plan { shared_state: Some(shared_state.clone()), ..plan }.start().await
     };
-    let (a, b) = (gateway("a").await, gateway("b").await);
+    let a = gateway("a").await;
+    let b = gateway("b").await;
     let first = cluster(&federation, "first", &a).await;
     eventually("a knows the identity of the first", || !identity(&a).is_empty()).await;
+
     let second = cluster(&federation, "second", &b).await;
     eventually("b knows the identity of the second", || !identity(&b).is_empty()).await;
     // Now each cluster learns of the other gateway of dc1, and dials it.
@@ -206,6 +213,7 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
         others.push(Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await);
         one.linked(name).await;
     }
+
     let liar = Rogue::link(&federation, "dc3", &one).await;
     for turn in 0..8 {
         let contested = vec![["dc2", "dc4"][turn % 2].to_owned()];
@@ -215,6 +223,7 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
         // dc1 checks disputed names once per second.
         tokio::time::sleep(Duration::from_millis(1500)).await;
     }
+
     let names = |record: &GatewayRecord| {
         let proofs = record.claims.iter().filter_map(|claim| claim.proof.as_ref());
         Vec::from_iter(proofs.map(|proof| GatewayRecord::decode(proof.site.as_slice()).unwrap().datacenter))
@@ -320,7 +329,8 @@ async fn tell_with(federation: &Federation, rogue: &Rogue, records: Vec<GatewayR
 
 /// Signs a record as a gateway of that datacenter does.
 fn signed(federation: &Federation, datacenter: &str, site: &GatewayRecord) -> SignedRecord {
-    let (material, body) = (federation.material(datacenter), site.encode_to_vec());
+    let material = federation.material(datacenter);
+    let body = site.encode_to_vec();
     let certificate = ring::digest::digest(&ring::digest::SHA256, &material.chain()[0]).as_ref().to_vec();
     let signature = sign_as_self(&material, "gateway record", &body).unwrap();
     SignedRecord { site: body, certificate, scheme: u32::from(signature.scheme), signature: signature.bytes }

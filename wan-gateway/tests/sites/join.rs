@@ -107,7 +107,8 @@ async fn who_joins_is_told_the_primary_of_now_and_not_the_configured_one() {
     });
     let access = Access { primary: "a".into(), default_policy: "deny".into() };
     let issuer = issuer_before(&federation, |c| c.access = Some(access.clone()), servers, SharedState::memory()).await;
-    let (token, keys) = (issuer.token("b").await, Keys::new(None).unwrap());
+    let token = issuer.token("b").await;
+    let keys = Keys::new(None).unwrap();
     let told = redeem(&token, "b", &keys).await.unwrap().access;
     assert_eq!(told, Some(access.clone()), "the servers do not tell");
     moved.store(true, Ordering::SeqCst);
@@ -121,7 +122,9 @@ async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
     let federation = Federation::new(&["a"]);
     let is_upgraded = Arc::new(AtomicBool::new(false));
     let [kept, deleted] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
-    let (knows, told, gone) = (Arc::clone(&is_upgraded), Arc::clone(&kept), Arc::clone(&deleted));
+    let knows = Arc::clone(&is_upgraded);
+    let told = Arc::clone(&kept);
+    let gone = Arc::clone(&deleted);
     let servers = Channel::from_fn(move |request| {
         let answer = match request.uri().path() {
             "/causeway.acl.v1.Acl/Logout" if knows.load(Ordering::SeqCst) => {
@@ -139,7 +142,8 @@ async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
     });
     let issuer = issuer_before(&federation, |_| (), servers, SharedState::memory()).await;
     let tokens = vec![Secret("9f2b7c1e-0000-4000-8000-000000000001".into())];
-    let (life, to) = (Duration::from_secs(1), Vec::new());
+    let life = Duration::from_secs(1);
+    let to = Vec::new();
     issuer.gateway.create_token("b".into(), Purpose::Datacenter, life, to, tokens).await.unwrap();
     until("the servers to keep it", || kept.load(Ordering::SeqCst) > 0).await;
     is_upgraded.store(true, Ordering::SeqCst);
@@ -211,7 +215,9 @@ async fn refusals_spend_nothing() {
     let keys = Keys::new(None).unwrap();
     assert_eq!(refusal(&redeem(&token, "c", &keys).await.unwrap_err()), Some(Refusal::OtherName));
     let mut forged = Token::new([1; 32], pin(issuer.authority.der()), token.addresses.clone());
-    (forged.issuer, forged.domain, forged.datacenter) = ("a".into(), "consul".into(), "b".into());
+    forged.issuer = "a".into();
+    forged.domain = "consul".into();
+    forged.datacenter = "b".into();
     assert_eq!(refusal(&redeem(&forged, "b", &keys).await.unwrap_err()), Some(Refusal::Unknown));
     assert!(redeem(&token, "b", &keys).await.is_ok());
 }
@@ -235,6 +241,7 @@ async fn a_stranger_gets_nowhere() {
     let federation = Federation::new(&["a"]);
     let issuer = issuer(&federation).await;
     let right = pin(issuer.authority.der());
+
     // The client refuses an authority with another fingerprint.
     assert!(connect(&issuer, [7; 32]).await.is_err());
     // A client without a certificate cannot use the protocol of links: the gateway closes the connection and ignores the call.
@@ -245,6 +252,7 @@ async fn a_stranger_gets_nowhere() {
         let _ = send.write_all(b"\x00\x16/causeway.kv.v1.Kv/Get").await;
         assert!(recv.read_to_end(4096).await.is_err());
     }
+
     let ended = tokio::time::timeout(SOON, conn.closed()).await.unwrap();
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");
     // On the joining protocol, a call to a server is an invalid request, and no second stream is accepted.
@@ -252,6 +260,7 @@ async fn a_stranger_gets_nowhere() {
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"\x00\x16/causeway.kv.v1.Kv/Get").await.unwrap();
     send.finish().unwrap();
+
     let _ = recv.read_to_end(4096).await;
     closed(&conn).await;
     // Oversized request.
@@ -259,9 +268,11 @@ async fn a_stranger_gets_nowhere() {
     let (mut send, _recv) = conn.open_bi().await.unwrap();
     let _ = send.write_all(&vec![0; 64 << 10]).await;
     closed(&conn).await;
+
     // No request.
     let conn = connect(&issuer, right).await.unwrap();
     closed(&conn).await;
+
     // The gateway still serves others.
     let token = issuer.token("b").await;
     assert!(redeem(&token, "b", &Keys::new(None).unwrap()).await.is_ok());
@@ -293,6 +304,7 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
     // Nothing listens there; the proxy ignores the address.
     let nowhere = "127.0.0.1:9";
     let keys = Keys::new(None).unwrap();
+
     for (wanted, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
         let proxy = causeway_gateway_testkit::wan::ConnectProxy::start(wanted, issuer.gateway.local_addr()).await;
         let token = issuer.token_at("b", nowhere).await;
@@ -349,12 +361,14 @@ async fn any_gateway_of_the_site_redeems_a_token_and_all_of_them_once() {
     let one = issuer_at(&federation, "gw-1", &listen, shared_state.clone()).await;
     let two = issuer_at(&federation, "gw-2", "127.0.0.1:0", shared_state.clone()).await;
     let addresses = [one.gateway.local_addr(), two.gateway.local_addr()];
+
     // Created at one gateway, redeemed at the other.
     let token = one.token_at("b", addresses[1]).await;
     let keys = Keys::new(None).unwrap();
     redeem(&token, "b", &keys).await.unwrap();
     let again = aimed(&token, &[addresses[0]]);
     assert!(redeem(&again, "b", &keys).await.is_ok(), "the same keys get the same answer anywhere");
+
     let others = redeem(&again, "b", &Keys::new(None).unwrap()).await.unwrap_err();
     assert_eq!(refusal(&others), Some(Refusal::Used));
     // Concurrent redemptions with different keys: one wins. Each round has new gateways, as one accepts ten failures per address and
@@ -380,6 +394,7 @@ async fn any_gateway_of_the_site_redeems_a_token_and_all_of_them_once() {
         }
         assert_eq!(won, 1);
     }
+
     // Used tokens survive a restart.
     let token = one.token_at("d", addresses[0]).await;
     one.gateway.stop().await;

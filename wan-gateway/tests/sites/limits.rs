@@ -70,21 +70,29 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
     let federation = Arc::new(Federation::new(&["dc1", "dc2", name]));
     let two = Plan { wrap: Some(limited), ..federation.site("dc2") }.with(|config| {
         let limits = &mut config.limits;
-        (limits.calls_in, limits.views_in, limits.relayed, limits.streams_in) = (8, 4, 4, 40);
-        (limits.relayed_rate, limits.flow_streams) = (64 << 10, 8);
-        (limits.calls_out, limits.view_bytes) = (8, 16 << 20);
+        limits.calls_in = 8;
+        limits.views_in = 4;
+        limits.relayed = 4;
+        limits.streams_in = 40;
+        limits.relayed_rate = 64 << 10;
+        limits.flow_streams = 8;
+        limits.calls_out = 8;
+        limits.view_bytes = 16 << 20;
     });
     let two = two.start().await;
     let one = federation.site("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
-    let (silent, others) = (Silent::start().await, CallingPair::ask_each_other(&one, &two));
+    let silent = Silent::start().await;
+    let others = CallingPair::ask_each_other(&one, &two);
+
     for limit in limits {
         let rogue = Rogue::link(&federation, name, &two).await;
         let mut target = LimitTarget::new(&federation, &two, rogue, &silent);
         if matches!(limit, "gossip_records" | "gossip_frame") {
             // A single frame exceeds these limits, and costs an unoptimised gateway much processor time.
-            (target.at_once, target.pause) = (0, Duration::from_secs(5));
+            target.at_once = 0;
+            target.pause = Duration::from_secs(5);
         }
         let greedy = Greedy::at(limit, target);
         eventually(&format!("{limit} is counted"), || is_counted(name, limit)).await;
@@ -105,13 +113,16 @@ async fn several_greedy_datacenters_at_once_harm_nobody_else() {
     let federation = Arc::new(Federation::new(&[&["dc1", "dc2"], &names[..]].concat()));
     let two = federation.site("dc2").with(|config| {
         let limits = &mut config.limits;
-        (limits.calls_in, limits.streams_in, limits.relayed_rate) = (4, 40, 64 << 10);
+        limits.calls_in = 4;
+        limits.streams_in = 40;
+        limits.relayed_rate = 64 << 10;
     });
     let two = two.start().await;
     let one = federation.site("dc1").dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
     two.linked("dc1").await;
-    let (silent, others) = (Silent::start().await, CallingPair::ask_each_other(&one, &two));
+    let silent = Silent::start().await;
+    let others = CallingPair::ask_each_other(&one, &two);
     let limits = ["calls", "streams", "relayed_bytes", "gossip_record"];
     let mut all = Vec::new();
     for (name, limit) in names.into_iter().zip(limits) {

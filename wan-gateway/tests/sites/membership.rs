@@ -129,14 +129,17 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
 async fn old_certificates_are_accepted_again_after_a_readmission_without_them() {
     let federation = Federation::new(&["a", "b"]);
     let signs = Extras { authority: Some(authority(&federation)), ..Extras::default() };
-    let (made, a) = (SystemTime::now(), full(federation.site("a"), signs).await);
+    let made = SystemTime::now();
+    let a = full(federation.site("a"), signs).await;
     let a = &a.gateway;
     let b = federation.site("b").dials(&[a.local_addr()]).start().await;
     becomes("a", a, "b", Some(SiteState::Linked)).await;
+
     let readmit = |how| a.readmit("b".into(), how);
     assert!(matches!(readmit(Readmission::NewCertificates).await, Err(RemoveError::Member(_))));
     assert!(a.remove("b".into()).await.unwrap());
     becomes("a", a, "b", None).await;
+
     // The time of issue in certificates has a resolution of one second.
     until("certificates to be from before", || made.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     assert!(readmit(Readmission::NewCertificates).await.unwrap());
@@ -147,6 +150,7 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
     })
     .await;
     assert!(a.readmitted("b").is_some());
+
     // Repeating it changes nothing.
     for _ in 0..2 {
         assert!(readmit(Readmission::AllCertificates).await.unwrap());
@@ -270,12 +274,15 @@ async fn a_hundred_renewals_under_load_fail_no_call() {
     let b = Plan::new("b", Arc::clone(&papers[1].material)).outbound_only().dials(&[a.addr()]).start().await;
     a.linked("b").await;
     b.linked("a").await;
-    let (asked, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+
+    let asked = Arc::new(AtomicUsize::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let loads: Vec<_> =
         [(a.channel(), GET, "b"), (b.channel(), GET, "a"), (a.channel(), APPLY, "b"), (b.channel(), APPLY, "a")]
             .into_iter()
             .map(|(channel, path, to)| tokio::spawn(load(channel, path, to, Arc::clone(&asked), Arc::clone(&stop))))
             .collect();
+
     for turn in 0..100 {
         let before = asked.load(Ordering::SeqCst);
         papers[turn % 2].renew(&[&authority], &authority);
@@ -284,6 +291,7 @@ async fn a_hundred_renewals_under_load_fail_no_call() {
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.store(true, Ordering::SeqCst);
+
     let mut failed = Vec::new();
     for task in loads {
         failed.extend(task.await.unwrap());
@@ -298,6 +306,7 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let new = Authority::create(30, &[], SystemTime::now()).unwrap();
     let papers: Vec<CertificateFiles> =
         ["a", "b"].iter().map(|dc| CertificateFiles::new(&federation, dc, &[&old, &new], &old)).collect();
+
     // The emulator is the only path of b, so that it counts all connections.
     let a = Plan::new("a", Arc::clone(&papers[0].material)).with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let a = a.start().await;
@@ -305,12 +314,14 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let b = Plan::new("b", Arc::clone(&papers[1].material)).outbound_only().dials(&[wan.addr]).start().await;
     b.linked("a").await;
     let made = || (wan.handshakes() as u64, wan.tcp_connections());
+
     // The standby link over TCP follows a second or two after the link.
     let links = |site: &SiteStatus| site.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
     until("a link and its standby", || b.gateway().sites().borrow().iter().any(|site| links(site) == 2)).await;
     let first = made();
     let stop = Arc::new(AtomicBool::new(false));
     let calls = tokio::spawn(load(b.channel(), GET, "a", Arc::default(), Arc::clone(&stop)));
+
     // First certificates of the new authority, then bundles without the old one. Both links are replaced each time.
     for (turn, bundle) in [&[&old, &new][..], &[&new]].into_iter().enumerate() {
         for paper in &papers {
@@ -321,20 +332,24 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
             until("its standby anew", || made().1 > first.1).await;
         }
         // Each end detects its renewal separately. All is done when no connection was made for a while.
-        let (mut last, mut since) = (made(), Instant::now());
+        let mut last = made();
+        let mut since = Instant::now();
         until("no more to be made anew", move || {
             if made() != last {
-                (last, since) = (made(), Instant::now());
+                last = made();
+                since = Instant::now();
             }
             since.elapsed() > Duration::from_secs(2)
         })
         .await;
     }
     stop.store(true, Ordering::SeqCst);
+
     let failed = calls.await.unwrap();
     assert!(failed.is_empty(), "{failed:?}");
     // Now a trusts another authority only, and closes the live link.
     assert_eq!(state(a.gateway(), "b"), Some(SiteState::Linked));
+
     let third = Authority::create(30, &[], SystemTime::now()).unwrap();
     papers[0].renew(&[&third], &third);
     becomes("a", a.gateway(), "b", Some(SiteState::Unreachable)).await;
@@ -349,17 +364,20 @@ async fn a_hub_that_moves_is_found_again_by_one_that_restarts() {
     let first = a.addr();
     let c = federation.site("c").outbound_only().dials(&[first]).with(|c| c.data_dir = Some(dir)).start().await;
     c.linked("a").await;
+
     // c knows b only from a.
     c.linked("b").await;
     // The hub restarts at another address. b, which the hub dials, passes that on.
     let moved = a.stop().await.with(|c| c.listen = Some("127.0.0.1:0".parse().unwrap()));
     let a = moved.start().await;
     assert_ne!(a.addr(), first);
+
     c.linked("a").await;
     wait_for_saved_address(&federation.dir.0.join("c-data"), a.addr()).await;
     // The configured peer of c no longer exists, and b is stopped.
     let plan = c.kill().await;
     assert_eq!(plan.config.peers, [first.to_string()]);
+
     b.stop().await;
     let c = plan.start().await;
     c.linked("a").await;
@@ -372,6 +390,7 @@ async fn both_ends_say_what_is_in_the_way() {
     let b = federation.site("b").outbound_only().dials(&[a.addr()]).start().await;
     b.linked("a").await;
     a.linked("b").await;
+
     for (gateway, own, other) in [(b.gateway(), "b", "a"), (a.gateway(), "a", "b")] {
         let found = gateway.doctor(Some(other.to_owned())).await.unwrap();
         assert_eq!(found.first().map(|f| f.at.as_str()), Some(own), "{found:#?}");
@@ -382,12 +401,14 @@ async fn both_ends_say_what_is_in_the_way() {
         assert_eq!(udp.at, "b", "only b can dial");
         assert!(found.iter().any(|f| f.check == "tcp" && f.verdict == CheckResult::Pass && f.at == "b"), "{found:#?}");
     }
+
     let a_addr = a.addr();
     a.stop().await;
     b.state("a", Some(SiteState::Unreachable), SOON).await;
     let found = b.gateway().doctor(Some("a".to_owned())).await.unwrap();
     let failed: Vec<_> = found.iter().filter(|f| f.verdict == CheckResult::Fail).collect();
-    let (at, advice) = (a_addr.to_string(), "no gateway listens there: start it in a");
+    let at = a_addr.to_string();
+    let advice = "no gateway listens there: start it in a";
     assert!(failed.iter().any(|f| f.check == "udp" && f.subject == at && f.advice.contains(advice)), "{found:#?}");
     assert!(found.iter().any(|f| f.at == "a" && f.verdict == CheckResult::Skip && f.check == "far end"), "{found:#?}");
 }
@@ -436,9 +457,11 @@ async fn readmitted(is_dialled: bool) {
     becomes("a", &a.gateway, "c", Some(SiteState::Linked)).await;
     becomes("c", c.gateway(), "a", Some(SiteState::Linked)).await;
     assert!(a.gateway.remove("c".into()).await.unwrap());
+
     becomes("a", &a.gateway, "c", None).await;
     let found = a.gateway.doctor(None).await.unwrap();
     assert!(!found.iter().any(|f| f.verdict == CheckResult::Fail), "a removal is no fault: {found:#?}");
+
     // The time of issue in certificates has a resolution of one second.
     until("a second after the certificates", || begun.elapsed() > Duration::from_secs(2)).await;
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
@@ -457,6 +480,7 @@ async fn readmitted(is_dialled: bool) {
             assert!(Instant::now() < end, "{found:#?}");
         }
     }
+
     // `causeway federation why c` shows these reasons.
     until("a to say why there is no link", || {
         let sites = a.gateway.sites();

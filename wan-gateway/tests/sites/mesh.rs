@@ -87,6 +87,7 @@ async fn servers_are_told_and_the_directory_is_served() {
     let server =
         Member { name: "s1".into(), addr: "10.0.0.1:8301".parse().unwrap(), tags, status: MemberStatus::Alive };
     two.members.send_replace(Arc::new(vec![server]));
+
     // Gateways announce servers only once these have allowed it by a summary.
     two.toy.catalog.send_replace(SummaryReply { index: 1, ..SummaryReply::default() });
     let mut sites = one.gateway().sites();
@@ -94,6 +95,7 @@ async fn servers_are_told_and_the_directory_is_served() {
         sites.iter().filter_map(|s| s.site.as_ref()).any(|s| s.servers.iter().any(|s| s.address == "10.0.0.1:8300"))
     });
     tokio::time::timeout(SOON, told).await.unwrap().unwrap();
+
     let end = Instant::now() + SOON;
     loop {
         let reply = DirectoryClient::new(one.channel()).sites(SitesRequest::default()).await.unwrap().into_inner();

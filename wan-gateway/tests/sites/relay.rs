@@ -17,7 +17,8 @@ fn status(site: &Site, datacenter: &str) -> SiteStatus {
 
 /// Waits until the condition holds for the status of a datacenter.
 async fn shows(site: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatus) -> bool) {
-    let (own, end) = (&site.plan.config.datacenter, Instant::now() + SOON);
+    let own = &site.plan.config.datacenter;
+    let end = Instant::now() + SOON;
     loop {
         let status = status(site, datacenter);
         if so(&status) {
@@ -60,9 +61,11 @@ async fn two_spokes_are_linked_through_their_hub() {
     path(&three, "dc1", "relay via dc2").await;
     asks(&one, "dc3").await;
     asks(&three, "dc1").await;
+
     // Servers see the certificate of the caller, not that of the relaying datacenter.
     assert!(gateway_of(&three.toy, "dc1") && gateway_of(&one.toy, "dc3"));
     assert_eq!(two.toy.begun.load(Ordering::SeqCst), 0, "the hub's servers see none of it");
+
     // Gossip does not list relayed links as edges. Links take a moment to be gossiped.
     for site in [&one, &two, &three] {
         for dc in ["dc1", "dc3"] {
@@ -70,9 +73,11 @@ async fn two_spokes_are_linked_through_their_hub() {
             shows(site, dc, "dc2 is its neighbour, and no other", neighbours).await;
         }
     }
+
     way(&one, "dc3", "dc2", 2).await;
     let direct = |c: &Candidate| c.path == "direct" && !c.chosen && c.reason.contains("no address");
     shows(&one, "dc3", "why it is not dialled", |s| s.candidates.iter().any(direct)).await;
+
     // A link that the other end made serves calls of this end, too, also large ones.
     let large = vec![7_u8; 3 << 20];
     let answer = ask(&one.channel(), GET, "dc3", large.clone()).await.unwrap();
@@ -84,7 +89,8 @@ async fn two_spokes_are_linked_through_their_hub() {
 async fn a_relayed_link_shows_its_whole_round_trip() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.site("dc2").start().await;
-    let (left, right) = (Wan::to(two.addr()).await, Wan::to(two.addr()).await);
+    let left = Wan::to(two.addr()).await;
+    let right = Wan::to(two.addr()).await;
     left.delay(ms(20), ms(0));
     right.delay(ms(30), ms(0));
     let one = spoke(&federation, "dc1", &[left.addr]).await;
@@ -115,6 +121,7 @@ async fn a_line_of_four() {
             shows(from, dc, what, |s| !s.path.is_empty() && s.path.starts_with("relay") == relayed).await;
         }
     }
+
     way(&one, "dc4", "dc2", 3).await;
     answered(&one, "dc4").await;
     assert!(gateway_of(&four.toy, "dc1"), "who asks is the real one");
@@ -137,7 +144,8 @@ impl Ring {
         let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
         let two = federation.site("dc2").with(nowhere).start().await;
         let four = federation.site("dc4").with(nowhere).start().await;
-        let (by_two, by_four) = (Wan::to(two.addr()).await, Wan::to(four.addr()).await);
+        let by_two = Wan::to(two.addr()).await;
+        let by_four = Wan::to(four.addr()).await;
         by_two.delay(ms(5), ms(0));
         by_four.delay(ms(40), ms(0));
         let one = spoke(&federation, "dc1", &[by_two.addr, by_four.addr]).await;

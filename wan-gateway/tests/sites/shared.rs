@@ -84,6 +84,7 @@ async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
     let members = Arc::new(vec![member("g1", shared, shared), member("g2", second.addr(), shared)]);
     first.members.send_replace(Arc::clone(&members));
     second.members.send_replace(members);
+
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     let states = |name: &str| -> Vec<String> {
         let sites = b.gateway().sites();
@@ -92,9 +93,11 @@ async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
         links.filter(|l| l.gateway == name && l.transport == "quic").map(|l| l.state.clone()).collect()
     };
     until("links to both", || ["g1", "g2"].iter().all(|name| states(name) == ["up"])).await;
+
     let killed = Instant::now();
     first.kill().await;
     until("silence of the second", || states("g2") != ["up"]).await;
+
     // Longer than the interval at which closed ports are looked for.
     tokio::time::sleep(Duration::from_secs(1)).await;
     (states("g2"), killed.elapsed())
@@ -108,7 +111,8 @@ async fn gateways_are_reached_at_an_anycast_address() {
     // All of 127.0.0.0/8 is local. The kernel would answer from 127.0.0.1.
     let shared = SocketAddr::from(([127, 0, 0, 5], free_port(Ipv4Addr::UNSPECIFIED.into())));
     let start = async |name: &str, port: u16| {
-        let (name, listen) = (name.to_owned(), SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
+        let name = name.to_owned();
+        let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let advertise = vec![shared.to_string()];
         let plan =
             federation.site("a").with(|c| (c.node_name, c.listen, c.advertise) = (name, Some(listen), advertise));
@@ -123,6 +127,7 @@ async fn gateways_are_reached_at_an_anycast_address() {
     for site in &gateways {
         site.members.send_replace(Arc::clone(&members));
     }
+
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     until("links to both by QUIC", || {
         let sites = b.gateway().sites();

@@ -123,20 +123,24 @@ fn traces(dir: &Path) -> (usize, u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_traced_on_demand() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let (here, there) = (federation.dir.0.join("here"), federation.dir.0.join("there"));
+    let here = federation.dir.0.join("here");
+    let there = federation.dir.0.join("there");
     let from_start = there.clone();
     let two = federation.site("dc2").with(|c| c.qlog_dir = Some(from_start)).start().await;
     let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc2").await;
+
     let old = chosen_is(&one, "dc2", "up", |l| l.transport == "quic").await;
     until("a trace of what came in", || traces(&there).1 > 500).await;
     assert_eq!(traces(&here), (0, 0));
+
     // Enabled on a live link: the link is replaced, and calls continue.
     one.gateway().set_qlog(Some(here.clone()));
     chosen_is(&one, "dc2", "another link", |l| l.transport == "quic" && l.id != old.id).await;
     ask(&one.channel(), GET, "dc2", "x").await.unwrap();
     until("a trace of what was dialled", || traces(&here).1 > 2000).await;
     one.gateway().set_qlog(None);
+
     // A dial that lost its race leaves a short trace.
     let mut text = String::new();
     until("a trace whose last record is written", || {

@@ -49,7 +49,9 @@ impl Views for Names {
         }
         self.opened.fetch_add(1, Ordering::SeqCst);
         self.open.fetch_add(1, Ordering::SeqCst);
-        let (open, count, padding) = (Open(Arc::clone(&self.open)), self.count.subscribe(), self.padding);
+        let open = Open(Arc::clone(&self.open));
+        let count = self.count.subscribe();
+        let padding = self.padding;
         let stream = futures::stream::unfold((None, count, open), move |(given, mut count, open)| async move {
             let beat = Duration::from_millis(500);
             let changed = match given {
@@ -160,19 +162,23 @@ async fn twenty_subscribers_cost_one_stream() {
     for view in &mut views {
         view.until(3).await;
     }
+
     let now = pair.grow(2);
     for view in &mut views {
         view.until(now).await;
         assert_eq!(view.resets, 1);
     }
+
     // Later subscribers are served from memory.
     let mut late = pair.subscribe("", None).await.unwrap();
     late.until(now).await;
     assert_eq!(pair.names.opened.load(Ordering::SeqCst), 1, "streams at the far site for 21 subscribers");
+
     // Another topic or token needs its own stream.
     let other = pair.subscribe("x", None).await.unwrap();
     let token = pair.subscribe("", Some("t")).await.unwrap();
     until("three streams", || pair.names.open.load(Ordering::SeqCst) == 3).await;
+
     // All subscribers get the refusal in the other datacenter's words, and it is not cached.
     for _ in 0..2 {
         let refused = pair.subscribe("forbidden", None).await.err().unwrap();
@@ -221,6 +227,7 @@ async fn a_view_moves_before_its_gateway_stops() {
         let world = Dependencies { material: plan.material, servers, members: watch::channel(Members::default()).1 };
         Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
     };
+
     let far = |name: &'static str| federation.site("dc2").with(move |c| c.node_name = name.to_owned());
     let channel = || Channel::new(ViewsServer::new(names.clone()));
     let one = start(far("one"), channel()).await;
@@ -233,6 +240,7 @@ async fn a_view_moves_before_its_gateway_stops() {
         up.map(|l| l.gateway).collect::<BTreeSet<String>>()
     };
     until("a link to one", || gateways().contains("one")).await;
+
     let meta = Meta { datacenter: Some("dc2".into()), ..Meta::default() };
     let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
     let stream = ViewsClient::new(near.channel()).subscribe(meta.request(ask)).await.unwrap().into_inner();
@@ -240,8 +248,11 @@ async fn a_view_moves_before_its_gateway_stops() {
     view.until(3).await;
     let two = start(far("two").dials(&[near.local_addr()]), channel()).await;
     until("a link to two", || gateways().contains("two")).await;
+
     let opened = || names.opened.load(Ordering::SeqCst);
-    let (before, pulse, since) = (opened(), StallMonitor::start(), Instant::now());
+    let before = opened();
+    let pulse = StallMonitor::start();
+    let since = Instant::now();
     one.stop().await;
     let after = opened();
     if pulse.longest_stall(since) > Duration::from_millis(100) {
@@ -249,6 +260,7 @@ async fn a_view_moves_before_its_gateway_stops() {
         return;
     }
     assert_eq!(after, before + 1, "the view is open at the other gateway already");
+
     names.count.send_modify(|n| *n += 1);
     view.until(4).await;
     drop((view, two));
@@ -262,6 +274,7 @@ async fn a_dead_link_ends_views_and_refuses_new_ones() {
         view.until(3).await;
     }
     pair.far.take().unwrap().stop().await;
+
     for view in &mut views {
         let ended = loop {
             if let Err(status) = view.read().await {
@@ -271,16 +284,19 @@ async fn a_dead_link_ends_views_and_refuses_new_ones() {
         assert!(matches!(Reason::of(&ended), Reason::Unreachable | Reason::Draining), "{ended:?}");
     }
     pair.state(SiteState::Unreachable).await;
+
     let refused = pair.subscribe("", None).await.err().unwrap();
     assert_eq!(Reason::of(&refused), Reason::Unreachable);
     let text = refused.message();
     assert!(text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "), "{text}");
+
     // A new agent accepts stale data, and learns how old it is.
     let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
     let meta = Meta { datacenter: Some("dc2".into()), last_known: Some(SOON), ..Meta::default() };
     let answer = ViewsClient::new(pair.near.channel()).subscribe(meta.request(ask)).await.unwrap();
     let age = Meta::read(answer.metadata().as_ref()).last_known;
     assert!(age.is_some_and(|age| !age.is_zero()), "{age:?}");
+
     let mut old = View { stream: answer.into_inner(), seen: BTreeSet::new(), resets: 0 };
     old.until(3).await;
     let ended = old.read().await.unwrap_err();

@@ -106,31 +106,39 @@ async fn t2_one_of_two_gateways_killed_fails_no_read() {
 async fn t3_sites_that_dial_each_other_at_once_are_linked_and_stay_so() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let free = || SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
-    let (here, there) = (free(), free());
-    let (to_one, to_two) = (Wan::to(here).await, Wan::to(there).await);
+    let here = free();
+    let there = free();
+    let to_one = Wan::to(here).await;
+    let to_two = Wan::to(there).await;
     for wan in [&to_one, &to_two] {
         wan.delay(RTT / 2, Duration::ZERO);
     }
+
     let plan = |dc: &str, listen, out: &Wan, own: &Wan| {
         let advertise = vec![own.addr.to_string()];
         federation.site(dc).dials(&[out.addr]).with(|c| (c.listen, c.advertise) = (Some(listen), advertise))
     };
-    let (one, two) = (plan("dc1", here, &to_two, &to_one), plan("dc2", there, &to_one, &to_two));
+    let one = plan("dc1", here, &to_two, &to_one);
+    let two = plan("dc2", there, &to_one, &to_two);
     let (one, two) = tokio::join!(one.start(), two.start());
     one.linked("dc2").await;
     two.linked("dc1").await;
+
     let load = Load::start(both(&one, &two), ms(20));
     // Links that keep replacing each other would cause dials without end.
     let dials = || to_one.handshakes() + to_two.handshakes();
-    let (mut last, mut since) = (dials(), Instant::now());
+    let mut last = dials();
+    let mut since = Instant::now();
     until("no more dials", || {
         if dials() != last {
-            (last, since) = (dials(), Instant::now());
+            last = dials();
+            since = Instant::now();
         }
         since.elapsed() > Duration::from_secs(2)
     })
     .await;
     load.end().await.assert_no_failures();
+
     // One end crashes and returns while the other one still considers the old connection alive.
     let one = one.kill().await.start().await;
     answered(&one, "dc2").await;

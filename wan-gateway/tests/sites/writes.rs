@@ -28,11 +28,16 @@ struct Writers {
 
 impl Writers {
     fn start(channel: &Channel, count: u32) -> Self {
-        let (stop, mut tasks, next) = (CancellationToken::new(), JoinSet::new(), Arc::new(AtomicU32::new(0)));
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        let next = Arc::new(AtomicU32::new(0));
         for _ in 0..count {
-            let (channel, stop, next) = (channel.clone(), stop.clone(), Arc::clone(&next));
+            let channel = channel.clone();
+            let stop = stop.clone();
+            let next = Arc::clone(&next);
             tasks.spawn(async move {
-                let (mut done, mut failed) = (Vec::new(), Vec::new());
+                let mut done = Vec::new();
+                let mut failed = Vec::new();
                 while !stop.is_cancelled() {
                     let word = format!("word {}", next.fetch_add(1, Ordering::Relaxed));
                     let mut request = request(APPLY, "dc2", word.clone());
@@ -55,12 +60,14 @@ impl Writers {
     /// Asserts that each acknowledged word is stored, none is stored twice, and no write failed.
     async fn judge(mut self, what: &str, toy: &Toy) {
         self.stop.cancel();
-        let (mut done, mut failed) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut failed = Vec::new();
         while let Some(writer) = self.tasks.join_next().await {
             let (d, f) = writer.unwrap();
             done.extend(d);
             failed.extend(f);
         }
+
         let effects = toy.effects.lock().unwrap().clone();
         let once: BTreeSet<_> = effects.values().cloned().collect();
         let arrivals = toy.arrivals.load(Ordering::SeqCst);
@@ -71,6 +78,7 @@ impl Writers {
             effects.len()
         );
         assert_eq!(once.len(), effects.len(), "a word is there twice");
+
         for word in &done {
             assert!(once.contains(word), "{word} was acknowledged and is not there");
         }
@@ -90,6 +98,7 @@ async fn f6_links_cut_at_random_moments() {
     let seed = 1;
     let mut rng = StdRng::seed_from_u64(seed);
     let writers = Writers::start(&one.channel(), WRITERS);
+
     for round in 0..6 {
         moment(&mut rng, 400).await;
         match round % 3 {
@@ -121,6 +130,7 @@ async fn f6_one_of_two_gateways_killed() {
     let federation = Federation::new(&["dc1", "dc2"]);
     // Servers behind both gateways.
     let toy = Arc::new(Toy { datacenter: "dc2".into(), ..Toy::default() });
+
     // So that many writes are applied but not yet answered when the gateway is killed.
     toy.slow_ms.store(200, Ordering::SeqCst);
     let mut far = Vec::new();
@@ -135,6 +145,7 @@ async fn f6_one_of_two_gateways_killed() {
         wan.delay(RTT / 2, Duration::ZERO);
         far.push((site, wan));
     }
+
     let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
     one.linked("dc2").await;
     for (site, _) in &far {
@@ -142,6 +153,7 @@ async fn f6_one_of_two_gateways_killed() {
     }
     let writers = Writers::start(&one.channel(), WRITERS);
     until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
+
     let chosen = {
         let sites = one.gateway().sites();
         let sites = sites.borrow();

@@ -29,7 +29,8 @@ impl StallMonitor {
             loop {
                 tokio::time::sleep(EVERY).await;
                 let mut beats = own.lock().unwrap();
-                let (now, late) = (Instant::now(), beats.last.elapsed().saturating_sub(EVERY));
+                let now = Instant::now();
+                let late = beats.last.elapsed().saturating_sub(EVERY);
                 beats.last = now;
                 if late > EVERY {
                     beats.late.push((now, late));

@@ -89,16 +89,19 @@ async fn pause(time: Duration) {
 
 /// Serves the calls of a link until it is closed, and returns why it was.
 pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -> DisconnectReason {
-    let (mut busy, mut accepted) = (false, 0_u32);
+    let mut busy = false;
+    let mut accepted = 0_u32;
     loop {
         accepted = accepted.wrapping_add(1);
         if accepted.is_multiple_of(BATCH) {
             tokio::task::yield_now().await;
         }
         pause(handler.budget.refusal_delay(Instant::now().into_std())).await;
+
         match link.conn.accept_bi().await {
             Ok((send, recv)) => {
-                let (serving, handler) = (ServedCall::new(&link), handler.clone());
+                let serving = ServedCall::new(&link);
+                let handler = handler.clone();
                 if !busy && link.serving.load(Ordering::Relaxed) >= USUAL_STREAMS as usize / 2 {
                     busy = true;
                     link.conn.allow_streams(STREAMS);
@@ -135,6 +138,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     if path == causeway_proto::tunnel::OPEN {
         return handler.flows.serve(&handler.from, &headers, incoming, out).await;
     }
+
     let class = match check(&handler.own, &handler.from, &path, &mut headers) {
         Ok(class) => class,
         Err(status) => return refuse(out, &status).await,
@@ -144,6 +148,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         Ok(place) => place,
         Err(status) => return refuse(out, &status).await,
     };
+
     // The calling gateway enforces the same deadline, and informs its caller; this is for one that does not. It ends later, since a reset
     // before that would look like a broken link.
     let until = admission::time_limit(class.kind, &headers).map(|limit| Instant::now() + limit + SLACK);
@@ -153,20 +158,25 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     };
     request.extensions_mut().insert(handler.peer.clone());
     metrics::counter!("causeway_gateway_calls_in_total", "datacenter" => handler.from.to_string()).increment(1);
+
     let late = async {
         match until {
             Some(until) => tokio::time::sleep_until(until).await,
             None => std::future::pending().await,
         }
     };
+
     let unwanted = out.cancelled();
     let mut span = tracing::Span::none();
     if tracing::enabled!(tracing::Level::DEBUG) {
         let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
-        let (id, own, method) = (trace.id(), trace.span(), request.uri().path());
+        let id = trace.id();
+        let own = trace.span();
+        let method = request.uri().path();
         span = tracing::debug_span!("accept", trace = %id, span = %own, method, from = %handler.from);
         span.in_scope(|| tracing::debug!("call from another datacenter"));
     }
+
     let start = Instant::now();
     let how = tokio::select! {
         // Dropping the call cancels it at the server.
@@ -174,6 +184,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         () = late => "timed out",
         () = Box::pin(answer(&handler, request, out, class)).instrument(span.clone()) => "answered",
     };
+
     let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     span.in_scope(|| tracing::debug!(ms, how, "call from another datacenter ended"));
 }
@@ -197,6 +208,7 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
     let Ok(head) = frame::answer_head(parts.status, &parts.headers) else {
         return refuse(out, &Reason::Internal.status("the response headers are too long to forward")).await;
     };
+
     // The head is sent with the first piece of the body, if that is available.
     let mut pieces = vec![head];
     loop {
@@ -237,6 +249,7 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
                 }
             },
         };
+
         let full = pieces.iter().map(bytes::Bytes::len).sum::<usize>() >= 64 << 10;
         if (last || full) && !pieces.is_empty() && out.write(&mut std::mem::take(&mut pieces)).await.is_err() {
             return;

@@ -115,6 +115,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         };
         out.push(Candidate { path: "direct".to_owned(), links: 1, reason, ..Candidate::default() });
     }
+
     for (way, error) in &facts.ways {
         if facts.links.iter().any(|l| l.via.as_ref() == Some(&way.via)) {
             continue;
@@ -146,6 +147,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             });
         }
     }
+
     out.sort_by_key(|c| !c.chosen);
     out.truncate(MAX_SHOWN);
     out
@@ -179,6 +181,7 @@ mod tests {
         let refused = KnownPaths { refused: Some("we reject its certificate"), ..facts.clone() };
         let told = candidates(&refused).into_iter().find(|c| c.path == "direct").map(|c| c.reason);
         assert_eq!(told.as_deref(), Some("it dials this gateway, and we reject its certificate"));
+
         let shown = candidates(&facts);
         let lines: Vec<_> = shown.iter().map(|c| (c.path.as_str(), c.chosen, c.reason.as_str())).collect();
         assert_eq!(
@@ -200,7 +203,8 @@ mod tests {
             seen(TransportKind::Tcp, None, State::Up, 9),
             seen(TransportKind::Quic, None, State::Suspected, 9),
         ];
-        let (ways, neighbours) = (vec![(&b, None)], vec!["b"]);
+        let ways = vec![(&b, None)];
+        let neighbours = vec!["b"];
         let facts = KnownPaths { links, ways, neighbours, dialable: true, refused: None, direct_error: "x" };
         let shown = candidates(&facts);
         let lines: Vec<_> = shown.iter().map(|c| (c.path.as_str(), c.reason.as_str())).collect();

@@ -53,7 +53,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn made_up_datacenters_leave_a_turn_to_each_real_one() {
-        let (now, mut introductions) = (Instant::now(), Introductions::default());
+        let now = Instant::now();
+        let mut introductions = Introductions::default();
         let mut strangers: BTreeSet<String> = (0..200).map(|n| format!("made-up-{n:03}")).collect();
         let real: Vec<String> = ["a", "made-up-100-b", "z"].map(str::to_owned).into();
         strangers.extend(real.iter().cloned());

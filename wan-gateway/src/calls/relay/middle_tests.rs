@@ -48,7 +48,8 @@ async fn a_middle_sees_no_plaintext_and_can_alter_nothing() {
         let (mut from_near, mut to_near) = tokio::io::split(middle_near);
         let (mut from_far, mut to_far) = tokio::io::split(middle_far);
         let back = tokio::spawn(async move { tokio::io::copy(&mut from_far, &mut to_near).await });
-        let (record, armed) = (Arc::clone(&seen), Arc::new(std::sync::atomic::AtomicBool::new(false)));
+        let record = Arc::clone(&seen);
+        let armed = Arc::new(std::sync::atomic::AtomicBool::new(false));
         let arm = Arc::clone(&armed);
         let forth = tokio::spawn(async move {
             let mut buffer = vec![0; 64 << 10];
@@ -63,6 +64,7 @@ async fn a_middle_sees_no_plaintext_and_can_alter_nothing() {
                 }
             }
         });
+
         let accepting = tokio::spawn(TlsAcceptor::from(three.relay_server()).accept(far));
         let mut client = connect(&one, near).await.unwrap();
         let mut server = accepting.await.unwrap().unwrap();
@@ -72,6 +74,7 @@ async fn a_middle_sees_no_plaintext_and_can_alter_nothing() {
         let mut got = vec![0; secret.len()];
         let read = server.read_exact(&mut got).await;
         assert_eq!(read.is_ok(), !alter, "{read:?}");
+
         if !alter {
             assert_eq!(got, secret);
         }

@@ -185,6 +185,7 @@ impl Relays {
         links: &[Relay],
         silent: &BTreeSet<String>,
     ) -> Vec<RelayAction> {
+        // Track the datacenters that have a relayed link, or may need one.
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
         self.aims.retain(|dc, _| table.contains_key(dc) || linked(dc));
         for (dc, ways) in table {
@@ -193,8 +194,10 @@ impl Relays {
                 self.aims.entry(dc.clone()).or_insert_with(|| RelayTarget::new(now));
             }
         }
+
         let far = |ways: &Vec<Route>| !ways.is_empty() && ways.iter().all(|w| w.hops > 1);
         let ahead = table.values().filter(|ways| far(ways)).count() <= READY;
+
         let mut todo = Vec::new();
         for (target, aim) in &mut self.aims {
             aim.relayed = table.get(target).is_some_and(far);
@@ -207,6 +210,7 @@ impl Relays {
             for link in up.iter().filter(|l| l.ours) {
                 aim.avoid.remove(&link.via);
             }
+
             if all.iter().any(|w| w.hops == 1) {
                 // A direct link is better, if it is stable.
                 let since = *aim.direct.get_or_insert(now);
@@ -224,6 +228,8 @@ impl Relays {
                 continue;
             }
             aim.direct = None;
+
+            // Give up a dial whose result is overdue.
             if aim.attempt.as_ref().is_some_and(|a| now >= a.until) {
                 let number = aim.attempt.as_ref().map_or(0, |a| a.number);
                 fail(aim, now, number, "no answer from the dialler".to_owned(), &mut self.rng);
@@ -232,6 +238,8 @@ impl Relays {
             if aim.attempt.as_ref().is_some_and(|a| ways.iter().all(|w| w.via != a.via)) {
                 aim.attempt = None;
             }
+
+            // With links on demand, close ours once no call uses or requests one.
             let lesser = self.own.as_str() < target.as_str();
             let asked = aim.asked.is_some_and(|at| now.saturating_duration_since(at) < IDLE);
             let idle = up.iter().all(|l| l.idle >= IDLE);
@@ -240,6 +248,7 @@ impl Relays {
                 todo.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
                 continue;
             }
+
             // When a call requests a link, do not wait for the other end, which may not need one.
             aim.broke |= !ahead && asked;
             let wanted = wanted(now, aim, lesser, &ways, &up, silent, mine.iter().any(|l| l.ours));
@@ -250,6 +259,8 @@ impl Relays {
             if let (Some(way), None, false) = (wanted, &aim.attempt, coming) {
                 todo.push(begin(now, aim, &mut self.attempts, target, way));
             }
+
+            // Once several links have worked for a while, the end with the lesser name keeps one.
             if up.len() < 2 {
                 aim.double = None;
             } else if now.saturating_duration_since(*aim.double.get_or_insert(now)) >= SETTLED {
@@ -338,7 +349,8 @@ fn begin(now: Instant, aim: &mut RelayTarget, attempts: &mut u64, target: &str, 
     // The cost is reported by others, so it is limited.
     let avoided = aim.avoid.get(&way.via).map_or(Duration::ZERO, |(_, failures, _)| avoided(*failures));
     let deadline = DEADLINE + (way.cost * 4 + avoided).min(LONGEST);
-    let (number, until) = (*attempts, now + deadline + SLACK);
+    let number = *attempts;
+    let until = now + deadline + SLACK;
     aim.attempt = Some(Attempt { number, via: way.via.clone(), hops: way.hops, until });
     RelayAction::Dial { target: target.to_owned(), via: way.via.clone(), attempt: number, deadline }
 }
@@ -356,6 +368,7 @@ fn wanted<'a>(
     let way_of = |link: &Relay| ways.iter().find(|w| w.via == link.via).copied();
     let sound: Vec<&&Relay> = up.iter().filter(|l| way_of(l).is_some()).collect();
     let best = aim.select_path(now, ways);
+
     if sound.is_empty() {
         // No link works, or its path is gone and it will break: dial at once, but not from both ends.
         let since = *aim.missing.get_or_insert(now);
@@ -365,12 +378,16 @@ fn wanted<'a>(
     }
     aim.missing = None;
     aim.broke = false;
+
+    // All links are silent: one end opens a path that avoids them.
     if sound.iter().all(|l| l.silent || silent.contains(&l.via)) {
         if !(lesser || ours) {
             return None;
         }
         return aim.around(now, ways, |via| silent.contains(via) || sound.iter().any(|l| l.via == via));
     }
+
+    // A link works: only the end with the lesser name changes to a cheaper path.
     let best = best?;
     let cost = |l: &Relay| {
         let told = way_of(l).map_or(Duration::ZERO, |w| w.cost);
@@ -384,6 +401,7 @@ fn wanted<'a>(
     if sound.iter().any(|l| l.via == best.via && l.hops == Some(2)) {
         return None;
     }
+
     aim.changes = changed(now, aim.hold, aim.changes);
     aim.hold = now + backoff::doubled(HOLD_MIN, HOLD_MAX, aim.changes);
     Some(best)
@@ -493,7 +511,9 @@ mod tests {
 
     #[test]
     fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
-        let (mut now, ways, mut a) = (start(), table(&[("b", 20, 2)]), relays("a"));
+        let mut now = start();
+        let ways = table(&[("b", 20, 2)]);
+        let mut a = relays("a");
         let mut dialled = 0;
         for _ in 0..1000 {
             for todo in a.next_actions(now, &ways, &[], &nobody()) {
@@ -512,7 +532,9 @@ mod tests {
 
     #[test]
     fn a_dial_that_was_too_slow_has_more_time_the_next_time() {
-        let (mut now, ways, mut a) = (start(), table(&[("b", 20, 2)]), relays("a"));
+        let mut now = start();
+        let ways = table(&[("b", 20, 2)]);
+        let mut a = relays("a");
         let mut given = Vec::new();
         for _ in 0..8 {
             let todo = a.next_actions(now, &ways, &[], &nobody());
@@ -529,10 +551,12 @@ mod tests {
         let now = start();
         let mut a = relays("a");
         let both = table(&[("b", 20, 2), ("c", 40, 2)]);
+
         // The measured round trip decides, or the reported cost if that is higher.
         assert_eq!(a.next_actions(now, &both, &[relay(1, "b", true, 22)], &nobody()), []);
         let near = table(&[("b", 20, 2), ("c", 33, 2)]);
         assert_eq!(a.next_actions(now, &near, &[relay(1, "c", true, 33)], &nobody()), [], "within the margin");
+
         let direct = Relay { hops: Some(2), ..relay(1, "b", true, 500) };
         assert_eq!(
             a.next_actions(now, &table(&[("b", 20, 2), ("c", 490, 2)]), &[direct], &nobody()),
@@ -544,11 +568,13 @@ mod tests {
             ["b"],
             "it may go another way behind b"
         );
+
         let mut a = relays("a");
         assert_eq!(
             dials(&a.next_actions(now, &table(&[("c", 40, 2), ("b", 300, 2)]), &[relay(1, "b", true, 20)], &nobody())),
             ["c"]
         );
+
         let mut a = relays("a");
         assert_eq!(dials(&a.next_actions(now, &table(&[("c", 40, 2)]), &[relay(1, "b", true, 20)], &nobody())), ["c"]);
         // Its state shows it too.
@@ -610,6 +636,7 @@ mod tests {
             let goes = if cheaper(ms(theirs), ms(ours)) { 1 } else { 2 };
             assert_eq!(gone, [RelayAction::Retire(goes)], "{ours} {theirs}");
         }
+
         // The link whose path is gone is closed, however near it was.
         let now = start();
         let mut a = relays("a");
@@ -620,6 +647,7 @@ mod tests {
             a.next_actions(now + SETTLED, &ways, &links, &nobody()),
             [RelayAction::Retire(1), RelayAction::Retire(3)]
         );
+
         // A link that was given up neither counts nor is given up again.
         let draining = Relay { state: State::Draining, ..relay(1, "c", true, 5) };
         let mut z = relays("z");
@@ -664,6 +692,7 @@ mod tests {
             "the other end has the lesser name"
         );
         assert_eq!(relays.next_actions(t0 + POLITE * 2, &few, &[], &nobody()).len(), READY);
+
         let many: Table = (0..50).map(way).collect();
         let mut relays = super::Relays::new("z", StdRng::seed_from_u64(1));
         for i in 0..10 {
@@ -672,16 +701,19 @@ mod tests {
         let now = t0 + ms(5000);
         let promising: Vec<(&str, bool)> = relays.promising(now).collect();
         assert!(promising.len() == 50 && promising.iter().all(|(_, sound)| *sound));
+
         relays.request(now, "s7");
         let todo = relays.next_actions(now, &many, &[], &nobody());
         let [RelayAction::Dial { target, attempt, .. }] = todo.as_slice() else { panic!("{todo:?}") };
         assert_eq!(target, "s7", "at once, whoever has the lesser name");
+
         let attempt = *attempt;
         relays.failed(now, "s7", attempt, "no".into());
         assert_eq!(relays.promising(now).count(), 50, "the next dial is waited for");
         relays.next_actions(now + ms(200), &many, &[], &nobody());
         relays.failed(now + ms(200), "s7", attempt + 1, "no".into());
         assert_eq!(relays.promising(now + ms(200)).count(), 49, "nobody waits for what failed twice just now");
+
         relays.next_actions(now + ms(600), &many, &[], &nobody());
         relays.connected("s7", attempt + 2);
         // Either end's link stays while it is used, and for a while afterwards.
@@ -697,10 +729,12 @@ mod tests {
         let silent = Relay { silent: true, ..relay(1, "b", true, 20) };
         let mut a = relays("a");
         assert_eq!(dials(&a.next_actions(now, &both, std::slice::from_ref(&silent), &nobody())), ["c"]);
+
         let number = a.attempts;
         a.connected("m", number);
         let beside = [silent.clone(), relay(2, "c", true, 40)];
         assert_eq!(a.next_actions(now + ms(100), &both, &beside, &nobody()), []);
+
         let back = [relay(1, "b", true, 20), relay(2, "c", true, 40)];
         assert_eq!(a.next_actions(now + ms(200), &both, &back, &nobody()), []);
         assert_eq!(a.next_actions(now + ms(1300), &both, &back, &nobody()), [RelayAction::Retire(2)]);
@@ -710,6 +744,7 @@ mod tests {
             "rarer the more there were"
         );
         assert_eq!(dials(&a.next_actions(now + ms(4400), &both, std::slice::from_ref(&silent), &nobody())), ["c"]);
+
         // The relay's own link may be silent as well, and there may be no other.
         let b = BTreeSet::from(["b".to_owned()]);
         assert_eq!(dials(&relays("a").next_actions(now, &both, &[relay(1, "b", true, 20)], &b)), ["c"]);

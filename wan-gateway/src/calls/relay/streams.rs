@@ -125,10 +125,13 @@ async fn forward(
             return refuse(out, &refusal.status()).await;
         }
     };
+
     tracing::debug!(from = %handler.from, via = link.datacenter, target = ask.target, "relaying a link");
     let count = |from: &str, to: &str| metrics::counter!("causeway_gateway_relayed_bytes_total", "from" => from.to_owned(), "to" => to.to_owned());
-    let (there, here) = (count(&handler.from, &link.datacenter), count(&link.datacenter, &handler.from));
+    let there = count(&handler.from, &link.datacenter);
+    let here = count(&link.datacenter, &handler.from);
     let mut state = link.watch();
+
     tokio::select! {
         () = copy(&handler.budget, incoming, onward, |n| { there.increment(n as u64); link.traffic.relay.sent(n); }) => {}
         () = copy(&handler.budget, back, out, |n| { here.increment(n as u64); link.traffic.relay.received(n); }) => {}
@@ -150,7 +153,8 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
         let written = match item {
             Ok(Some(Item::Data(data))) => {
                 // QUIC delivers one packet at a time; all that have arrived are written at once.
-                let (mut size, mut pieces) = (data.len(), frame::data(data));
+                let mut size = data.len();
+                let mut pieces = frame::data(data);
                 while size < PIECE {
                     match from.next().now_or_never() {
                         Some(Ok(Some(Item::Data(more)))) => {
@@ -227,7 +231,9 @@ pub(crate) async fn forward_for_sibling(
     let link = routes.load().next(&ask.target, &ask.passed).ok_or_else(no_way)?;
     let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN, open(&link, &ask)).await else { return Err(no_way()) };
 
-    let (traffic, stop, lost) = (Arc::clone(&link.traffic), context.stop.clone(), is_lost(&link));
+    let traffic = Arc::clone(&link.traffic);
+    let stop = context.stop.clone();
+    let lost = is_lost(&link);
     let sending = write_body(request.into_body(), onward, move |size| {
         traffic.relay.sent(size);
         Duration::ZERO
@@ -339,10 +345,12 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
             return Err("the peer is not a gateway".to_owned());
         }
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let (via, handshake_time) = (Some(Arc::clone(&from)), Some(began.elapsed()));
+        let via = Some(Arc::clone(&from));
+        let handshake_time = Some(began.elapsed());
         let made = TcpPeer { remote, kind: TransportKind::Relay, via, dialler: false, handshake_time, chain };
         Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop).await
     };
+
     let result = tokio::select! {
         () = context.stop.cancelled() => return,
         result = tokio::time::timeout(HANDSHAKE, Box::pin(work)) => result,
@@ -376,6 +384,7 @@ pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str
     if session.alpn_protocol() != Some(RELAY_ALPN) {
         return Err("the server at this address is not a gateway".to_owned());
     }
+
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
     let made = TcpPeer {
         remote: link.conn.remote(),
@@ -385,6 +394,7 @@ pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str
         handshake_time: Some(began.elapsed()),
         chain,
     };
+
     let context = &dialler.context;
     Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop)
         .await

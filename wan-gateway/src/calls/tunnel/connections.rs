@@ -229,7 +229,8 @@ impl FlowPath {
         match self {
             Self::Own(_) => Box::pin(std::future::pending()),
             Self::Link(link) => {
-                let (link, routes) = (Arc::clone(link), Arc::clone(routes));
+                let link = Arc::clone(link);
+                let routes = Arc::clone(routes);
                 Box::pin(async move { replaceable(&link, &routes).await })
             }
         }
@@ -308,7 +309,8 @@ impl Flows {
         for connection in self.0.sites().get(datacenter).into_iter().flat_map(|site| &site.connections) {
             connection.transport.close(CloseCode::NameTaken);
         }
-        let (inner, datacenter) = (Arc::clone(&self.0), datacenter.to_owned());
+        let inner = Arc::clone(&self.0);
+        let datacenter = datacenter.to_owned();
         self.0.parts.tasks.spawn(async move { inner.end_flows(&datacenter).await });
     }
 
@@ -317,7 +319,8 @@ impl Flows {
         let Some(asked) = self.0.asked.take(link.datacenter.clone(), 1, ASKED, usize::MAX) else {
             return peer_limits::count(&link.datacenter, Bound::Dials);
         };
-        let (inner, stop) = (Arc::clone(&self.0), self.0.parts.stop.clone());
+        let inner = Arc::clone(&self.0);
+        let stop = self.0.parts.stop.clone();
         self.0.parts.tasks.spawn(async move {
             let wanted = Box::pin(inner.connection_beside(&link, EACH));
             if let Some(Err(reason)) = stop.run_until_cancelled(wanted).await {
@@ -329,7 +332,9 @@ impl Flows {
 
     /// Ends the flows of a datacenter whose gateway is no longer trusted, unless they find another connection.
     pub(crate) fn end_untrusted(&self, datacenter: &str) {
-        let (inner, stop, datacenter) = (Arc::clone(&self.0), self.0.parts.stop.clone(), datacenter.to_owned());
+        let inner = Arc::clone(&self.0);
+        let stop = self.0.parts.stop.clone();
+        let datacenter = datacenter.to_owned();
         self.0.parts.tasks.spawn(async move { stop.run_until_cancelled(inner.end_flows(&datacenter)).await });
     }
 
@@ -355,6 +360,7 @@ impl Inner {
         if let Some(sibling) = self.sibling_for(&target).filter(|_| !is_from_sibling(&parts.headers, own)) {
             return sibling.open_stream(tunnel::OPEN, headers, body).await.map_err(|error| unreachable(error.text));
         }
+
         let head = frame::request_head(tunnel::OPEN, &headers).map_err(|e| Reason::Invalid.status(e.to_string()))?;
         let way = self.select_path(&target).await?;
         let busy = ActiveFlow::new(&way);
@@ -362,9 +368,11 @@ impl Inner {
             .await
             .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
             .map_err(|e| unreachable(e.to_string()))?;
+
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
         out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
-        let (unwanted, stop) = (out.cancelled(), self.parts.stop.clone());
+        let unwanted = out.cancelled();
+        let stop = self.parts.stop.clone();
         let given_up = way.given_up(&self.parts.routes);
         self.parts.tasks.spawn(async move {
             tokio::select! {
@@ -375,6 +383,7 @@ impl Inner {
             }
             drop(busy);
         });
+
         let mut incoming = Incoming::new(recv, traffic);
         let mut given_up = way.given_up(&self.parts.routes);
         let head = tokio::select! {
@@ -413,7 +422,8 @@ impl Inner {
         let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
         let wanted = |site: &mut Peer| site.wanted(Instant::now(), link.conn.kind(), is_busy);
         let Some(enough) = self.sites().get_mut(datacenter).and_then(wanted) else { return };
-        let (inner, stop) = (Arc::clone(self), self.parts.stop.clone());
+        let inner = Arc::clone(self);
+        let stop = self.parts.stop.clone();
         self.parts.tasks.spawn(async move {
             // An error leaves the flows on the existing one.
             let _ = stop.run_until_cancelled(Box::pin(inner.connection_beside(&link, enough))).await;
@@ -509,7 +519,8 @@ impl Inner {
         link: &Arc<Link>,
         arrived: &Notify,
     ) -> Result<Arc<Connection>, ConnectError> {
-        let (datacenter, kind) = (&link.datacenter, link.conn.kind());
+        let datacenter = &link.datacenter;
+        let kind = link.conn.kind();
         if !matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
             return Err(ConnectError::IndirectLink(kind));
         }
@@ -527,6 +538,7 @@ impl Inner {
             let transport = timeout(DIAL, Box::pin(dialled)).await.map_err(|_| ConnectError::Timeout(addr))??;
             return self.add_connection(transport, datacenter.clone());
         }
+
         let arrival = arrived.notified();
         let asked = async {
             links::ask_flows(Arc::clone(link)).await;
@@ -578,6 +590,7 @@ impl Inner {
             let places = &mut sites.entry(datacenter.clone()).or_default().places;
             Arc::clone(places.get_or_insert_with(|| Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))))
         };
+
         let connection = Arc::new(Connection {
             transport,
             datacenter: datacenter.clone(),
@@ -586,6 +599,7 @@ impl Inner {
             busy: AtomicUsize::new(0),
             traffic: Arc::default(),
         });
+
         {
             let mut sites = self.sites();
             let site = sites.entry(datacenter.clone()).or_default();
@@ -602,9 +616,13 @@ impl Inner {
             site.over_links = None;
             site.arrived.notify_waiters();
         }
-        let (transport, remote) = (connection.transport.kind().as_str(), connection.transport.remote());
+
+        let transport = connection.transport.kind().as_str();
+        let remote = connection.transport.remote();
         tracing::info!(datacenter, transport, %remote, "flow connection established");
-        let (inner, held, began) = (Arc::clone(self), Arc::clone(&connection), Instant::now());
+        let inner = Arc::clone(self);
+        let held = Arc::clone(&connection);
+        let began = Instant::now();
         self.parts.tasks.spawn(async move {
             let code = tokio::select! {
                 () = inner.accept(&held) => CloseCode::Silent,
@@ -646,13 +664,16 @@ impl Inner {
                 allowed = (allowed * 4).min(STREAMS);
                 connection.transport.allow_streams(u32::try_from(allowed).unwrap_or(u32::MAX));
             }
-            let (inner, connection, stop) = (Arc::clone(self), Arc::clone(connection), self.parts.stop.clone());
+            let inner = Arc::clone(self);
+            let connection = Arc::clone(connection);
+            let stop = self.parts.stop.clone();
             let place = Arc::clone(&connection.places).try_acquire_owned();
             if place.is_err() {
                 // Immediate retries after refusals would keep this gateway busy.
                 let connections = self.sites().get(&connection.datacenter).map_or(1, |site| site.connections.len());
                 sleep(refusal_delay(connections)).await;
             }
+
             // Limited by the peer's streams; ends with the connection.
             self.parts.tasks.spawn(async move {
                 let mut incoming = Incoming::new(recv, Arc::clone(&connection.traffic));
@@ -678,15 +699,19 @@ impl Inner {
 
     /// Completes when the connection must be closed.
     async fn watch(&self, connection: &Connection) -> CloseCode {
-        let (mut tick, mut own, mut links) =
-            (interval(LOOK), Silence::new(Instant::now()), Silence::new(Instant::now()));
-        let (mut review_at, mut packets) = (Instant::now() + REVIEW, 0);
+        let mut tick = interval(LOOK);
+        let mut own = Silence::new(Instant::now());
+        let mut links = Silence::new(Instant::now());
+        let mut review_at = Instant::now() + REVIEW;
+        let mut packets = 0;
+
         loop {
             tick.tick().await;
             let now = Instant::now();
             // For TCP the kernel detects this.
             if connection.transport.kind().is_quic() {
-                let (routes, datacenter) = (self.parts.routes.load(), &connection.datacenter);
+                let routes = self.parts.routes.load();
+                let datacenter = &connection.datacenter;
                 let before = std::mem::replace(&mut packets, connection.transport.packets());
                 if is_bulk(packets - before, LOOK) && are_far(routes.round_trips_over_udp()) {
                     self.parts.udp.moderate(LOOK * 2);
@@ -698,12 +723,14 @@ impl Inner {
                     return CloseCode::Silent;
                 }
             }
+
             if self.parts.removed.load().contains(&connection.datacenter) {
                 return CloseCode::Removed;
             }
             if now >= review_at {
                 review_at = now + REVIEW;
-                let (material, chain) = (self.parts.tls.material(), connection.transport.chain());
+                let material = self.parts.tls.material();
+                let chain = connection.transport.chain();
                 if still_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
                     return CloseCode::Distrusted;
                 }
@@ -850,7 +877,9 @@ mod tests {
             stream_window: 2 << 20,
             receive_window: 16 << 20,
         };
-        let (tasks, stop) = (Tasks::new(), CancellationToken::new());
+
+        let tasks = Tasks::new();
+        let stop = CancellationToken::new();
         let (near, far) = tokio::io::duplex(1 << 10);
         let peer = |dialler| TcpPeer {
             remote: SocketAddr::from(([127, 0, 0, 1], 1)),
@@ -873,7 +902,8 @@ mod tests {
     /// Adds a connection for flows, and returns its other end.
     async fn add(site: &mut Peer, kind: TransportKind) -> Tcp {
         let (transport, far) = pipe(kind).await;
-        let (datacenter, places) = ("dc2".to_owned(), Arc::new(Semaphore::new(1)));
+        let datacenter = "dc2".to_owned();
+        let places = Arc::new(Semaphore::new(1));
         let (serving, busy, traffic) = Default::default();
         site.connections.push(Arc::new(Connection { transport, datacenter, places, serving, busy, traffic }));
         far
@@ -928,7 +958,9 @@ mod tests {
 
     #[tokio::test]
     async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
-        let (mut site, mut ends, mut now) = (Peer::default(), Vec::new(), Instant::now());
+        let mut site = Peer::default();
+        let mut ends = Vec::new();
+        let mut now = Instant::now();
         for count in 1..=OVER_TCP + 2 {
             ends.push(add(&mut site, TransportKind::Tcp).await);
             assert_eq!(site.wanted(now, TransportKind::Tcp, true), (count < OVER_TCP).then_some(OVER_TCP));
@@ -944,7 +976,8 @@ mod tests {
 
     #[test]
     fn a_connection_is_given_up_sooner_where_only_udp_is_lost() {
-        let (ms, rtt) = (Duration::from_millis, Duration::from_millis(80));
+        let ms = Duration::from_millis;
+        let rtt = Duration::from_millis(80);
         assert!(!is_dead(ms(1200), rtt, Some(ms(0))), "a keepalive may be under way");
         assert!(is_dead(ms(1250), rtt, Some(LOOK)) && !is_dead(ms(1250), rtt, None));
         assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
@@ -952,7 +985,8 @@ mod tests {
 
     #[test]
     fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
-        let (began, rtt) = (Instant::now(), Duration::from_millis(80));
+        let began = Instant::now();
+        let rtt = Duration::from_millis(80);
         // The look at which the connection is closed, with this progress of the links over TCP.
         let closed = |progress: fn(u32) -> u32| {
             let mut links = Silence::new(began);
@@ -1009,7 +1043,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_connection_wins() {
-        let (at_once, never) = (Duration::ZERO, Duration::MAX);
+        let at_once = Duration::ZERO;
+        let never = Duration::MAX;
         let silent = std::future::pending::<Result<&str, ConnectError>>;
         let connects = |name| async move { Ok(name) };
         let fails = |reason: &'static str| async move { Err::<&str, _>(ConnectError::Setup(reason.into())) };

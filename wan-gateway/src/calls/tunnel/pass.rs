@@ -84,6 +84,7 @@ async fn gather<H: Future<Output = ()>>(
         Ok(_) => return Ok(None),
         Err(error) => return Err(error),
     };
+
     // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
     if incoming.missing() > 0 {
         let mut held = pin!(hold());
@@ -98,6 +99,7 @@ async fn gather<H: Future<Output = ()>>(
             }
         }
     }
+
     while batch.has_room()
         && let Some(Ok(Some(Item::Data(more)))) = incoming.next().now_or_never()
     {

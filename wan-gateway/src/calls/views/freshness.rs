@@ -34,14 +34,17 @@ impl Freshness {
 
     /// Another stream was opened. The content stays as old as it is until that has sent its snapshot.
     pub(super) fn reopened(&mut self, now: Instant, last_contact: Duration) {
-        (self.last_event, self.reported) = (now, last_contact);
+        self.last_event = now;
+        self.reported = last_contact;
     }
 
     /// Records an event that is not late. `is_served`: subscribers get it, unlike a piece of a snapshot that is to replace the content.
     pub(super) fn hear(&mut self, now: Instant, heartbeat: Option<Duration>, is_served: bool) {
-        (self.last_event, self.reported) = (now, heartbeat.unwrap_or(self.reported));
+        self.last_event = now;
+        self.reported = heartbeat.unwrap_or(self.reported);
         if is_served {
-            (self.confirmed, self.last_contact) = (now, self.reported);
+            self.confirmed = now;
+            self.last_contact = self.reported;
         }
     }
 

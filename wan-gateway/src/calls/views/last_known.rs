@@ -82,12 +82,14 @@ mod tests {
 
     #[test]
     fn a_datacenter_with_much_to_tell_evicts_its_own() {
-        let (mut last, start) = (LastKnown::new(3, 1000), Instant::now());
+        let mut last = LastKnown::new(3, 1000);
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         last.learn(key("dc2", "web"), 1, 100, at(0));
         last.learn(key("dc3", "a"), 2, 400, at(1));
         last.learn(key("dc3", "b"), 3, 400, at(2));
         last.learn(key("dc3", "c"), 4, 400, at(3));
+
         let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, most| {
             let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(most));
             found.map(|(content, age)| (content, age.as_secs()))
@@ -95,10 +97,12 @@ mod tests {
         assert_eq!(recall(&last, "dc3", "a", 60), None);
         assert_eq!(recall(&last, "dc3", "b", 60), Some((3, 8)));
         assert_eq!((recall(&last, "dc2", "web", 10), recall(&last, "dc2", "web", 9)), (Some((1, 10)), None));
+
         last.learn(key("dc2", "web"), 5, 100, at(9));
         assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (Some((5, 1)), 900));
         last.forget(&key("dc2", "web"));
         assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (None, 800));
+
         last.learn(key("dc4", "all"), 6, 1001, at(9));
         assert_eq!((recall(&last, "dc4", "all", 60), last.bytes), (None, 800), "more than all may have");
         last.learn(key("dc3", "b"), 7, EMPTY, at(9));

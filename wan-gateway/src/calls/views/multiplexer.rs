@@ -70,7 +70,8 @@ impl KeptBytes {
     /// Updates the size of a view; returns an error if a limit is exceeded.
     fn change(&mut self, datacenter: &str, before: usize, now: usize, most: usize) -> Option<Status> {
         let each = self.each.entry(datacenter.to_owned()).or_default();
-        (*each, self.all) = (*each - before + now, self.all - before + now);
+        *each = *each - before + now;
+        self.all = self.all - before + now;
         let part = most / SHARES;
         if *each > part {
             let limit = Bound::ViewBytes.as_str();
@@ -230,6 +231,7 @@ impl ViewMultiplexer {
         if let Some(servers) = &inner.servers {
             key.version = Box::pin(token::resolve(servers, meta.token.as_deref())).await;
         }
+
         let Some((seat, begun)) = inner.subscribe(&key)? else { return alone(&ask).await };
         let content_with = meta.last_known.map(|most| (key.clone(), most));
         if begun {
@@ -242,6 +244,7 @@ impl ViewMultiplexer {
                 "joined an existing view stream"
             );
         }
+
         let mut told = seat.shared.head.subscribe();
         let answer = match told.wait_for(Option::is_some).await {
             Ok(head) => head.clone().unwrap_or_else(|| Err(stopping())),
@@ -259,6 +262,7 @@ impl ViewMultiplexer {
                 (seat, headers, Some(status))
             }
         };
+
         let changed = seat.shared.changed.subscribe();
         let position = seat.shared.topic().subscribe();
         // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
@@ -307,6 +311,7 @@ impl Inner {
             None if topics.len() >= self.bounds.topics => return Ok(None),
             None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new(self.now())))), true),
         };
+
         if self.subscribers.fetch_add(1, Ordering::Relaxed) >= self.bounds.subscribers {
             self.subscribers.fetch_sub(1, Ordering::Relaxed);
             if begun {
@@ -421,6 +426,7 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
         status = Box::pin(follow_stream(&inner, &shared, &mut kept, head, ask)) => status,
     };
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
+
     match Reason::of(&status) {
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
@@ -431,6 +437,7 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
         Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}
     }
+
     inner.remove(&key, &shared);
     shared.finish(status);
 }
@@ -479,6 +486,7 @@ async fn follow_stream(
         }
         Err(status) => return status,
     };
+
     // Later requests do not belong to the first subscriber's trace.
     let mut later = head;
     later.headers.remove(TRACEPARENT);
@@ -486,6 +494,7 @@ async fn follow_stream(
     let mut opened = inner.now();
     let mut refresh: Option<BoxFuture<'_, Result<(HeaderMap, Remote), Status>>> = None;
     let mut not_before = opened;
+
     loop {
         let leaves = async {
             if let Some(LinkState(state)) = link.as_mut()
@@ -496,17 +505,20 @@ async fn follow_stream(
             // The view uses no link, or a lost one, which the stream reports too.
             std::future::pending().await
         };
+
         let renewed = async {
             match refresh.as_mut() {
                 Some(refresh) => refresh.await,
                 None => std::future::pending().await,
             }
         };
+
         let event = tokio::select! {
             renewed = renewed => {
                 refresh = None;
                 if let Ok((headers, renewed)) = renewed {
-                    (stream, opened) = (renewed, inner.now());
+                    stream = renewed;
+                    opened = inner.now();
                     link = stream.link.take();
                     not_before = opened;
                     shared.reopened(opened, &headers);
@@ -521,16 +533,20 @@ async fn follow_stream(
             }
             event = tokio::time::timeout(SILENCE, stream.next()) => event,
         };
+
         let now = inner.now();
         let is_late = is_late(shared.freshness.lock().last_event, now);
         let broken = match event {
             Ok(Ok(event)) if !is_late => {
-                let (heartbeat, mut topic) = (event.mark.heartbeat, shared.topic());
+                let heartbeat = event.mark.heartbeat;
+                let mut topic = shared.topic();
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
                 shared.freshness.lock().hear(now, heartbeat, !topic.is_renewing());
-                let (bytes, long, too_long) = (topic.bytes(), topic.is_long(), topic.is_too_long());
+                let bytes = topic.bytes();
+                let long = topic.is_long();
+                let too_long = topic.is_too_long();
                 drop(topic);
                 shared.changed.send_modify(|n| *n += 1);
                 if let Err(status) = kept.set(bytes) {
@@ -548,16 +564,19 @@ async fn follow_stream(
             Ok(Err(status)) => status,
             Ok(Ok(_)) | Err(_) => Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out")),
         };
+
         // Another link or server may continue the view, unnoticed by subscribers.
         if now.saturating_duration_since(opened) < STEADY {
             return broken;
         }
         refresh = None;
+
         match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &ask)).await {
             Ok(Ok((headers, again))) => {
                 tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
                 metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
-                (stream, opened) = (again, inner.now());
+                stream = again;
+                opened = inner.now();
                 link = stream.link.take();
                 shared.reopened(opened, &headers);
             }
@@ -761,7 +780,8 @@ mod tests {
 
     #[test]
     fn views_of_one_datacenter_have_their_part_of_the_memory() {
-        let (mut kept, most) = (KeptBytes::default(), 8 << 20);
+        let mut kept = KeptBytes::default();
+        let most = 8 << 20;
         assert!(kept.change("dc3", 0, 2 << 20, most).is_none());
         let refused = kept.change("dc3", 0, 1, most).unwrap();
         assert!(refused.message().contains("views of dc3 take up the 2 MiB"), "{refused}");

@@ -72,6 +72,7 @@ impl Topic {
                 self.coming = Some((Vec::new(), 0));
             }
         }
+
         let len = bytes.len();
         match &mut self.coming {
             Some((log, size)) => {
@@ -98,7 +99,9 @@ impl Topic {
 
     fn begin(&mut self, log: Vec<(Bytes, bool)>, bytes: usize) {
         self.count += 1;
-        (self.log, self.bytes, self.snapshot) = (log, bytes, None);
+        self.log = log;
+        self.bytes = bytes;
+        self.snapshot = None;
     }
 
     /// Notes that the remote stream was reopened: an incomplete snapshot is useless.
@@ -150,7 +153,9 @@ impl Topic {
     pub fn next(&self, position: &mut Position) -> Next {
         // All events are returned before the end.
         if position.log != self.count {
-            (position.log, position.given, position.caught_up) = (self.count, 0, false);
+            position.log = self.count;
+            position.given = 0;
+            position.caught_up = false;
         }
         if let Some((bytes, says)) = self.log.get(position.given) {
             position.given += 1;
@@ -236,7 +241,8 @@ mod tests {
     fn a_new_snapshot_takes_over_when_it_is_whole() {
         let mut t = Topic::default();
         t.take(event(true, true, "a")).unwrap();
-        let (mut quick, mut slow) = (t.subscribe(), t.subscribe());
+        let mut quick = t.subscribe();
+        let mut slow = t.subscribe();
         assert_eq!(all(&t, &mut quick), ["a"]);
         t.take(event(false, true, "+b")).unwrap();
         t.take(event(true, false, "A")).unwrap();
@@ -288,6 +294,7 @@ mod tests {
             let mut t = Topic::default();
             let mut truth = BTreeSet::new();
             let mut others: Vec<(Position, BTreeSet<String>, BTreeSet<String>)> = Vec::new();
+
             // An event adds a key; a snapshot sets all keys.
             let apply = |content: &mut BTreeSet<String>, building: &mut BTreeSet<String>, text: &str| {
                 let (kind, keys) = text.split_at(1);
@@ -304,6 +311,7 @@ mod tests {
                     _ => keys.for_each(|k| _ = content.remove(&k)),
                 }
             };
+
             for step in 0..rng.random_range(1..120) {
                 let key = format!("{}", rng.random_range(0..9));
                 match rng.random_range(0..10) {
@@ -331,6 +339,7 @@ mod tests {
                     }
                     _ => t.take(beat()).unwrap(),
                 }
+
                 if rng.random_bool(0.2) {
                     others.push((t.subscribe(), BTreeSet::new(), BTreeSet::new()));
                 }
@@ -345,6 +354,7 @@ mod tests {
                     }
                 }
             }
+
             for (position, content, building) in &mut others {
                 for text in all(&t, position).iter().filter(|t| *t != "beat") {
                     apply(content, building, text.trim_end_matches(['~', '!']));

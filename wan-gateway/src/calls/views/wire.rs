@@ -99,6 +99,7 @@ impl Splitter {
         if self.0.len() < PREFIX + len {
             return Ok(None);
         }
+
         // Copied, since a slice would keep the whole receive buffer alive.
         let bytes = Bytes::copy_from_slice(&self.0.split_to(PREFIX + len));
         if self.0.is_empty() {
@@ -134,12 +135,14 @@ mod tests {
             complete,
             change: Some(Change::Names(NamesChange { upsert: vec!["web".into()], remove: vec![] })),
         };
+
         let beat =
             ViewEvent { change: Some(Change::Heartbeat(Heartbeat { last_contact_ms: 0 })), ..names(false, false) };
         let events = [names(true, false), names(false, true), beat, names(false, true)];
         let bytes: Vec<u8> = events.iter().flat_map(framed).collect();
         for cut in [1, 2, 5, 7, bytes.len()] {
-            let (mut splitter, mut seen) = (Splitter::default(), Vec::new());
+            let mut splitter = Splitter::default();
+            let mut seen = Vec::new();
             for piece in bytes.chunks(cut) {
                 splitter.push(piece);
                 while let Some(event) = splitter.take().unwrap() {

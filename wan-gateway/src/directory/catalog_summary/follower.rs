@@ -64,6 +64,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             }
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => {}
         () = asking => {}

@@ -39,10 +39,12 @@ fn messages_of_the_first_release_are_read() {
 
 #[test]
 fn calls_of_the_first_release_are_read() {
-    let (calls, answers) = (recorded("call"), recorded("answer"));
+    let calls = recorded("call");
+    let answers = recorded("answer");
     assert_eq!((calls.len(), answers.len()), (2, 2));
     for bytes in calls.into_iter().chain(answers) {
-        let (mut decoder, mut rest) = (Decoder::default(), Bytes::from(bytes.clone()));
+        let mut decoder = Decoder::default();
+        let mut rest = Bytes::from(bytes.clone());
         let Ok(Some(Item::Head { path, status, headers })) = decoder.next(&mut rest) else { panic!("no head") };
         let head = match status {
             0 => request_head(&path, &headers).unwrap(),

@@ -106,8 +106,10 @@ impl CrossTraffic {
     /// Notes a round trip. `drains`: we are draining the queue.
     pub(super) fn measure_rtt(&mut self, now: Instant, rtt: Duration, drains: bool) {
         if now.saturating_duration_since(self.turned) > KEPT {
-            (self.rtt_before, self.rtt) = (self.rtt, rtt);
-            (self.window_before, self.window) = (self.window, 0);
+            self.rtt_before = self.rtt;
+            self.rtt = rtt;
+            self.window_before = self.window;
+            self.window = 0;
             self.turned = now;
         }
         self.rtt = self.rtt.min(rtt);
@@ -156,13 +158,17 @@ impl CrossTraffic {
         }
         self.drained = if competitor == Competitor::Alike { Duration::ZERO } else { rtt };
         self.competitor = competitor;
-        (self.delivered, self.lost) = (0, 0);
+        self.delivered = 0;
+        self.lost = 0;
     }
 
     /// Forgets the competitor: the sender has too little data to fill a queue.
     pub(super) fn rest(&mut self) {
-        (self.competitor, self.suspected, self.drained) = (Competitor::Alike, false, Duration::ZERO);
-        (self.delivered, self.lost) = (0, 0);
+        self.competitor = Competitor::Alike;
+        self.suspected = false;
+        self.drained = Duration::ZERO;
+        self.delivered = 0;
+        self.lost = 0;
     }
 }
 

@@ -76,7 +76,9 @@ struct Recent {
 impl Recent {
     fn add(&mut self, round: u64, value: u64) {
         if round >= self.turned + RATE_ROUNDS / 2 {
-            (self.before, self.now, self.turned) = (self.now, 0, round);
+            self.before = self.now;
+            self.now = 0;
+            self.turned = round;
         }
         self.now = self.now.max(value);
     }
@@ -220,9 +222,12 @@ impl Model {
         }
         if self.bursts.is_empty() {
             // After an idle period, whose time says nothing about the path.
-            (self.delivered_at, self.acked_sent) = (now, now);
+            self.delivered_at = now;
+            self.acked_sent = now;
         }
-        let (delivered, delivered_at, acked_sent) = (self.delivered, self.delivered_at, self.acked_sent);
+        let delivered = self.delivered;
+        let delivered_at = self.delivered_at;
+        let acked_sent = self.acked_sent;
         self.bursts.push_back(Burst { at: now, delivered, delivered_at, acked_sent, window: self.window() });
     }
 
@@ -258,15 +263,19 @@ impl Model {
         let Some(sample) = self.sample.take() else { return };
         let rtt = now.saturating_duration_since(sample.at);
         self.measure_rtt(now, rtt);
+
+        // The rate is measured over the longer of the times for sending and for acknowledging.
         let sending = sample.at.saturating_duration_since(sample.acked_sent);
         let interval = sending.max(now.saturating_duration_since(sample.delivered_at));
-        (self.delivered_at, self.acked_sent) = (now, sample.at);
+        self.delivered_at = now;
+        self.acked_sent = sample.at;
         while self.bursts.front().is_some_and(|burst| burst.at < sample.at) {
             self.bursts.pop_front();
         }
         if in_flight == 0 {
             self.bursts.clear();
         }
+
         if interval >= self.shortest() && !interval.is_zero() {
             let delivered = u128::from(self.delivered - sample.delivered);
             let rate = u64::try_from(delivered * 1_000_000_000 / interval.as_nanos()).unwrap_or(u64::MAX);
@@ -275,12 +284,15 @@ impl Model {
                 self.rate.add(self.round.number, rate);
             }
         }
+
         if !limited {
             self.gathered.add(self.round.number, batch);
         }
         self.round.delivered += batch;
         self.round.flight = self.round.flight.max(in_flight + batch);
         self.round.rtt = self.round.rtt.min(rtt);
+
+        // In Startup the window grows with each acknowledgement, until a queue builds up.
         let queued = self.watch(rtt);
         if let Phase::Start { .. } = self.phase
             && !limited
@@ -292,6 +304,7 @@ impl Model {
                 self.window = sample.window;
             }
         }
+
         if now >= self.deep_at && self.drain(now, limited) {
             return;
         }
@@ -307,6 +320,7 @@ impl Model {
             // The application may go on at once.
             return false;
         }
+
         let drains = drains(self.epoch, now);
         self.deep_at = self.epoch + DEEP_EVERY * (drains + 1);
         if limited {
@@ -316,10 +330,12 @@ impl Model {
         if is_late {
             return false;
         }
+
         let is_alone = self.cross.competitor() == Competitor::Alike;
         if !matches!(self.phase, Phase::Cycle { .. }) || !is_alone && u64::from(drains) % DEEP_BESIDE_OTHERS != 0 {
             return false;
         }
+
         self.undrained = self.window();
         self.phase = Phase::Deep;
         // Small enough for a queue that only our connections fill to run empty.
@@ -333,7 +349,9 @@ impl Model {
         // Long enough for several cycles, each of which drains the queue.
         let kept = RTT_KEPT.max(self.shortest().saturating_mul(24).min(RTT_KEPT * 4));
         if now.saturating_duration_since(self.rtt_turned) > kept {
-            (self.rtt_before, self.rtt, self.rtt_turned) = (self.rtt, rtt, now);
+            self.rtt_before = self.rtt;
+            self.rtt = rtt;
+            self.rtt_turned = now;
         }
         self.rtt = self.rtt.min(rtt);
     }
@@ -374,6 +392,8 @@ impl Model {
         self.round = Round::new(round.number + u64::from(!limited), self.delivered);
         let queued = self.is_queued(round.rtt);
         let share = round.lost * 100 / (round.lost + round.delivered).max(1);
+
+        // Judge the other senders at the queue.
         if self.phase == Phase::Deep {
             let burst =
                 Duration::from_secs(BURST * self.mtu) / u32::try_from(self.rate.get()).unwrap_or(u32::MAX).max(1);
@@ -382,6 +402,8 @@ impl Model {
             let Round { delivered, lost, rtt, .. } = round;
             self.cross.end_round(now, cross_traffic::Round { delivered, lost, rtt });
         }
+
+        // Lower the ceiling after an overflow, and otherwise raise it slowly until it no longer matters.
         let pushes = self.cross.competitor() == Competitor::IgnoresLoss;
         let overflowed = (share >= LOSS_ALWAYS || share >= LOSS && queued) && !pushes;
         let rate = self.rate.get();
@@ -395,10 +417,13 @@ impl Model {
                 self.ceiling = u64::MAX;
             }
         }
+
         // A drain ends in any case: what follows it is not to be judged as one.
         if limited && self.phase != Phase::Deep {
             return;
         }
+
+        // Adapt the size of the next probe, and the additions to the window.
         if let Phase::Cycle { step: 1, best } = self.phase {
             // The loss caused by a probe is known a round later.
             self.probe = match (share >= LOSS, rate > best + best * self.probe / 200) {
@@ -416,6 +441,8 @@ impl Model {
             let overflowed = std::mem::take(&mut self.overflowed);
             self.spare = if overflowed { (self.spare / 2).max(LEAST_SPARE) } else { (self.spare + 1).min(SPARE) };
         }
+
+        // Enter the next phase.
         self.phase = match self.phase {
             Phase::Start { best, flat } => {
                 // If pacing leaves much of the window unused, the sender runs late and the measurement is not that of the path: enlarge the
@@ -444,8 +471,11 @@ impl Model {
             Phase::Cycle { step, best } => Phase::Cycle { step: step + 1, best },
         };
         if pushes {
-            (self.ceiling, self.spare) = (u64::MAX, SPARE);
+            self.ceiling = u64::MAX;
+            self.spare = SPARE;
         }
+
+        // In ProbeBW, the window follows the bandwidth-delay product.
         let percent = match self.phase {
             Phase::Start { .. } | Phase::Hold { .. } | Phase::Deep => return,
             Phase::Cycle { step: 0, .. } if pushes => PUSH_PROBE,

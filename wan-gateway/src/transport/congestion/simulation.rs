@@ -176,6 +176,7 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
             let std::cmp::Reverse((_, who, packet)) = acks.pop().unwrap();
             senders[who].inbox.push(packet);
         }
+
         // Random order, so that no sender always gets a free slot first.
         let first = (chance.next() * senders.len() as f64) as usize;
         for who in (first..senders.len()).chain(0..first) {
@@ -186,6 +187,7 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
             if !path.late.is_zero() && matches!(sender.control, Control::Ours(_)) {
                 sender.runs_at = now + path.late.mul_f64(chance.next());
             }
+
             let mut newest = None;
             for packet in &std::mem::take(&mut sender.inbox) {
                 let Some(sent) = sender.flight.remove(packet) else { continue };
@@ -219,6 +221,7 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                     Control::Ours(_) | Control::Bbr(_) => {}
                 }
             }
+
             if !sender.busy.contains(&now) {
                 continue;
             }
@@ -231,10 +234,12 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                 // Clocked by acknowledgements alone.
                 Control::Cubic(cubic) => (cubic.window(), 1e12),
             };
+
             let least = if matches!(sender.control, Control::Ours(_)) { 10.0 } else { 2.0 };
             let capacity = (pace * 0.002).clamp(least * MTU as f64, 256.0 * MTU as f64);
             sender.tokens = (sender.tokens + pace * (now - sender.filled).as_secs_f64()).min(capacity);
             sender.filled = now;
+
             while sender.tokens >= MTU as f64 && ((sender.flight.len() as u64 + 1) * MTU) as f64 <= window {
                 sender.tokens -= MTU as f64;
                 match &mut sender.control {
@@ -286,7 +291,8 @@ fn a_link_is_filled_whatever_it_loses_and_its_queue_is_not() {
         (62_500_000.0, 20, 20, 0.001),
         (12_500_000.0, 250, 50, 0.0),
     ] {
-        let (rtt, queue) = (Duration::from_millis(rtt), Duration::from_millis(queue));
+        let rtt = Duration::from_millis(rtt);
+        let queue = Duration::from_millis(queue);
         let path = Path { rate, rtt, queue, loss, ..WAN };
         // A fast link sends as many packets in less time.
         let seconds = if rate > 20_000_000.0 { 5 } else { 20 };
@@ -371,7 +377,8 @@ fn connections_share_a_link_if_clocks_differ() {
 
 #[test]
 fn gateways_drain_at_the_same_times_whenever_they_started() {
-    let (now, clock) = (Instant::now() + Duration::from_secs(60), Duration::from_millis(1_797_872_405_300));
+    let now = Instant::now() + Duration::from_secs(60);
+    let clock = Duration::from_millis(1_797_872_405_300);
     let first = Model::epoch(now, clock);
     for later in [1, 4_700, 5_000, 86_399_999].map(Duration::from_millis) {
         let apart = Model::epoch(now + later, clock + later) - first;

@@ -131,7 +131,8 @@ impl Dialler {
     /// Races all transports to all addresses of a target; returns the first connection.
     pub(crate) async fn dial(&self, aim: &DialTarget) -> Result<DialledTransport, DialError> {
         let mut failed: BTreeMap<&'static str, DialError> = BTreeMap::new();
-        let (begun, progress) = (Instant::now(), Progress::default());
+        let begun = Instant::now();
+        let progress = Progress::default();
         let result = tokio::time::timeout(aim.deadline, self.race(aim, &mut failed, &progress)).await;
         let errors = progress.errors.into_inner();
         if let Ok(Some(transport)) = result {
@@ -142,9 +143,11 @@ impl Dialler {
             let reason = super::origin(transport.kind(), &ways, begun.elapsed(), &errors, "");
             return Ok(DialledTransport { transport, reason });
         }
+
         for way in aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy || self.context.settings.proxy.is_some()) {
             failed.entry(way.kind.as_str()).or_insert_with(|| {
-                let (at, within) = (aim.addresses.join(", "), aim.deadline);
+                let at = aim.addresses.join(", ");
+                let within = aim.deadline;
                 if let Some(error) = errors.get(&way.kind) {
                     // This transport failed while another one was still silent.
                     error.clone()
@@ -174,6 +177,7 @@ impl Dialler {
             (Some(dc), None) => format!("gateway.{dc}.{domain}"),
             (None, _) => format!("gateway.{domain}"),
         };
+
         let expect = aim.expect.as_deref();
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
         if let Some(proxy) = &self.context.settings.proxy
@@ -190,6 +194,7 @@ impl Dialler {
                 }));
             }
         }
+
         tries.push(Box::pin(async move {
             let direct = Box::pin(self.direct(aim, name, progress)).await;
             direct.map_or_else(|(kind, reason)| (kind, Err(reason)), |transport| (transport.kind(), Ok(transport)))
@@ -236,14 +241,18 @@ impl Dialler {
             }
             resolved.extend(found);
         }
+
         let mut seen = BTreeSet::new();
         resolved.retain(|addr| seen.insert(*addr));
         resolved.truncate(MAX_DIALLED);
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
+
         for way in aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
             for (i, addr) in resolved.iter().copied().enumerate() {
                 let after = way.after + STAGGER * u32::try_from(i).unwrap_or(u32::MAX);
-                let (kind, name, expect) = (way.kind, name.clone(), aim.expect.as_deref());
+                let kind = way.kind;
+                let name = name.clone();
+                let expect = aim.expect.as_deref();
                 tries.push(Box::pin(async move {
                     tokio::time::sleep(after).await;
                     let result = match kind {
@@ -254,6 +263,7 @@ impl Dialler {
                 }));
             }
         }
+
         let mut errors: BTreeMap<TransportKind, DialError> = BTreeMap::new();
         while let Some((kind, result)) = tries.next().await {
             match result {
@@ -264,6 +274,7 @@ impl Dialler {
                 }
             }
         }
+
         // `progress` has the errors of the other transports.
         Err(errors.pop_first().unwrap_or(last))
     }

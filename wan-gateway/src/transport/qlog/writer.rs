@@ -87,6 +87,7 @@ impl Qlog {
                 return None;
             }
         };
+
         let disk = self.disk()?;
         let writer =
             Writer { shared: Arc::clone(&self.0), turn, file: Arc::new(file), records: Records::default(), disk };

@@ -67,7 +67,8 @@ impl Moderation {
     fn next_read(&mut self, now: Instant) -> Option<Instant> {
         let passed = now.saturating_duration_since(self.began);
         if passed >= PERIOD {
-            (self.rate, self.began) = (rate(std::mem::take(&mut self.packets), passed), now);
+            self.rate = rate(std::mem::take(&mut self.packets), passed);
+            self.began = now;
         }
         (now < self.allowed_until && (BUSY..=self.most).contains(&self.rate)).then(|| now + PAUSE)
     }

@@ -134,6 +134,7 @@ impl Tcp {
             .max_local_error_reset_streams(None)
             .max_send_buffer_size(SEND_BUFFER);
         let (requests, mut connection) = builder.handshake(client).await.map_err(|e| e.to_string())?;
+
         let (window, mut wider) = watch::channel(settings.first_window());
         let wider_too = wider.clone();
         let close = stop.child_token();
@@ -148,6 +149,7 @@ impl Tcp {
             asked: Mutex::new(None),
             was_leap: AtomicBool::new(false),
         });
+
         let (calls_tx, calls) = mpsc::channel(STREAMS as usize);
         let (frames_tx, frames) = mpsc::channel(FRAMES);
         let (in_tx, datagrams) = mpsc::channel(DATAGRAMS);
@@ -164,6 +166,7 @@ impl Tcp {
                 }
             }
         });
+
         let mut serve = h2::server::Builder::new();
         serve
             .initial_window_size(settings.stream_window)
@@ -182,6 +185,7 @@ impl Tcp {
                 () = ended.cancelled() => {}
             }
         });
+
         let (mine, theirs) = if made.dialler { (DIALLER, ACCEPTOR) } else { (ACCEPTOR, DIALLER) };
         let pump = Pump { mine, theirs, shared: Arc::clone(&shared), datagrams: in_tx };
         tasks.spawn(async move {
@@ -189,6 +193,7 @@ impl Tcp {
             end_tx.send_replace(Some(closed));
             over.cancel();
         });
+
         let TcpPeer { remote, kind, via, chain, dialler: dialled, .. } = made;
         Ok(Self {
             remote,
@@ -354,6 +359,7 @@ async fn incoming(
             }
         };
         let Some(stream) = stream else { return Ok(()) };
+
         let (request, mut respond) = stream?;
         // A stream is dropped if the queue is full, which resets it.
         match request.uri().path() {
@@ -456,6 +462,7 @@ impl Pump {
                 n = client.read(&mut first) => (self.mine, first.get(..n?)),
                 n = server.read(&mut second) => (self.theirs, second.get(..n?)),
             };
+
             match (channel, payload) {
                 (DATAGRAM, _) => {}
                 (CLOSE, _) => {
@@ -475,6 +482,7 @@ impl Pump {
                     frame.extend_from_slice(bytes);
                 }
             }
+
             write.write_all(&frame).await?;
             write.flush().await?;
             self.shared.sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
@@ -583,7 +591,9 @@ mod tests {
             stream_window: 2 << 20,
             receive_window: 16 << 20,
         };
-        let (tasks, stop) = (Tasks::new(), CancellationToken::new());
+
+        let tasks = Tasks::new();
+        let stop = CancellationToken::new();
         let made = |dialler| TcpPeer {
             remote: SocketAddr::from(([127, 0, 0, 1], 1)),
             kind: TransportKind::Tcp,
@@ -592,6 +602,7 @@ mod tests {
             handshake_time: None,
             chain: Vec::new(),
         };
+
         tokio::try_join!(
             Tcp::start(here, made(true), &settings, &tasks, &stop),
             Tcp::start(there, made(false), &settings, &tasks, &stop)
@@ -606,6 +617,7 @@ mod tests {
             send.finish();
             recv.read().await
         };
+
         let answer = async {
             // Cancelled calls may be queued before it.
             loop {
@@ -626,7 +638,8 @@ mod tests {
 
     #[test]
     fn a_silence_is_no_round_trip() {
-        let (mut rtt, mut was_leap) = (40_000, false);
+        let mut rtt = 40_000;
+        let mut was_leap = false;
         let mut after = |new| {
             (rtt, was_leap) = smoothed(rtt, new, false, was_leap);
             rtt
@@ -671,6 +684,7 @@ mod tests {
             }
             held
         };
+
         let reader = async {
             let mut held = Vec::new();
             for _ in 0..3 {
@@ -725,6 +739,7 @@ mod tests {
                     count.send_replace(bytes.len());
                 }
             });
+
             let (one, two) = over(here, there).await;
             (Self { open, held }, one, two)
         }
@@ -736,7 +751,8 @@ mod tests {
         const CALLS: usize = 250;
         let (mut gate, one, two) = Gate::pair().await;
         for round in 0..20 {
-            let (mut calls, mut served) = (Vec::new(), Vec::new());
+            let mut calls = Vec::new();
+            let mut served = Vec::new();
             for _ in 0..CALLS {
                 let (send, mut recv) = one.open_bi().await.unwrap();
                 send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();

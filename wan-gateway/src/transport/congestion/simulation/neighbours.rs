@@ -67,13 +67,16 @@ impl Bbr {
         if rtt <= self.rtt.0 {
             self.rtt = (rtt, now);
         }
+
         let new_round = delivered >= self.round_ends;
         if new_round {
-            (self.round, self.round_ends) = (self.round + 1, self.delivered);
+            self.round = self.round + 1;
+            self.round_ends = self.delivered;
         }
         let rate = (self.delivered - delivered) as f64 / (now - delivered_at).max(rtt).as_secs_f64();
         self.rates.retain(|(round, other)| round + 10 > self.round && *other > rate);
         self.rates.push_back((self.round, rate));
+
         let rate = self.rates[0].1;
         let product = rate * self.rtt.0.as_secs_f64();
         if let State::Startup = self.state
@@ -84,6 +87,7 @@ impl Bbr {
                 self.state = State::Drain;
             }
         }
+
         let in_flight = in_flight as f64;
         if self.state == State::Drain && in_flight <= product {
             self.state = State::Cycle(2, now);
@@ -99,6 +103,7 @@ impl Bbr {
                 self.state = State::Cycle((step + 1) % 8, now);
             }
         }
+
         if let State::Rtt(since, before) = self.state {
             if now - since > Duration::from_millis(200) + self.rtt.0 {
                 self.window = before;
@@ -109,6 +114,7 @@ impl Bbr {
             self.rtt = (rtt, now);
             self.state = State::Rtt(now, self.window);
         }
+
         let (pace, window) = match self.state {
             State::Startup => (2.89, 2.89),
             State::Drain => (0.35, 2.89),
@@ -117,6 +123,7 @@ impl Bbr {
             State::Cycle(..) => (1.0, 2.0),
             State::Rtt(..) => (1.0, 0.0),
         };
+
         self.pace = pace * rate;
         let least = 4.0 * MTU as f64;
         self.window = match self.state {
@@ -166,8 +173,10 @@ impl Cubic {
             return;
         }
         if self.since.is_none() {
-            (self.since, self.most) = (Some((now, 0.0)), self.window);
+            self.since = Some((now, 0.0));
+            self.most = self.window;
         }
+
         let (since, k) = self.since.unwrap();
         let target = 0.4 * ((now - since + rtt).as_secs_f64() - k).powi(3) + self.most;
         self.reno += 0.53 / self.window;

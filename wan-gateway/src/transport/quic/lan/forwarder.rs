@@ -54,6 +54,7 @@ impl Lan {
             tunnels.insert(gateway, sender.clone());
             tunnels
         });
+
         let outward = async {
             while let Some(packet) = packets.recv().await {
                 // A packet that is too large is dropped, from which the sender learns the MTU.
@@ -62,6 +63,7 @@ impl Lan {
                 }
             }
         };
+
         // A dual-stack socket needs IPv4 addresses in IPv6-mapped form.
         let both = self.socket.local_addr().is_ok_and(|addr| addr.is_ipv6());
         let inward = async {
@@ -86,10 +88,12 @@ impl Lan {
                 }
             }
         };
+
         tokio::select! {
             () = outward => {}
             () = inward => {}
         }
+
         self.tunnels.rcu(|tunnels| {
             let mut tunnels = Tunnels::clone(tunnels);
             // A newer tunnel may have replaced this one.
@@ -123,6 +127,7 @@ impl SharedSocket {
         }
         let client = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
         let Some(received) = buffer.get_mut(..meta.len).filter(|_| !tunnels.is_empty()) else { return };
+
         let tunnel =
             |packet: &[u8]| ServerId::of_packet(packet).filter(|id| *id != self.own).and_then(|id| tunnels.get(&id));
         let stride = meta.stride.max(1);
@@ -132,6 +137,7 @@ impl SharedSocket {
         if let Some(at) = meta.dst_ip {
             self.arrivals.lock().note(client, at);
         }
+
         let mut ours = Vec::with_capacity(received.len());
         for packet in received.chunks(stride) {
             match tunnel(packet) {
@@ -142,6 +148,7 @@ impl SharedSocket {
                 None => ours.extend_from_slice(packet),
             }
         }
+
         meta.len = ours.len();
         received.iter_mut().zip(ours).for_each(|(to, from)| *to = from);
     }

@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn pauses_need_many_packets_and_no_near_neighbour() {
-        let (second, ms) = (Duration::from_secs(1), Duration::from_millis);
+        let second = Duration::from_secs(1);
+        let ms = Duration::from_millis;
         assert!(is_bulk(8000, second) && !is_bulk(500, second));
         assert!(are_far([ms(80), ms(300)].into_iter()));
         assert!(!are_far([ms(80), ms(10)].into_iter()) && !are_far([].into_iter()));
@@ -217,7 +218,8 @@ mod tests {
             {
                 let mut reader = socket.reader();
                 // A period that does not end during the test.
-                (reader.moderation.rate, reader.moderation.began) = (rate, (Instant::now() + LONG).into_std());
+                reader.moderation.rate = rate;
+                reader.moderation.began = (Instant::now() + LONG).into_std();
                 socket.drained(&mut reader);
                 assert_eq!(matches!(reader.wait, Wait::Pause(_)), rate > 0);
             }
