@@ -50,10 +50,10 @@ async fn blocked() {
         let wan = Wan::to(two.addr()).await;
         wan.delay(RTT / 2, Duration::ZERO);
         change(&wan);
-        let begun = Instant::now();
+        let started = Instant::now();
         let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
         until("TCP", || one.path("dc2") == "tcp").await;
-        row(what, begun.elapsed(), goal);
+        row(what, started.elapsed(), goal);
     }
 
     let federation = Federation::new(&["dc1", "dc2"]);
@@ -61,10 +61,10 @@ async fn blocked() {
     let proxy = ConnectProxy::start(None, two.addr()).await;
     let through = Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap();
     let plan = federation.site("dc1").outbound_only().with(|c| c.peers = vec!["127.0.0.1:9".into()]);
-    let begun = Instant::now();
+    let started = Instant::now();
     let one = plan.with(|c| c.proxy = Some(through)).start().await;
     one.linked("dc2").await;
-    row("through an HTTP proxy: linked", begun.elapsed(), ms(2000));
+    row("through an HTTP proxy: linked", started.elapsed(), ms(2000));
 }
 
 /// Sequential reads, so that QUIC detects losses by its own timers only. QUIC's estimates of a path vary with chance, hence several links,
@@ -79,9 +79,9 @@ async fn alone() {
             let channel = one.channel();
             let mut took = Vec::new();
             for _ in 0..200 {
-                let begun = Instant::now();
+                let started = Instant::now();
                 ask(&channel, GET, "dc2", "x").await.unwrap();
-                took.push(begun.elapsed());
+                took.push(started.elapsed());
             }
             took
         });
@@ -96,9 +96,9 @@ async fn alone() {
 async fn median(site: &Site, datacenter: &str) -> Duration {
     let mut took = Vec::new();
     for _ in 0..25 {
-        let begun = Instant::now();
+        let started = Instant::now();
         ask(&site.channel(), GET, datacenter, "x").await.unwrap();
-        took.push(begun.elapsed());
+        took.push(started.elapsed());
     }
     took.sort();
     took[took.len() / 2]
@@ -119,9 +119,9 @@ async fn relay() {
     let one = spoke("dc1", &[by_two.addr, by_four.addr]).start().await;
     let three = spoke("dc3", &[two.addr(), four.addr()]).start().await;
     let carries = async |way: &str| {
-        let begun = Instant::now();
+        let started = Instant::now();
         until(way, || one.path("dc3") == way).await;
-        begun.elapsed()
+        started.elapsed()
     };
     carries("relay via dc2").await;
 
@@ -171,9 +171,9 @@ async fn crowd() {
     let plans: Vec<Plan> = plans.collect();
     let link = async |plan: &Plan| {
         let site = plan.start().await;
-        let begun = Instant::now();
+        let started = Instant::now();
         site.linked("dc0").await;
-        (site, begun.elapsed())
+        (site, started.elapsed())
     };
 
     let before = usage::cpu();
@@ -185,9 +185,9 @@ async fn crowd() {
     all_linked(&hub, COUNT).await;
 
     let hub = hub.kill().await.start().await;
-    let begun = Instant::now();
+    let started = Instant::now();
     all_linked(&hub, COUNT).await;
-    row("the hub of 64 datacenters restarts: all are linked", begun.elapsed(), ms(3000));
+    row("the hub of 64 datacenters restarts: all are linked", started.elapsed(), ms(3000));
     drop(sites);
 }
 
@@ -196,7 +196,7 @@ async fn cut() {
     for killed in [false, true] {
         let (_federation, wan, one, two) = pair().await;
         standby(&one, &two).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         if killed {
             two.kill().await;
         } else {
@@ -204,13 +204,13 @@ async fn cut() {
         }
         ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         let (what, goal) = if killed { ("killed", ms(3000)) } else { ("cut off", ms(4500)) };
-        row(&format!("dc2 is {what}: calls in flight end"), begun.elapsed(), goal);
+        row(&format!("dc2 is {what}: calls in flight end"), started.elapsed(), goal);
         one.state("dc2", Some(SiteState::Unreachable), SOON).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         for _ in 0..20 {
             ask(&one.channel(), GET, "dc2", "x").await.unwrap_err();
         }
-        row(&format!("dc2 is {what}, and known to be: a call is refused"), begun.elapsed() / 20, ms(5));
+        row(&format!("dc2 is {what}, and known to be: a call is refused"), started.elapsed() / 20, ms(5));
     }
 }
 
@@ -230,10 +230,10 @@ async fn removal() {
     c.linked("a").await;
     let knows = || a.sites().borrow().iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "c"));
     until("a knows c", knows).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     a.remove("c".into()).await.unwrap();
     until("c is gone", || !knows()).await;
-    row("a datacenter is removed: its links are cut", begun.elapsed(), ms(5000));
+    row("a datacenter is removed: its links are cut", started.elapsed(), ms(5000));
     a.stop().await;
 }
 
@@ -245,7 +245,7 @@ async fn junk() {
     let stopped = stop.clone();
     let junk = tokio::task::spawn_blocking(move || {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut sent = 0_u32;
         while !stopped.is_cancelled() {
             let mut packet = [0_u8; 1200];
@@ -255,7 +255,7 @@ async fn junk() {
             let _ = socket.send_to(&packet, target);
             sent += 1;
             if sent % 100 == 0 {
-                std::thread::sleep((ms(10) * (sent / 100)).saturating_sub(begun.elapsed()));
+                std::thread::sleep((ms(10) * (sent / 100)).saturating_sub(started.elapsed()));
             }
         }
     });
@@ -341,7 +341,7 @@ async fn measure(on: impl Fn(&str) -> bool) {
 }
 
 fn main() {
-    let wanted: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let expected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    runtime.block_on(measure(|name| wanted.is_empty() || wanted.iter().any(|w| w == name)));
+    runtime.block_on(measure(|name| expected.is_empty() || expected.iter().any(|w| w == name)));
 }

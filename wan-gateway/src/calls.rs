@@ -1,4 +1,4 @@
-//! Calls between datacenters: forwarded, accepted or relayed; shared views; connections of programs (flows).
+//! Calls between datacenters: forwarded, accepted or relayed; shared views; the tunnel for connections of programs.
 
 pub mod accept;
 pub mod admission;

@@ -25,18 +25,19 @@ use std::time::{Duration, Instant};
 use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, Server, SignedRecord};
 pub use skew::SkewWarnings;
 
-use self::merge::{Origin, Record, RecordChange, rank};
+use self::merge::{Entry, Origin, RecordChange, rank};
 pub use self::names::MAX_CLAIM;
 pub use self::queries::{Anomalies, Dialable};
 use self::rtt_damping::RttDamping;
 pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
-pub use self::validate::MAX_RECORD;
-use self::validate::{MAX_ADDRESS, MAX_COLLEAGUES, MAX_LISTED, checked, fit, take_sources};
+pub use self::validate::MAX_RECORD_BYTES;
+use self::validate::{MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit, take_sources};
 
 /// Time after which a record is dropped if it was neither updated nor linked.
-pub const FORGET: Duration = Duration::from_secs(72 * 3600);
+pub const UNSIGNED_RECORD_TTL: Duration = Duration::from_secs(72 * 3600);
 /// Time for which the record of a gateway that left is kept, so that late gossip does not restore it.
+// rename-later: TOMBSTONE_TTL
 pub const TOMBSTONE: Duration = Duration::from_secs(24 * 3600);
 /// Records in total; further ones are rejected.
 pub const MAX_RECORDS: usize = 4096;
@@ -50,7 +51,7 @@ pub const MAX_HEARSAY_EDGES: usize = 8192;
 /// it was linked itself are not limited.
 pub const MAX_UNSIGNED: usize = 256;
 /// Incarnations that start within so many milliseconds never raise themselves to the same number.
-const APART: u64 = 1 << 16;
+const INCARNATION_SPREAD_MS: u64 = 1 << 16;
 
 /// Status of a datacenter's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,12 +79,14 @@ pub struct Source<'a> {
 #[derive(Debug, Default, PartialEq)]
 pub struct MergeResult {
     /// New or updated records, to be forwarded.
+    // rename-later: updates
     pub news: Vec<GatewayRecord>,
     /// Whether anything but catalogs changed.
+    // rename-later: topology_changed
     pub ways: bool,
     /// Whether our own record was raised above an old one, and must be announced.
     pub own: bool,
-    /// Rejected records: malformed, or longer than [`MAX_RECORD`].
+    /// Rejected records: malformed, or longer than [`MAX_RECORD_BYTES`].
     pub refused: usize,
     /// Records rejected or truncated because of a limit.
     pub full: usize,
@@ -94,13 +97,13 @@ pub struct MergeResult {
 pub struct Directory {
     /// Our own record with complete lists.
     whole: GatewayRecord,
-    /// Our own record, truncated to [`MAX_RECORD`].
+    /// Our own record, truncated to [`MAX_RECORD_BYTES`].
     own: GatewayRecord,
     /// Initial incarnation; unique to this process.
     birth: u64,
     /// Limits gossip of round trips.
     rtt_damping: RttDamping,
-    records: BTreeMap<(String, String), Record>,
+    records: BTreeMap<(String, String), Entry>,
     /// Identities of the linked datacenters, by name.
     linked_with: BTreeMap<String, u32>,
     /// Identity of the rightful holder of each disputed name.
@@ -131,17 +134,17 @@ impl Directory {
             holders: BTreeMap::new(),
             digest: OnceCell::new(),
         };
-        directory.write();
+        directory.rebuild_own();
         directory
     }
 
     /// Rebuilds the truncated record from the complete one.
-    fn write(&mut self) {
+    fn rebuild_own(&mut self) {
         self.own = fit(self.whole.clone()).unwrap_or_else(|| {
             // The configured addresses alone are too long: keep the first ones.
             let mut gateways = self.whole.gateways.clone();
             gateways.truncate(1);
-            gateways.iter_mut().for_each(|g| g.addresses.truncate(MAX_RECORD / (2 * MAX_ADDRESS)));
+            gateways.iter_mut().for_each(|g| g.addresses.truncate(MAX_RECORD_BYTES / (2 * MAX_ADDRESS_BYTES)));
             GatewayRecord {
                 gateways,
                 servers: Vec::new(),
@@ -156,15 +159,15 @@ impl Directory {
     }
 
     /// Rebuilds it with a new version.
-    fn revise(&mut self) {
+    fn raise_version(&mut self) {
         self.whole.version += 1;
-        self.write();
+        self.rebuild_own();
     }
 
     /// Announces that this gateway relays no links.
     pub fn disable_relay(&mut self) {
         self.whole.no_relay = true;
-        self.write();
+        self.rebuild_own();
     }
 
     /// Our own record.
@@ -174,8 +177,8 @@ impl Directory {
 
     /// Updates servers and neighbours in our record; returns whether it changed.
     pub fn update(&mut self, servers: Vec<Server>, neighbours: BTreeSet<String>) -> bool {
-        let neighbours: Vec<String> = neighbours.into_iter().take(MAX_LISTED).collect();
-        let servers: Vec<Server> = servers.into_iter().take(MAX_LISTED).collect();
+        let neighbours: Vec<String> = neighbours.into_iter().take(MAX_LIST_ENTRIES).collect();
+        let servers: Vec<Server> = servers.into_iter().take(MAX_LIST_ENTRIES).collect();
         let whole = &mut self.whole;
         if whole.left || whole.servers == servers && whole.neighbours == neighbours {
             return false;
@@ -184,7 +187,7 @@ impl Directory {
         whole.neighbours = neighbours;
         whole.neighbour_rtt_us = self.rtt_damping.aligned(&whole.neighbours);
         self.whole.neighbour_identities = self.identities_of(&self.whole.neighbours);
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -193,7 +196,7 @@ impl Directory {
         let own = self.whole.gateways.first_mut().filter(|own| own.addresses != addresses);
         let Some(own) = own else { return false };
         own.addresses = addresses;
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -203,7 +206,7 @@ impl Directory {
             return false;
         }
         self.whole.identity = identity;
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -213,7 +216,7 @@ impl Directory {
             return false;
         }
         self.whole.takes_derived = all;
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -227,7 +230,7 @@ impl Directory {
         }
         self.whole.gateways.truncate(1);
         self.whole.gateways.extend(others);
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -236,12 +239,12 @@ impl Directory {
         if self.whole.left || !self.rtt_damping.set_round_trips(now, rtts) {
             return false;
         }
-        let told = self.rtt_damping.aligned(&self.whole.neighbours);
-        if told == self.whole.neighbour_rtt_us {
+        let rtts_us = self.rtt_damping.aligned(&self.whole.neighbours);
+        if rtts_us == self.whole.neighbour_rtt_us {
             return false;
         }
-        self.whole.neighbour_rtt_us = told;
-        self.revise();
+        self.whole.neighbour_rtt_us = rtts_us;
+        self.raise_version();
         true
     }
 
@@ -250,7 +253,7 @@ impl Directory {
     pub fn catalog(&mut self, catalog: CatalogSummary) -> GatewayRecord {
         let number = self.whole.catalog.map_or(0, |c| c.number) + 1;
         self.whole.catalog = Some(CatalogSummary { number, ..catalog });
-        self.write();
+        self.rebuild_own();
         self.own.clone()
     }
 
@@ -262,21 +265,21 @@ impl Directory {
         }
         self.whole.incarnation = unix_ms;
         self.whole.version = 1;
-        self.write();
+        self.rebuild_own();
         true
     }
 
     /// Removes the catalog summary; returns the record to announce, if there was one.
     pub fn hide_catalog(&mut self) -> Option<GatewayRecord> {
         self.whole.catalog.take()?;
-        self.revise();
+        self.raise_version();
         Some(self.own.clone())
     }
 
     /// Sets until when our record is valid, in Unix seconds; it has to be announced.
     pub fn renew(&mut self, until: u64) {
         self.whole.until = until;
-        self.revise();
+        self.raise_version();
     }
 
     /// Marks our record as left.
@@ -286,16 +289,16 @@ impl Directory {
         self.whole.neighbour_rtt_us.clear();
         self.whole.neighbour_identities.clear();
         self.whole.claims.clear();
-        self.revise();
+        self.raise_version();
     }
 
     /// Restores the records of [`Directory::saved`] after a restart.
-    pub fn restore(&mut self, now: Instant, unix_ms: u64, kept: Vec<GatewayRecord>) -> MergeResult {
+    pub fn restore(&mut self, now: Instant, unix_ms: u64, saved: Vec<GatewayRecord>) -> MergeResult {
         let mut all = MergeResult::default();
-        for mut site in kept {
+        for mut record in saved {
             // Older releases did not save the source.
-            let datacenter = site.told_by.pop().unwrap_or_default();
-            let one = self.merge(now, Source { datacenter: &datacenter, unix_ms, signs: false }, vec![site]);
+            let datacenter = record.told_by.pop().unwrap_or_default();
+            let one = self.merge(now, Source { datacenter: &datacenter, unix_ms, signs: false }, vec![record]);
             all.news.extend(one.news);
             all.ways |= one.ways;
             all.own |= one.own;
@@ -306,28 +309,28 @@ impl Directory {
     }
 
     /// Merges records without signatures.
-    pub fn merge(&mut self, now: Instant, source: Source<'_>, sites: Vec<GatewayRecord>) -> MergeResult {
-        let mut merged = MergeResult { full: sites.len().saturating_sub(MAX_RECORDS), ..MergeResult::default() };
+    pub fn merge(&mut self, now: Instant, source: Source<'_>, records: Vec<GatewayRecord>) -> MergeResult {
+        let mut merged = MergeResult { full: records.len().saturating_sub(MAX_RECORDS), ..MergeResult::default() };
         let mut second_hand = None;
         let mut edges = None;
         // Records that the source itself knows by hearsay, by the datacenter that told it.
-        let mut heard = None;
+        let mut hearsay = None;
         // False once the search for a rumour to evict, which goes through all records, has found none.
         let mut has_rumours = true;
 
-        for site in sites.into_iter().take(MAX_RECORDS) {
-            let Some(mut site) = checked(site) else {
+        for record in records.into_iter().take(MAX_RECORDS) {
+            let Some(mut record) = checked(record) else {
                 merged.refused += 1;
                 continue;
             };
-            let from = match take_sources(&mut site, source.datacenter) {
+            let from = match take_sources(&mut record, source.datacenter) {
                 sources if sources.is_empty() => Origin::Own,
                 sources => Origin::Others(sources),
             };
 
             let is_hearsay = matches!(from, Origin::Others(_)) && !source.datacenter.is_empty();
-            let known = self.records.get(&(site.datacenter.clone(), site.gateway.clone()));
-            if is_hearsay && known.is_none() && self.signs(&site.datacenter) {
+            let known = self.records.get(&(record.datacenter.clone(), record.gateway.clone()));
+            if is_hearsay && known.is_none() && self.signs(&record.datacenter) {
                 // Its signing gateways announce each other, and also those that do not sign yet.
                 continue;
             }
@@ -337,14 +340,14 @@ impl Directory {
                 let edges = edges.get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
                 let before = known.filter(|r| r.sole_source() == Some(source.datacenter)).map_or(0, edges_of);
                 *edges = usize::saturating_sub(*edges, before);
-                let room = MAX_HEARSAY_EDGES.saturating_sub(*edges);
-                if site.neighbours.len() > room {
-                    site.neighbours.truncate(room);
-                    site.neighbour_rtt_us.truncate(room);
-                    site.neighbour_identities.truncate(room);
+                let available = MAX_HEARSAY_EDGES.saturating_sub(*edges);
+                if record.neighbours.len() > available {
+                    record.neighbours.truncate(available);
+                    record.neighbour_rtt_us.truncate(available);
+                    record.neighbour_identities.truncate(available);
                     merged.full += 1;
                 }
-                *edges += site.neighbours.len();
+                *edges += record.neighbours.len();
             }
 
             // Limit the number of gateways that are known through this peer alone.
@@ -353,13 +356,13 @@ impl Directory {
                     && let Origin::Others(sources) = &from
                     && let Some(first) = second_last_source(sources)
                 {
-                    let heard = heard.get_or_insert_with(|| self.heard_from(source.datacenter));
-                    let heard = heard.entry(first.to_owned()).or_default();
-                    if *heard >= MAX_UNSIGNED {
+                    let hearsay = hearsay.get_or_insert_with(|| self.hearsay_by_source(source.datacenter));
+                    let hearsay = hearsay.entry(first.to_owned()).or_default();
+                    if *hearsay >= MAX_UNSIGNED {
                         merged.full += 1;
                         continue;
                     }
-                    *heard += 1;
+                    *hearsay += 1;
                 }
 
                 let second_hand = second_hand.get_or_insert_with(|| self.second_hand(source.datacenter).count());
@@ -376,7 +379,7 @@ impl Directory {
                 *second_hand += 1;
             }
 
-            self.apply(now, source.unix_ms, site, from, &mut merged);
+            self.apply(now, source.unix_ms, record, from, &mut merged);
         }
         merged
     }
@@ -389,9 +392,9 @@ impl Directory {
         records: Vec<(GatewayRecord, SignedRecord)>,
     ) -> MergeResult {
         let mut merged = MergeResult::default();
-        for (site, proof) in records {
-            match checked(GatewayRecord { told_by: Vec::new(), ..site }) {
-                Some(site) => self.apply(now, unix_ms, site, Origin::Signed(proof), &mut merged),
+        for (record, proof) in records {
+            match checked(GatewayRecord { told_by: Vec::new(), ..record }) {
+                Some(record) => self.apply(now, unix_ms, record, Origin::Signed(proof), &mut merged),
                 None => merged.refused += 1,
             }
         }
@@ -399,15 +402,15 @@ impl Directory {
     }
 
     /// Whether a signed record would change anything, so that its signature must be checked.
-    pub fn needs(&self, site: &GatewayRecord, unix_ms: u64) -> bool {
-        let record = self.records.get(&(site.datacenter.clone(), site.gateway.clone()));
-        record.is_none_or(|record| record.needs(site, unix_ms))
+    pub fn needs(&self, record: &GatewayRecord, unix_ms: u64) -> bool {
+        let entry = self.records.get(&(record.datacenter.clone(), record.gateway.clone()));
+        entry.is_none_or(|entry| entry.needs(record, unix_ms))
     }
 
     /// Incarnation of a gateway's newest record; `None`: unknown, or it left.
     pub fn incarnation(&self, datacenter: &str, gateway: &str) -> Option<u64> {
-        let record = self.records.get(&(datacenter.to_owned(), gateway.to_owned()))?;
-        (!record.site.left).then(|| record.newest().incarnation)
+        let entry = self.records.get(&(datacenter.to_owned(), gateway.to_owned()))?;
+        (!entry.combined.left).then(|| entry.newest().incarnation)
     }
 
     /// Signature of a gateway's newest record.
@@ -419,56 +422,56 @@ impl Directory {
     /// that they are shown as unreachable, and dialled.
     pub fn distrust(&mut self, certificates: &BTreeSet<Vec<u8>>) -> bool {
         let mut any = false;
-        for record in self.records.values_mut() {
-            any |= record.distrust(certificates);
+        for entry in self.records.values_mut() {
+            any |= entry.distrust(certificates);
         }
         any
     }
 
-    fn apply(&mut self, now: Instant, unix_ms: u64, site: GatewayRecord, from: Origin, merged: &mut MergeResult) {
-        if site.datacenter == self.own.datacenter && site.gateway == self.own.gateway {
-            merged.own |= self.reassert(&site, unix_ms);
+    fn apply(&mut self, now: Instant, unix_ms: u64, record: GatewayRecord, from: Origin, merged: &mut MergeResult) {
+        if record.datacenter == self.own.datacenter && record.gateway == self.own.gateway {
+            merged.own |= self.reassert(&record, unix_ms);
             return;
         }
-        if self.is_of_another(&site) {
+        if self.is_of_another(&record) {
             return;
         }
 
-        let key = (site.datacenter.clone(), site.gateway.clone());
-        if let Some(record) = self.records.get_mut(&key) {
-            let news = record.merge(now, unix_ms, site, from);
-            if matches!(news, RecordChange::Yes | RecordChange::Here) {
+        let key = (record.datacenter.clone(), record.gateway.clone());
+        if let Some(entry) = self.records.get_mut(&key) {
+            let change = entry.merge(now, unix_ms, record, from);
+            if matches!(change, RecordChange::Yes | RecordChange::Here) {
                 merged.ways = true;
                 self.digest.take();
             }
-            if matches!(news, RecordChange::Yes | RecordChange::CatalogSummary) {
-                merged.news.push(record.outgoing());
+            if matches!(change, RecordChange::Yes | RecordChange::CatalogSummary) {
+                merged.news.push(entry.outgoing());
             }
             return;
         }
 
-        if !self.make_room(&site.datacenter, !matches!(from, Origin::Others(_))) {
+        if !self.make_room(&record.datacenter, !matches!(from, Origin::Others(_))) {
             merged.full += 1;
             return;
         }
-        let record = Record::new(now, site, from);
-        merged.news.push(record.outgoing());
+        let entry = Entry::new(now, record, from);
+        merged.news.push(entry.outgoing());
         merged.ways = true;
-        self.records.insert(key, record);
+        self.records.insert(key, entry);
         self.digest.take();
     }
 
     /// Handles a received record about this gateway: from an earlier process, or from a clock that was set back. Our current record must
     /// win everywhere. Returns whether it was raised for that.
-    fn reassert(&mut self, site: &GatewayRecord, unix_ms: u64) -> bool {
-        if !site.identity.is_empty() && !self.own.identity.is_empty() && site.identity != self.own.identity {
+    fn reassert(&mut self, record: &GatewayRecord, unix_ms: u64) -> bool {
+        if !record.identity.is_empty() && !self.own.identity.is_empty() && record.identity != self.own.identity {
             // The record of another datacenter with our name.
             return false;
         }
 
-        let theirs = rank(site, unix_ms);
+        let theirs = rank(record, unix_ms);
         let ours = rank(&self.own, unix_ms);
-        let same = order(site) == order(&self.own);
+        let same = order(record) == order(&self.own);
         // Older releases forward it without these fields.
         let differs = || {
             let GatewayRecord {
@@ -491,7 +494,7 @@ impl Directory {
                 contested,
                 claims,
                 question,
-                ..site.clone()
+                ..record.clone()
             };
             known != self.own
         };
@@ -500,35 +503,35 @@ impl Directory {
         }
 
         // Two incarnations that receive the same old record must not announce different data under the same number.
-        let raised = site.incarnation.saturating_add(1 + self.birth % APART);
+        let raised = record.incarnation.saturating_add(1 + self.birth % INCARNATION_SPREAD_MS);
         if !self::merge::is_plausible(raised, unix_ms) {
             // Peers would reject such a number: the record was forged to silence us.
             return false;
         }
         self.whole.incarnation = raised;
         self.whole.version = 1;
-        self.write();
+        self.rebuild_own();
         true
     }
 
     /// Gateways known through this datacenter only, other than its own.
-    fn second_hand(&self, teller: &str) -> impl Iterator<Item = &Record> {
-        self.records.values().filter(move |r| r.sole_source() == Some(teller))
+    fn second_hand(&self, forwarder: &str) -> impl Iterator<Item = &Entry> {
+        self.records.values().filter(move |r| r.sole_source() == Some(forwarder))
     }
 
     /// How many of these it knows by hearsay, by the datacenter that told it.
-    fn heard_from(&self, teller: &str) -> BTreeMap<String, usize> {
-        let mut heard = BTreeMap::new();
-        for first in self.second_hand(teller).filter_map(|record| second_last_source(record.sources())) {
-            *heard.entry(first.to_owned()).or_default() += 1;
+    fn hearsay_by_source(&self, forwarder: &str) -> BTreeMap<String, usize> {
+        let mut hearsay = BTreeMap::new();
+        for first in self.second_hand(forwarder).filter_map(|entry| second_last_source(entry.sources())) {
+            *hearsay.entry(first.to_owned()).or_default() += 1;
         }
-        heard
+        hearsay
     }
 
     /// Evicts a gateway that this datacenter alone reported, by hearsay; returns whether there was one. Chooses the one that the peer would
     /// leave out too: see [`Directory::unsigned_to_forward`].
-    fn evict_rumour(&mut self, teller: &str) -> bool {
-        let rumours = self.records.iter().filter(|(_, r)| r.sole_source() == Some(teller) && r.sources().len() > 1);
+    fn evict_rumour(&mut self, forwarder: &str) -> bool {
+        let rumours = self.records.iter().filter(|(_, r)| r.sole_source() == Some(forwarder) && r.sources().len() > 1);
         let last = rumours.max_by_key(|(key, r)| (r.sources().len(), *key));
         let Some(key) = last.map(|(key, _)| key.clone()) else { return false };
         self.records.remove(&key);
@@ -539,7 +542,7 @@ impl Directory {
     /// Makes room for another gateway of a datacenter; returns whether there is any. Evicts the one silent for longest. A record received
     /// second-hand evicts only others of that kind.
     fn make_room(&mut self, datacenter: &str, first_hand: bool) -> bool {
-        let goes = |r: &Record| first_hand || r.sole_source().is_some();
+        let goes = |r: &Entry| first_hand || r.sole_source().is_some();
         let there = self.records.range((datacenter.to_owned(), String::new())..);
         let there: Vec<_> = there.take_while(|((dc, _), _)| dc == datacenter).collect();
         let oldest = if there.len() >= MAX_GATEWAYS {
@@ -557,8 +560,8 @@ impl Directory {
 
     /// Notes that this gateway is linked.
     pub fn linked(&mut self, now: Instant, datacenter: &str, gateway: &str) {
-        if let Some(record) = self.records.get_mut(&(datacenter.to_owned(), gateway.to_owned())) {
-            record.alive = now;
+        if let Some(entry) = self.records.get_mut(&(datacenter.to_owned(), gateway.to_owned())) {
+            entry.alive = now;
         }
     }
 
@@ -576,9 +579,9 @@ impl Directory {
     pub fn expire(&mut self, now: Instant, expired: impl Fn(u64) -> bool) -> bool {
         let before = self.records.len();
         self.records.retain(|_, r| {
-            let keep = if r.site.left { TOMBSTONE } else { FORGET };
-            let heard = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
-            heard && !expired(r.newest().until)
+            let keep = if r.combined.left { TOMBSTONE } else { UNSIGNED_RECORD_TTL };
+            let is_fresh = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
+            is_fresh && !expired(r.newest().until)
         });
         let any = before != self.records.len();
         if any {
@@ -588,19 +591,20 @@ impl Directory {
     }
 
     /// All records, our own first.
+    // rename-later: all_records
     pub fn sites(&self) -> Vec<GatewayRecord> {
-        std::iter::once(self.own.clone()).chain(self.records.values().map(Record::outgoing)).collect()
+        std::iter::once(self.own.clone()).chain(self.records.values().map(Entry::outgoing)).collect()
     }
 
     /// All records as they are saved; the last source of each is listed.
     pub fn saved(&self) -> Vec<GatewayRecord> {
         let own = GatewayRecord { told_by: vec![self.own.datacenter.clone()], ..self.own.clone() };
-        std::iter::once(own).chain(self.records.values().flat_map(Record::saved)).collect()
+        std::iter::once(own).chain(self.records.values().flat_map(Entry::saved)).collect()
     }
 
     /// Equal for directories with the same records, in whatever order these arrived.
     pub fn digest(&self) -> u64 {
-        let all = || std::iter::once(&self.own).chain(self.records.values().map(Record::newest));
+        let all = || std::iter::once(&self.own).chain(self.records.values().map(Entry::newest));
         *self.digest.get_or_init(|| all().fold(0, |sum, s| sum ^ fingerprint(s)))
     }
 }
@@ -610,27 +614,27 @@ fn second_last_source(sources: &[String]) -> Option<&str> {
     sources.iter().rev().nth(1).map(String::as_str)
 }
 
-fn edges_of(record: &Record) -> usize {
-    record.site.neighbours.len()
+fn edges_of(entry: &Entry) -> usize {
+    entry.combined.neighbours.len()
 }
 
-fn order(site: &GatewayRecord) -> (u64, u64) {
-    (site.incarnation, site.version)
+fn order(record: &GatewayRecord) -> (u64, u64) {
+    (record.incarnation, record.version)
 }
 
 /// FNV-1a hash of what identifies a record's state, mixed so that a fold by exclusive or distinguishes sets.
-fn fingerprint(site: &GatewayRecord) -> u64 {
+fn fingerprint(record: &GatewayRecord) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut eat = |bytes: &[u8]| {
         for byte in bytes {
             hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }
     };
-    eat(site.datacenter.as_bytes());
+    eat(record.datacenter.as_bytes());
     eat(&[0]);
-    eat(site.gateway.as_bytes());
+    eat(record.gateway.as_bytes());
     eat(&[0]);
-    eat(&site.incarnation.to_be_bytes());
-    eat(&site.version.to_be_bytes());
+    eat(&record.incarnation.to_be_bytes());
+    eat(&record.version.to_be_bytes());
     hash ^ (hash >> 29)
 }

@@ -26,52 +26,52 @@ use crate::transport::{CloseCode, DelayedTransport, End, TransportKind};
 pub type ConnId = u64;
 
 /// Interval between probes of an established connection.
-pub const PROBE_EVERY: Duration = Duration::from_millis(300);
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 /// Time to answer a probe, or three smoothed round trips if that is longer.
-pub const PROBE_WINDOW: Duration = Duration::from_millis(500);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Probe interval of a standby connection.
-pub const STANDBY_EVERY: Duration = Duration::from_secs(2);
+pub const STANDBY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Probe interval of a relayed link with calls on it: if the relay dies, another path must be found within a second.
-pub const RELAY_EVERY: Duration = Duration::from_millis(250);
-/// [`PROBE_WINDOW`] of a relayed link.
-pub const RELAY_WINDOW: Duration = Duration::from_millis(300);
+pub const RELAY_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// [`PROBE_TIMEOUT`] of a relayed link.
+pub const RELAY_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Missed probes in a row after which a connection is suspected and new calls avoid it.
-pub const MISSES: u32 = 2;
+pub const MISSES_TO_SUSPECT: u32 = 2;
 /// Probe interval of a suspected connection, shorter so that it recovers sooner.
-pub const SUSPECT_EVERY: Duration = Duration::from_millis(200);
+pub const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time from suspicion to [`State::Lost`], when calls in flight fail. Counted from the first suspected connection to the same gateway. With
 /// the second until suspicion, it outlasts a blackout of three seconds, the next probe and its round trip, on a busy machine too. If the
-/// remote host reports the port closed, the link is closed at once (`driver.rs`). A lost connection may still recover until QUIC times out.
-pub const PATIENCE: Duration = Duration::from_secs(3);
+/// remote host reports the port closed, the link is closed at once (`link/connection.rs`). A lost connection may still recover until QUIC times out.
+pub const SUSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to answer a probe, or two round trips, after the TCP connection to the same gateway broke.
-pub const TCP_CLOSED_WINDOW: Duration = Duration::from_millis(300);
+pub const TCP_CLOSED_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Shortest delay before the next probe then: the first answer may have been sent before the gateway died.
-const TCP_CLOSED_AGAIN: Duration = Duration::from_millis(50);
+const TCP_CLOSED_PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a lost connection is closed, if QUIC has not timed out.
-pub const LOST_FOR: Duration = Duration::from_secs(10);
+pub const LOST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timers that are later than this show that this process was paused: under load they are late by less.
-const PAUSED: Duration = Duration::from_secs(1);
+const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout for the first gossip frame of the peer.
-pub const HELLO: Duration = Duration::from_secs(5);
+pub const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time in which calls wait for a new link after one behind a shared address broke: when a load balancer or a gateway that forwards stops, all
 /// TCP links through it break. Dials reach the gateway that died until the load balancer has noticed, so calls wait as long as for a silent link.
-pub const REDIAL: Duration = Duration::from_secs(4);
+pub const REDIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after which a draining connection is closed, counted from the last sign of a transfer on it: bytes that were written may still be in
 /// buffers along the way.
-pub const DRAIN: Duration = Duration::from_secs(10);
+pub const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which it is closed whatever it carries.
-pub const DRAIN_MAX: Duration = Duration::from_secs(600);
+pub const MAX_DRAIN_TIME: Duration = Duration::from_secs(600);
 
 /// Concurrent dials to gateways known from gossip. Configured targets are not limited.
-pub const DIALS: usize = 32;
+pub const MAX_DIALS: usize = 32;
 /// Concurrent dials to one datacenter.
-pub const DIALS_EACH: usize = 2;
+pub const MAX_DIALS_PER_DATACENTER: usize = 2;
 /// Concurrent dials to gateways that never answered: gossip may have invented them, and they must not delay others.
-pub const DIALS_NEW: usize = 16;
+pub const MAX_UNPROVEN_DIALS: usize = 16;
 
 /// Two connections dialled at once may be greeted in a different order at each end. If they came within this time, the end that dialled
 /// them decides which one stays.
-const CROSSING: Duration = Duration::from_secs(3);
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
 
 /// State of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,12 +130,14 @@ pub enum Event {
         kind: TransportKind,
     },
     /// The peer's first gossip frame arrived.
+    // rename-later: Greeting
     Hello {
         /// The connection.
         conn: ConnId,
         /// Node name of the peer.
         gateway: String,
         /// Incarnation of the peer; 0: unknown.
+        // rename-later: incarnation
         life: u64,
     },
     /// A call on the connection has waited for an answer longer than usual: probe it at once.
@@ -144,6 +146,7 @@ pub enum Event {
         conn: ConnId,
     },
     /// The peer answered a probe.
+    // rename-later: ProbeAnswered
     Heard {
         /// The connection.
         conn: ConnId,
@@ -210,6 +213,7 @@ pub enum Effect {
         /// Gateway that must answer, if several share an address; `None`: any.
         gateway: Option<String>,
         /// Transports to race, each with its delay.
+        // rename-later: transports
         ways: Vec<DelayedTransport>,
         /// Timeout for the whole attempt.
         deadline: Duration,
@@ -221,6 +225,7 @@ pub enum Effect {
     /// The state of a connection changed; precedes any [`Effect::Close`] that results.
     State(ConnId, State),
     /// Ask the peer for no new calls on this connection.
+    // rename-later: SendDrain
     Farewell(ConnId),
     /// Close the connection.
     Close(ConnId, CloseCode),
@@ -231,19 +236,19 @@ struct Conn {
     datacenter: String,
     kind: TransportKind,
     gateway: Option<String>,
-    life: u64,
+    incarnation: u64,
     dialled: Option<String>,
     /// Attempt and expected gateway, if that is known.
-    wanted: Option<(u64, String)>,
+    expected: Option<(u64, String)>,
     state: State,
     since: Instant,
     rtt: Duration,
     /// Last sign of life.
-    heard: Instant,
+    last_heard: Instant,
     /// Since when the gateway is silent, if suspected.
-    silent: Instant,
+    silent_since: Instant,
     /// When the unanswered probe was sent.
-    asked: Option<Instant>,
+    probe_sent_at: Option<Instant>,
     misses: u32,
     next_probe: Instant,
     /// Whether calls used the connection lately; tracked for relayed links only.
@@ -253,18 +258,18 @@ struct Conn {
     /// To be replaced: a new connection is dialled before this one is drained.
     renew: bool,
     /// The peer sends no new calls on it.
-    given_up: bool,
+    peer_is_draining: bool,
     /// Last sign of a transfer.
     transferred: Option<Instant>,
 }
 
 impl Conn {
-    fn window(&self) -> Duration {
+    fn probe_timeout(&self) -> Duration {
         match self.state {
-            State::Up if self.tcp_closed_at.is_some() => TCP_CLOSED_WINDOW.max(self.rtt * 2),
-            State::Suspected | State::Lost => SUSPECT_EVERY,
-            _ if self.kind == TransportKind::Relay => RELAY_WINDOW.max(self.rtt * 3),
-            _ => PROBE_WINDOW.max(self.rtt * 3),
+            State::Up if self.tcp_closed_at.is_some() => TCP_CLOSED_PROBE_TIMEOUT.max(self.rtt * 2),
+            State::Suspected | State::Lost => SUSPECT_PROBE_INTERVAL,
+            _ if self.kind == TransportKind::Relay => RELAY_PROBE_TIMEOUT.max(self.rtt * 3),
+            _ => PROBE_TIMEOUT.max(self.rtt * 3),
         }
     }
 
@@ -276,17 +281,17 @@ impl Conn {
     /// When it is closed, if it is draining.
     fn drained_at(&self) -> Instant {
         let last = self.transferred.map_or(self.since, |at| at.max(self.since));
-        (last + DRAIN).min(self.since + DRAIN_MAX)
+        (last + DRAIN_IDLE_TIMEOUT).min(self.since + MAX_DRAIN_TIME)
     }
 
     /// When its next timer is due.
     fn due(&self) -> Instant {
-        let probe = self.asked.map_or(self.next_probe, |asked| asked + self.window());
+        let probe = self.probe_sent_at.map_or(self.next_probe, |probe_sent_at| probe_sent_at + self.probe_timeout());
         let state = match self.state {
-            State::Greeting => Some(self.since + HELLO),
+            State::Greeting => Some(self.since + GREETING_TIMEOUT),
             State::Draining => Some(self.drained_at()),
-            State::Suspected => Some(self.silent + PATIENCE),
-            State::Lost => Some(self.since + LOST_FOR),
+            State::Suspected => Some(self.silent_since + SUSPECT_TIMEOUT),
+            State::Lost => Some(self.since + LOST_TIMEOUT),
             State::Up | State::Closed => None,
         };
         state.map_or(probe, |limit| probe.min(limit))
@@ -298,7 +303,7 @@ impl Conn {
 struct MissingLink {
     addresses: Vec<String>,
     /// Whether the other end is to dial first.
-    patient: bool,
+    peer_dials_first: bool,
     /// Whether QUIC is missing; else TCP.
     quic: bool,
 }
@@ -392,7 +397,7 @@ impl Links {
     /// Sets whether a relayed link was used lately; an idle one is probed less often.
     pub fn set_active(&mut self, now: Instant, conn: ConnId, active: bool) {
         let Some(conn) = self.conns.get_mut(&conn) else { return };
-        if active && !conn.active && conn.asked.is_none() {
+        if active && !conn.active && conn.probe_sent_at.is_none() {
             conn.next_probe = conn.next_probe.min(now);
         }
         conn.active = active;
@@ -403,10 +408,10 @@ impl Links {
         self.conns.values().filter(|c| c.state == State::Suspected).map(|c| c.datacenter.clone()).collect()
     }
 
-    /// Datacenters to which a link is dialled again ([`REDIAL`]), and until when to wait for it.
+    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]), and until when to wait for it.
     pub fn redialled(&mut self, now: Instant) -> BTreeMap<String, Instant> {
-        self.broken.retain(|_, at| now < *at + REDIAL);
-        self.broken.iter().map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL)).collect()
+        self.broken.retain(|_, at| now < *at + REDIAL_TIMEOUT);
+        self.broken.iter().map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL_TIMEOUT)).collect()
     }
 
     /// Last error of dialling a datacenter, or `""`.
@@ -471,24 +476,26 @@ impl Links {
                 }
             }
             Event::Connected { conn, dialled, datacenter, kind } => {
-                self.connected(now, conn, dialled, datacenter, kind)
+                self.on_connected(now, conn, dialled, datacenter, kind)
             }
-            Event::Hello { conn, gateway, life } => self.hello(now, conn, gateway, life),
-            Event::Heard { conn, rtt } => self.heard(now, conn, rtt, now),
-            Event::Acknowledged { conn, rtt, since } => self.heard(now, conn, rtt, since),
+            Event::Hello { conn, gateway, life: incarnation } => self.on_greeting(now, conn, gateway, incarnation),
+            Event::Heard { conn, rtt } => self.on_sign_of_life(now, conn, rtt, now),
+            Event::Acknowledged { conn, rtt, since } => self.on_sign_of_life(now, conn, rtt, since),
             Event::Doubted { conn } => {
-                if let Some(conn) = self.conns.get_mut(&conn).filter(|c| c.state == State::Up && c.asked.is_none()) {
+                if let Some(conn) =
+                    self.conns.get_mut(&conn).filter(|c| c.state == State::Up && c.probe_sent_at.is_none())
+                {
                     conn.next_probe = conn.next_probe.min(now);
                 }
             }
             Event::Drain { conn } => {
                 if let Some(conn) = self.conns.get_mut(&conn) {
-                    conn.given_up = true;
+                    conn.peer_is_draining = true;
                 }
             }
             Event::Drained { conn } => {
                 // A response that was written may not have arrived yet.
-                let is_empty = |c: &Conn| c.transferred.is_none_or(|at| now >= at + DRAIN);
+                let is_empty = |c: &Conn| c.transferred.is_none_or(|at| now >= at + DRAIN_IDLE_TIMEOUT);
                 if self.conns.get(&conn).is_some_and(|c| c.state == State::Draining && is_empty(c)) {
                     self.drop_conn(conn, CloseCode::Superseded);
                 }
@@ -498,24 +505,24 @@ impl Links {
                     conn.transferred = Some(now);
                 }
             }
-            Event::Closed { conn, end, reason } => self.closed(now, conn, end, reason),
+            Event::Closed { conn, end, reason } => self.on_closed(now, conn, end, reason),
             Event::Renew { conn } => {
                 if let Some(conn) = self.conns.get_mut(&conn).filter(|c| c.dialled.is_some()) {
                     conn.renew = true;
                 }
-                self.retire(now);
+                self.drain_replaced(now);
             }
             Event::Renewed => {
                 for dialing in self.dialings.values_mut() {
                     dialing.certificate_renewed(now, &mut self.rng);
                 }
             }
-            Event::Tick => self.tick(now),
+            Event::Tick => self.on_tick(now),
         }
 
         if !routine || self.effects.iter().skip(before).any(|e| !matches!(e, Effect::Probe(_))) {
-            self.drain_given_up(now);
-            self.dial(now);
+            self.follow_peer_drains(now);
+            self.schedule_dials(now);
         }
     }
 
@@ -531,7 +538,7 @@ impl Links {
     }
 
     /// Drains links that have been replaced.
-    fn retire(&mut self, now: Instant) {
+    fn drain_replaced(&mut self, now: Instant) {
         let up = |c: &&Conn| c.state == State::Up;
         let fresh: BTreeSet<(String, String, bool)> = self
             .conns
@@ -543,9 +550,9 @@ impl Links {
             c.gateway.as_ref().is_some_and(|g| fresh.contains(&(c.datacenter.clone(), g.clone(), c.kind.is_quic())))
         };
 
-        let over: Vec<ConnId> =
+        let to_drain: Vec<ConnId> =
             self.conns.iter().filter(|(_, c)| up(c) && c.renew && replaced(c)).map(|(id, _)| *id).collect();
-        for id in over {
+        for id in to_drain {
             self.set_state(now, id, State::Draining);
             self.effects.push(Effect::Farewell(id));
         }
@@ -553,7 +560,7 @@ impl Links {
 
     /// Drains connections that the peer has given up. An unidentified connection may be the replacement: until its greeting arrives, the
     /// old one stays in use, as calls would find no link.
-    fn drain_given_up(&mut self, now: Instant) {
+    fn follow_peer_drains(&mut self, now: Instant) {
         let awaits = |id: ConnId, old: &Conn| {
             self.conns.iter().any(|(other, c)| {
                 *other != id
@@ -562,9 +569,9 @@ impl Links {
                     && c.kind.class() == old.kind.class()
             })
         };
-        let is_over = |id: ConnId, c: &Conn| c.given_up && c.state != State::Draining && !awaits(id, c);
-        let over: Vec<ConnId> = self.conns.iter().filter(|(id, c)| is_over(**id, c)).map(|(id, _)| *id).collect();
-        for id in over {
+        let is_over = |id: ConnId, c: &Conn| c.peer_is_draining && c.state != State::Draining && !awaits(id, c);
+        let to_drain: Vec<ConnId> = self.conns.iter().filter(|(id, c)| is_over(**id, c)).map(|(id, _)| *id).collect();
+        for id in to_drain {
             self.set_state(now, id, State::Draining);
         }
     }
@@ -586,11 +593,11 @@ impl Links {
             c.datacenter == conn.datacenter
                 && c.gateway == conn.gateway
                 && matches!(c.state, State::Suspected | State::Lost)
-                && c.silent > conn.heard
+                && c.silent_since > conn.last_heard
         });
-        let silent = beside.map(|c| c.silent).min().map_or(now, |since| since.min(now));
+        let silent = beside.map(|c| c.silent_since).min().map_or(now, |since| since.min(now));
         if let Some(conn) = self.conns.get_mut(&id) {
-            conn.silent = silent;
+            conn.silent_since = silent;
         }
     }
 
@@ -601,7 +608,7 @@ impl Links {
         }
     }
 
-    fn connected(
+    fn on_connected(
         &mut self,
         now: Instant,
         id: ConnId,
@@ -621,7 +628,7 @@ impl Links {
 
         // The silent link recovered while we dialled: keep it, with its calls in flight.
         let identity = dialled.as_ref().and_then(|(key, _)| self.dialings.get(key)?.identity());
-        let back = identity.is_some_and(|(dc, gateway)| {
+        let has_recovered = identity.is_some_and(|(dc, gateway)| {
             self.conns.values().any(|c| {
                 c.state == State::Up
                     && !c.renew
@@ -630,15 +637,15 @@ impl Links {
                     && c.gateway.as_deref() == Some(gateway)
             })
         });
-        if back {
+        if has_recovered {
             self.effects.push(Effect::Close(id, CloseCode::Superseded));
             return;
         }
 
-        let wanted = dialled.as_ref().and_then(|(key, attempt)| {
+        let expected = dialled.as_ref().and_then(|(key, attempt)| {
             let standby = self.standbys.iter().find(|(_, standby)| standby.is_attempt(*attempt));
-            let learnt = self.dialings.get(key).and_then(|dialing| dialing.target.learnt.as_ref());
-            Some((*attempt, learnt.or(standby.map(|(identity, _)| identity))?.1.clone()))
+            let discovered = self.dialings.get(key).and_then(|dialing| dialing.target.learnt.as_ref());
+            Some((*attempt, discovered.or(standby.map(|(identity, _)| identity))?.1.clone()))
         });
         let dialled = dialled.map(|(key, attempt)| {
             if let Some(dialing) = self.dialings.get_mut(&key) {
@@ -653,42 +660,42 @@ impl Links {
                 datacenter,
                 kind,
                 gateway: None,
-                life: 0,
+                incarnation: 0,
                 dialled,
-                wanted,
+                expected,
                 state: State::Greeting,
                 since: now,
                 rtt: Duration::ZERO,
-                heard: now,
-                silent: now,
-                asked: None,
+                last_heard: now,
+                silent_since: now,
+                probe_sent_at: None,
                 misses: 0,
-                next_probe: if kind == TransportKind::Relay { now } else { now + PROBE_EVERY },
+                next_probe: if kind == TransportKind::Relay { now } else { now + PROBE_INTERVAL },
                 active: kind == TransportKind::Relay,
                 tcp_closed_at: None,
                 renew: false,
-                given_up: false,
+                peer_is_draining: false,
                 transferred: None,
             },
         );
     }
 
-    fn hello(&mut self, now: Instant, id: ConnId, gateway: String, life: u64) {
+    fn on_greeting(&mut self, now: Instant, id: ConnId, gateway: String, incarnation: u64) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         if conn.state != State::Greeting {
             return;
         }
 
         // Behind a shared address, another gateway may answer than the one that was dialled.
-        if let Some((attempt, _)) = conn.wanted.take_if(|(_, wanted)| *wanted != gateway)
-            && !self.shares_address(now, id, attempt, &gateway)
+        if let Some((attempt, _)) = conn.expected.take_if(|(_, expected)| *expected != gateway)
+            && !self.on_other_gateway(now, id, attempt, &gateway)
         {
             return;
         }
 
         let Some(conn) = self.conns.get_mut(&id) else { return };
         conn.gateway = Some(gateway.clone());
-        conn.life = life;
+        conn.incarnation = incarnation;
         let datacenter = conn.datacenter.clone();
         let dialled = conn.dialled.clone();
         let class = conn.kind.class();
@@ -715,7 +722,7 @@ impl Links {
             .collect();
 
         for other in older {
-            let works = |c: &&Conn| c.state == State::Up && c.life == life && life != 0;
+            let works = |c: &&Conn| c.state == State::Up && c.incarnation == incarnation && life != 0;
             let Some(old) = self.conns.get(&other).filter(works) else {
                 self.drop_conn(other, CloseCode::Superseded);
                 continue;
@@ -724,20 +731,20 @@ impl Links {
             if dialled.is_some() {
                 self.set_state(now, other, State::Draining);
                 self.effects.push(Effect::Farewell(other));
-            } else if now.saturating_duration_since(old.since) >= CROSSING {
+            } else if now.saturating_duration_since(old.since) >= SIMULTANEOUS_DIAL_WINDOW {
                 self.set_state(now, other, State::Draining);
             }
         }
 
-        self.retire(now);
+        self.drain_replaced(now);
     }
 
     /// Whether this end sends its greeting first. Not if several gateways share the dialled address: another one may answer that has a link
     /// already, and would replace it with this one.
     pub fn greets_first(&self, conn: ConnId) -> bool {
         let Some(conn) = self.conns.get(&conn) else { return false };
-        let Some((_, wanted)) = &conn.wanted else { return true };
-        !self.is_dialled_with_others(&conn.datacenter, wanted)
+        let Some((_, expected)) = &conn.expected else { return true };
+        !self.is_dialled_with_others(&conn.datacenter, expected)
     }
 
     /// Whether other gateways of the datacenter are dialled at an address of this one.
@@ -763,7 +770,7 @@ impl Links {
 
     /// Handles an answer from another gateway of the datacenter, which shares the address; the expected one is down, or of an older release
     /// that the others do not forward to. Returns whether to keep the connection: only if it is the first to the gateway that answered.
-    fn shares_address(&mut self, now: Instant, id: ConnId, attempt: u64, gateway: &str) -> bool {
+    fn on_other_gateway(&mut self, now: Instant, id: ConnId, attempt: u64, gateway: &str) -> bool {
         let Some(conn) = self.conns.get(&id) else { return false };
         let datacenter = conn.datacenter.clone();
         let class = conn.kind.class();
@@ -796,28 +803,28 @@ impl Links {
     }
 
     /// Processes a sign of life that arrived between `since` and now.
-    fn heard(&mut self, now: Instant, id: ConnId, rtt: Duration, since: Instant) {
+    fn on_sign_of_life(&mut self, now: Instant, id: ConnId, rtt: Duration, since: Instant) {
         let standby = self.is_standby(id);
         let Some(conn) = self.conns.get_mut(&id) else { return };
 
         conn.rtt = rtt;
-        conn.heard = now;
-        let back = std::mem::take(&mut conn.misses) > 0;
+        conn.last_heard = now;
+        let has_recovered = std::mem::take(&mut conn.misses) > 0;
         // Packets sent before the gateway died may arrive up to a round trip later. Anything after that proves that it lives, and normal
         // timeouts apply again.
-        conn.tcp_closed_at = conn.tcp_closed_at.filter(|at| since < *at + TCP_CLOSED_AGAIN.max(rtt));
+        conn.tcp_closed_at = conn.tcp_closed_at.filter(|at| since < *at + TCP_CLOSED_PROBE_DELAY.max(rtt));
 
         // The outstanding probe counts as answered: schedule the next one.
-        if conn.asked.take().is_some() {
-            let every = match conn.relayed() {
-                _ if conn.tcp_closed_at.is_some() => rtt.max(TCP_CLOSED_AGAIN),
-                true if conn.active && !standby => RELAY_EVERY,
-                true => STANDBY_EVERY,
+        if conn.probe_sent_at.take().is_some() {
+            let interval = match conn.relayed() {
+                _ if conn.tcp_closed_at.is_some() => rtt.max(TCP_CLOSED_PROBE_DELAY),
+                true if conn.active && !standby => RELAY_PROBE_INTERVAL,
+                true => STANDBY_PROBE_INTERVAL,
                 // After a silence the round trip has to be measured soon.
-                false if standby && !back => STANDBY_EVERY,
-                false => PROBE_EVERY,
+                false if standby && !has_recovered => STANDBY_PROBE_INTERVAL,
+                false => PROBE_INTERVAL,
             };
-            conn.next_probe = now + every;
+            conn.next_probe = now + interval;
         }
 
         if matches!(conn.state, State::Suspected | State::Lost) {
@@ -825,23 +832,27 @@ impl Links {
         }
     }
 
-    fn closed(&mut self, now: Instant, id: ConnId, end: End, reason: String) {
+    fn on_closed(&mut self, now: Instant, id: ConnId, end: End, reason: String) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.effects.push(Effect::State(id, State::Closed));
 
-        let talked = matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy) && conn.gateway.is_some();
+        let was_greeted_over_tcp =
+            matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy) && conn.gateway.is_some();
         let may_be_forwarded = self.is_behind_shared_address(&conn);
         if may_be_forwarded && conn.state == State::Up {
             self.broken.insert(conn.datacenter.clone(), now);
         }
 
-        if end == End::Gone && talked && conn.state != State::Draining && !may_be_forwarded {
+        if end == End::Gone && was_greeted_over_tcp && conn.state != State::Draining && !may_be_forwarded {
             // The kernel of a killed gateway closes TCP at once; probe QUIC to confirm.
             for other in self.conns.values_mut().filter(|c| {
-                c.datacenter == conn.datacenter && c.gateway == conn.gateway && c.life == conn.life && c.kind.is_quic()
+                c.datacenter == conn.datacenter
+                    && c.gateway == conn.gateway
+                    && c.incarnation == conn.incarnation
+                    && c.kind.is_quic()
             }) {
                 other.tcp_closed_at = Some(now);
-                other.asked = None;
+                other.probe_sent_at = None;
                 other.next_probe = now;
             }
         }
@@ -854,20 +865,20 @@ impl Links {
     /// Discounts a pause of this process, in which it read nothing: it is no silence of the peers.
     fn discount_pause(&mut self, now: Instant) {
         let late = self.conns.values().map(|conn| now.saturating_duration_since(conn.due())).max();
-        let Some(late) = late.filter(|late| *late >= PAUSED) else { return };
+        let Some(late) = late.filter(|late| *late >= PROCESS_PAUSE_THRESHOLD) else { return };
         tracing::debug!(late_ms = late.as_millis(), "timers of links fired late");
         for conn in self.conns.values_mut() {
             // Operators are shown since when a connection is up, and no timer depends on it.
             let since = (conn.state != State::Up).then_some(&mut conn.since);
-            let times = [&mut conn.heard, &mut conn.silent, &mut conn.next_probe];
-            let optional = [&mut conn.asked, &mut conn.tcp_closed_at, &mut conn.transferred];
+            let times = [&mut conn.last_heard, &mut conn.silent_since, &mut conn.next_probe];
+            let optional = [&mut conn.probe_sent_at, &mut conn.tcp_closed_at, &mut conn.transferred];
             for at in times.into_iter().chain(since).chain(optional.into_iter().flatten()) {
                 *at = (*at + late).min(now);
             }
         }
     }
 
-    fn tick(&mut self, now: Instant) {
+    fn on_tick(&mut self, now: Instant) {
         self.discount_pause(now);
 
         let due: Vec<ConnId> = self.conns.iter().filter(|(_, c)| c.due() <= now).map(|(id, _)| *id).collect();
@@ -877,7 +888,7 @@ impl Links {
             // Close the connection if its state has timed out.
             let age = now.saturating_duration_since(conn.since);
             match conn.state {
-                State::Greeting if age >= HELLO => {
+                State::Greeting if age >= GREETING_TIMEOUT => {
                     self.drop_conn(id, CloseCode::Silent);
                     continue;
                 }
@@ -885,7 +896,7 @@ impl Links {
                     self.drop_conn(id, CloseCode::Stopping);
                     continue;
                 }
-                State::Lost if age >= LOST_FOR => {
+                State::Lost if age >= LOST_TIMEOUT => {
                     self.drop_conn(id, CloseCode::Silent);
                     continue;
                 }
@@ -893,9 +904,9 @@ impl Links {
             }
 
             // Count a probe that was not answered in time.
-            if conn.asked.is_some_and(|asked| asked + conn.window() <= now) {
+            if conn.probe_sent_at.is_some_and(|probe_sent_at| probe_sent_at + conn.probe_timeout() <= now) {
                 conn.misses = conn.misses.saturating_add(1);
-                conn.asked = None;
+                conn.probe_sent_at = None;
                 conn.next_probe = now;
                 if conn.state == State::Up {
                     self.probe_others(now, id);
@@ -908,8 +919,8 @@ impl Links {
             let Some(conn) = self.conns.get_mut(&id) else { continue };
 
             // Send the next probe.
-            if conn.asked.is_none() && conn.next_probe <= now {
-                conn.asked = Some(now);
+            if conn.probe_sent_at.is_none() && conn.next_probe <= now {
+                conn.probe_sent_at = Some(now);
                 self.effects.push(Effect::Probe(id));
             }
 
@@ -917,21 +928,23 @@ impl Links {
             // The peer gets time to answer, counted from the break of the TCP connection: the network may just have recovered. QUIC's next
             // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
             // TCP, too: an end that can dial lets the first dial decide.
-            let given = !awaits_dial
+            let tcp_grace_is_over = !awaits_dial
                 && conn.tcp_closed_at.is_some_and(|at| {
-                    let silent = at.saturating_duration_since(conn.heard);
-                    now >= at + TCP_CLOSED_WINDOW.max(conn.rtt * 2).max(silent)
+                    let silent = at.saturating_duration_since(conn.last_heard);
+                    now >= at + TCP_CLOSED_PROBE_TIMEOUT.max(conn.rtt * 2).max(silent)
                 });
 
             // Change the state if enough probes were missed.
-            if conn.state == State::Greeting && conn.dialled.is_some() && conn.misses >= MISSES {
+            if conn.state == State::Greeting && conn.dialled.is_some() && conn.misses >= MISSES_TO_SUSPECT {
                 // The handshake got through, but nothing after it: UDP is partly blocked.
                 self.drop_conn(id, CloseCode::Silent);
-            } else if conn.state == State::Up && (conn.misses >= MISSES || (tcp_closed_at || beside) && conn.misses > 0)
+            } else if conn.state == State::Up
+                && (conn.misses >= MISSES_TO_SUSPECT || (tcp_closed_at || beside) && conn.misses > 0)
             {
                 self.suspect(now, id);
                 self.probe_others(now, id);
-            } else if conn.state == State::Suspected && (now >= conn.silent + PATIENCE || given && conn.misses > MISSES)
+            } else if conn.state == State::Suspected
+                && (now >= conn.silent_since + SUSPECT_TIMEOUT || tcp_grace_is_over && conn.misses > MISSES_TO_SUSPECT)
             {
                 self.set_state(now, id, State::Lost);
             }
@@ -956,7 +969,7 @@ impl Links {
 
     fn probe_others(&mut self, now: Instant, id: ConnId) {
         for other in self.others_to_gateway(id).collect::<Vec<_>>() {
-            if let Some(other) = self.conns.get_mut(&other).filter(|c| c.asked.is_none()) {
+            if let Some(other) = self.conns.get_mut(&other).filter(|c| c.probe_sent_at.is_none()) {
                 other.next_probe = other.next_probe.min(now);
             }
         }
@@ -967,7 +980,7 @@ impl Links {
     fn other_just_suspected(&self, now: Instant, id: ConnId) -> bool {
         let mut beside = self.others_to_gateway(id).filter_map(|other| self.conns.get(&other));
         beside.any(|c| {
-            let just_now = now.saturating_duration_since(c.since) < PROBE_WINDOW * 2;
+            let just_now = now.saturating_duration_since(c.since) < PROBE_TIMEOUT * 2;
             !c.relayed() && c.state == State::Suspected && just_now
         })
     }
@@ -987,7 +1000,7 @@ impl Links {
     }
 
     /// Starts the dials that are due, within the limits.
-    fn dial(&mut self, now: Instant) {
+    fn schedule_dials(&mut self, now: Instant) {
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
             let direct = || self.conns.values().filter(|c| !c.relayed());
@@ -1013,20 +1026,20 @@ impl Links {
         if !ready.is_empty() {
             // Gateways that answered before come first, then those that have waited longest.
             ready.sort();
-            self.start(now, ready.into_iter().map(|(.., key)| key));
+            self.start_dials(now, ready.into_iter().map(|(.., key)| key));
         }
         self.dial_standbys(now);
     }
 
     /// Starts attempts in this order; those beyond a limit stay queued.
-    fn start(&mut self, now: Instant, ready: impl Iterator<Item = String>) {
+    fn start_dials(&mut self, now: Instant, ready: impl Iterator<Item = String>) {
         // Count the attempts in flight against each limit.
         let mut all = 0;
         let mut new = 0;
         let mut each = BTreeMap::<String, usize>::new();
         let mut new_addresses = BTreeMap::<String, usize>::new();
         for dialing in self.dialings.values() {
-            let Some((datacenter, answered)) = dialing.under_way() else { continue };
+            let Some((datacenter, answered)) = dialing.attempt_in_flight() else { continue };
             *new_addresses.entry(datacenter.to_owned()).or_default() += dialing.new_addresses();
             all += 1;
             new += usize::from(!answered);
@@ -1038,10 +1051,11 @@ impl Links {
             if let Some((datacenter, _)) = dialing.target.learnt.clone() {
                 let addresses = new_addresses.entry(datacenter.clone()).or_default();
                 let there = each.entry(datacenter).or_default();
-                let wanted = dialing.new_addresses();
-                let is_full = *there >= DIALS_EACH || wanted > 0 && *addresses + wanted > dial::NEW_ADDRESSES;
+                let unproven_addresses = dialing.new_addresses();
+                let is_full = *there >= MAX_DIALS_PER_DATACENTER
+                    || unproven_addresses > 0 && *addresses + unproven_addresses > dial::MAX_UNPROVEN_ADDRESSES;
                 let answered = dialing.ready(now).is_some_and(|(answered, _)| answered);
-                if all >= DIALS || is_full || !answered && new >= DIALS_NEW {
+                if all >= MAX_DIALS || is_full || !answered && new >= MAX_UNPROVEN_DIALS {
                     if dialing.queue()
                         && is_full
                         && let Some(datacenter) = dialing.datacenter()
@@ -1054,7 +1068,7 @@ impl Links {
                 all += 1;
                 new += usize::from(!answered);
                 *there += 1;
-                *addresses += wanted;
+                *addresses += unproven_addresses;
             }
 
             dialing.start(now, &mut self.attempts);
@@ -1080,17 +1094,17 @@ impl Links {
                 (false, true) => true,
                 _ => continue,
             };
-            let aim = missing.entry((dc.to_owned(), gateway.to_owned())).or_default();
-            aim.quic = quic;
-            aim.addresses.extend(dialing.target.addresses.iter().cloned());
-            aim.patient |= dialing.target.patient;
+            let link = missing.entry((dc.to_owned(), gateway.to_owned())).or_default();
+            link.quic = quic;
+            link.addresses.extend(dialing.target.addresses.iter().cloned());
+            link.peer_dials_first |= dialing.target.patient;
         }
 
-        self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|aim| aim.quic == standby.quic));
-        for (identity, MissingLink { addresses, patient, quic }) in missing {
+        self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|link| link.quic == standby.quic));
+        for (identity, MissingLink { addresses, peer_dials_first, quic }) in missing {
             let rng = &mut self.rng;
             let standby =
-                self.standbys.entry(identity.clone()).or_insert_with(|| Standby::new(now, quic, patient, rng));
+                self.standbys.entry(identity.clone()).or_insert_with(|| Standby::new(now, quic, peer_dials_first, rng));
             self.effects.extend(standby.start(now, &identity, addresses, &mut self.attempts, &mut self.rng));
         }
     }

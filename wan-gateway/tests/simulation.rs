@@ -14,9 +14,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Time after the last fault within which all datacenters know each other.
-const BOUND: Duration = Duration::from_secs(20);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which all datacenters know that one died.
-const DEATH: Duration = Duration::from_secs(3);
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn plan(i: usize, peers: &[usize], dialable: bool) -> Plan {
     Plan {
@@ -28,17 +28,17 @@ fn plan(i: usize, peers: &[usize], dialable: bool) -> Plan {
 }
 
 /// Datacenters that only dial out, and one or two hubs that they dial.
-fn hub(sites: usize, hubs: usize) -> Vec<Plan> {
+fn hub(datacenters: usize, hubs: usize) -> Vec<Plan> {
     let all: Vec<usize> = (0..hubs).collect();
-    (0..sites).map(|i| if i < hubs { plan(i, &all[..i], true) } else { plan(i, &all, false) }).collect()
+    (0..datacenters).map(|i| if i < hubs { plan(i, &all[..i], true) } else { plan(i, &all, false) }).collect()
 }
 
 /// A random connected graph, dense or sparse, with walls between datacenters without an edge.
-fn random(rng: &mut StdRng, sites: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)>) {
+fn random(rng: &mut StdRng, datacenters: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)>) {
     let mut walls = BTreeSet::new();
     let density = rng.random_range(0.0..1.0);
     let mut plans = Vec::new();
-    for i in 0..sites {
+    for i in 0..datacenters {
         let parent = if i == 0 { 0 } else { rng.random_range(0..i) };
         let mut peers = Vec::new();
         for j in 0..i {
@@ -52,7 +52,7 @@ fn random(rng: &mut StdRng, sites: usize) -> (Vec<Plan>, BTreeSet<(usize, usize)
     }
 
     // Configured peers must have an address.
-    for i in 0..sites {
+    for i in 0..datacenters {
         let dialled = plans.iter().any(|p| p.peers.contains(&i.to_string()));
         if dialled && plans[i].addresses.is_empty() {
             plans[i].addresses.push(i.to_string());
@@ -116,24 +116,24 @@ fn fault(world: &mut World) {
 struct SeedSummary {
     first: Duration,
     last: Duration,
-    happenings: u64,
+    events: u64,
     turned: u64,
 }
 
 fn weather(seed: u64) -> SeedSummary {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
-    let sites = rng.random_range(3..=9);
+    let datacenters = rng.random_range(3..=9);
     let (plans, walls) = match seed % 4 {
-        0 => (hub(sites, 1), BTreeSet::new()),
-        1 => (hub(sites, 2), BTreeSet::new()),
-        _ => random(&mut rng, sites),
+        0 => (hub(datacenters, 1), BTreeSet::new()),
+        1 => (hub(datacenters, 2), BTreeSet::new()),
+        _ => random(&mut rng, datacenters),
     };
     run(seed, plans, walls, Duration::from_secs(rng.random_range(5..30)))
 }
 
 fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Duration) -> SeedSummary {
     let mut world = World::new(seed, plans, walls);
-    let first = settle(&mut world, BOUND, "the start");
+    let first = settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
     let mut next = world.now;
     world.run(faults, |w| {
         if w.now >= next {
@@ -145,20 +145,20 @@ fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Dur
     });
 
     world.heal_all();
-    let last = settle(&mut world, BOUND, "the last fault");
+    let last = settle(&mut world, CONVERGENCE_TIMEOUT, "the last fault");
     // Connections broken by a fault may time out only now. After that, nothing may change.
     let quiet = |w: &mut World| {
         w.check_circles();
         false
     };
     world.run(Duration::from_secs(8), quiet);
-    settle(&mut world, BOUND, "what was broken was given up");
+    settle(&mut world, CONVERGENCE_TIMEOUT, "what was broken was given up");
 
     let digest = world.gateways[0].digest();
     world.run(Duration::from_secs(3), quiet);
     assert_eq!(world.unsettled(), None, "{}: it did not stay settled", world.at());
     assert_eq!(world.gateways[0].digest(), digest, "{}: news without a cause", world.at());
-    SeedSummary { first, last, happenings: world.count, turned: world.turned }
+    SeedSummary { first, last, events: world.count, turned: world.turned }
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -177,35 +177,35 @@ fn after_any_weather_everyone_knows_everyone() {
     let began = Instant::now();
     let mut first = Duration::ZERO;
     let mut last = Duration::ZERO;
-    let mut happenings = 0;
+    let mut events = 0;
     let mut turned = 0;
     let mut n = 0;
     for seed in seeds(16) {
-        let shown = weather(seed);
-        first = first.max(shown.first);
-        last = last.max(shown.last);
-        happenings += shown.happenings;
-        turned += shown.turned;
+        let summary = weather(seed);
+        first = first.max(summary.first);
+        last = last.max(summary.last);
+        events += summary.events;
+        turned += summary.turned;
         n += 1;
     }
     println!(
-        "{n} seeds, {happenings} happenings in {:?}: settled within {first:?} of the start, {last:?} of the last fault; {turned} times \
+        "{n} seeds, {events} happenings in {:?}: settled within {first:?} of the start, {last:?} of the last fault; {turned} times \
          only what was passed before kept a call from turning back",
         began.elapsed()
     );
 }
 
 #[test]
-fn fifty_sites_on_a_hub() {
+fn fifty_datacenters_on_a_hub() {
     for seed in seeds(1) {
         let began = Instant::now();
-        let shown = run(seed, hub(50, 1), BTreeSet::new(), Duration::from_secs(15));
+        let summary = run(seed, hub(50, 1), BTreeSet::new(), Duration::from_secs(15));
         println!(
             "seed {seed}: {} happenings in {:?}: settled within {:?} of the start, {:?} of the last fault",
-            shown.happenings,
+            summary.events,
             began.elapsed(),
-            shown.first,
-            shown.last
+            summary.first,
+            summary.last
         );
     }
 }
@@ -215,15 +215,15 @@ fn fifty_sites_on_a_hub() {
 fn a_death_is_known_everywhere_within_three_seconds() {
     let mut worst = Duration::ZERO;
     for seed in seeds(6) {
-        let sites = if seed == 0 { 50 } else { 12 };
-        let mut world = World::new(seed, hub(sites, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
-        settle(&mut world, BOUND, "the start");
+        let datacenters = if seed == 0 { 50 } else { 12 };
+        let mut world = World::new(seed, hub(datacenters, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
         world.loss = 0.05;
         world.run(Duration::from_secs(5), |_| false);
-        let dead = world.rng.random_range(2..sites);
+        let dead = world.rng.random_range(2..datacenters);
         world.kill(dead, None);
         let began = world.now;
-        let known = world.run(DEATH, |w| w.who_reaches(dead).is_empty());
+        let known = world.run(FAILURE_DETECTION_TIMEOUT, |w| w.who_reaches(dead).is_empty());
         assert!(known, "{}: {:?} still have a way to {dead}", world.at(), world.who_reaches(dead));
         worst = worst.max(world.now - began);
     }
@@ -232,37 +232,37 @@ fn a_death_is_known_everywhere_within_three_seconds() {
 
 /// Each gateway applies a removal as soon as it receives it, and the others continue without that datacenter.
 #[test]
-fn a_removed_datacenter_has_no_link_and_no_way() {
+fn a_removed_datacenter_has_no_link_and_no_path() {
     for seed in seeds(6) {
-        let sites = 8;
-        let mut world = World::new(seed, hub(sites, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
-        settle(&mut world, BOUND, "the start");
-        world.remove(sites - 1, 0);
+        let datacenters = 8;
+        let mut world = World::new(seed, hub(datacenters, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
+        world.remove(datacenters - 1, 0);
         world.run(Duration::from_secs(10), |w| {
             w.check_removed();
             false
         });
-        settle(&mut world, BOUND, "the removal");
-        assert!(world.who_reaches(sites - 1).is_empty(), "{}: it is still reached", world.at());
+        settle(&mut world, CONVERGENCE_TIMEOUT, "the removal");
+        assert!(world.who_reaches(datacenters - 1).is_empty(), "{}: it is still reached", world.at());
     }
 }
 
 /// At 5 % loss no datacenter is considered dead for an hour.
 #[test]
 fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
-    let sites = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
+    let datacenters = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
     let began = Instant::now();
-    let mut world = World::new(number("SEED").unwrap_or(1), hub(sites, 1), BTreeSet::new());
-    settle(&mut world, BOUND, "the start");
+    let mut world = World::new(number("SEED").unwrap_or(1), hub(datacenters, 1), BTreeSet::new());
+    settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
     world.loss = 0.05;
     let mut suspicions = 0;
     world.run(Duration::from_secs(3600), |w| {
-        for i in 0..sites {
+        for i in 0..datacenters {
             let reached = w.who_reaches(i);
-            suspicions += usize::from(reached.len() < sites - 1);
-            assert_eq!(reached.len(), sites - 1, "{}: {i} is thought dead by some", w.at());
+            suspicions += usize::from(reached.len() < datacenters - 1);
+            assert_eq!(reached.len(), datacenters - 1, "{}: {i} is thought dead by some", w.at());
         }
         false
     });
-    println!("{sites} sites, {} happenings in {:?}, {suspicions} false deaths", world.count, began.elapsed());
+    println!("{datacenters} sites, {} happenings in {:?}, {suspicions} false deaths", world.count, began.elapsed());
 }

@@ -64,13 +64,13 @@ pub const ANSWERED: [&str; 9] = [
     "flow_streams",
 ];
 /// Links that one datacenter may have to a gateway.
-const LINKS_EACH: usize = 64;
+const MAX_LINKS_PER_DATACENTER: usize = 64;
 /// Bytes of a request that never ends: five exceed the limit.
-const LONG_REQUEST: usize = 7 << 20;
+const LONG_REQUEST_BYTES: usize = 7 << 20;
 /// Bytes of an answer: six exceed the limit.
-const LONG_ANSWER: usize = 48 << 20;
+const LONG_ANSWER_BYTES: usize = 48 << 20;
 /// Bytes of an event of a view: more than the views of one datacenter may have in these tests.
-const LONG_EVENT: usize = 5 << 20;
+const LONG_EVENT_BYTES: usize = 5 << 20;
 
 /// Metrics of this process. Tests that share it use different names of datacenters.
 pub fn metrics() -> &'static PrometheusHandle {
@@ -170,8 +170,8 @@ async fn request_of(rogue: &Peer, path: &str, headers: &[(&'static str, &str)]) 
 /// Sends this many bytes of a body. The other end may refuse them, and answers then.
 async fn send_body(stream: &mut Option<Stream>, length: usize) {
     let Some((send, _)) = stream else { return };
-    for piece in frame::data(Bytes::from(vec![0; length])) {
-        if send.write_all(&piece).await.is_err() {
+    for chunk in frame::data(Bytes::from(vec![0; length])) {
+        if send.write_all(&chunk).await.is_err() {
             return;
         }
     }
@@ -183,12 +183,12 @@ fn prepare(peer: &Peer, limit: &str) {
     match limit {
         "calls_out" => peer.answer(NEVER, |_| Vec::new()),
         "view_bytes" => {
-            let change = Some(Change::Names(names(LONG_EVENT)));
+            let change = Some(Change::Names(names(LONG_EVENT_BYTES)));
             let event = answer_as_of(1, &ViewEvent { index: 1, reset: true, complete: true, change });
             peer.answer(SUBSCRIBE, move |_| event.clone());
         }
         ANSWER_BYTES => {
-            let long = answer(&names(LONG_ANSWER));
+            let long = answer(&names(LONG_ANSWER_BYTES));
             peer.answer(GET, move |_| long.clone());
         }
         _ => {}
@@ -206,7 +206,7 @@ async fn call(agent: Channel, path: &'static str, to: String, refusals: Arc<Mute
 async fn read_most(agent: Channel, to: String, refusals: Arc<Mutex<Vec<String>>>) {
     let mut body = agent.call(request(GET, &to, "x")).await.unwrap().into_body();
     let mut size = 0;
-    while size < LONG_ANSWER - (1 << 20) {
+    while size < LONG_ANSWER_BYTES - (1 << 20) {
         match body.frame().await {
             Some(Ok(frame)) => size += frame.data_ref().map_or(0, Bytes::len),
             Some(Err(refused)) => return refusals.lock().unwrap().push(refused.message().to_owned()),
@@ -263,7 +263,7 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             "views" | "view_changes" => request_of(rogue, SUBSCRIBE, &to).await,
             "request_bytes" => {
                 let mut stream = open(rogue, NEVER, &to).await;
-                send_body(&mut stream, LONG_REQUEST).await;
+                send_body(&mut stream, LONG_REQUEST_BYTES).await;
                 stream
             }
             ANSWER_BYTES => {
@@ -351,7 +351,7 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                 // The gateway closes links that do not greet within five seconds: one at a time is too slow on a busy machine.
                 let open = links.iter().filter(|link| link.conn().close_reason().is_none()).count();
                 let mut dials = Vec::new();
-                for _ in 0..LINKS_EACH.saturating_sub(open).clamp(1, 8) {
+                for _ in 0..MAX_LINKS_PER_DATACENTER.saturating_sub(open).clamp(1, 8) {
                     dials.push(Peer::dial(&material, own, prey.datacenter, prey.gateway));
                 }
                 links.extend(futures::future::join_all(dials).await);

@@ -40,6 +40,7 @@ pub struct Figures {
 }
 
 /// Longer stalls excuse lost links.
+// rename-later: MAX_HARMLESS_STALL
 pub const STILL: Duration = Duration::from_millis(500);
 
 impl Load {
@@ -49,7 +50,7 @@ impl Load {
         // Watches the runtime of the emulated network.
         StallMonitor::start();
         let task = tokio::spawn(async move {
-            let begun = Instant::now();
+            let started = Instant::now();
             let mut calls = JoinSet::new();
             let mut ticks = tokio::time::interval(every);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -62,7 +63,7 @@ impl Load {
                     let mut request = request(GET, to, "x");
                     request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
                     let answer = read(channel.call(request).await.unwrap()).await;
-                    let at = start.duration_since(begun);
+                    let at = start.duration_since(started);
                     (start.elapsed(), answer.err().map(|reason| format!("to {to} at {at:?}: {reason:?}")))
                 });
             }
@@ -73,7 +74,7 @@ impl Load {
                 figures.failed.extend(failed);
             }
             figures.took.sort();
-            figures.longest_stall = longest_stall(begun);
+            figures.longest_stall = longest_stall(started);
             figures
         });
         Self { stop, task }

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 /// First byte of a unidirectional stream with gossip.
 pub const FRAME: u8 = 1;
 /// Most bytes read from one stream.
-const MAX_STREAM: usize = 64 << 20;
+const MAX_STREAM_BYTES: usize = 64 << 20;
 
 type Heard = Arc<Mutex<Vec<Vec<u8>>>>;
 /// Returns the answer to the nth call.
@@ -160,6 +160,7 @@ impl Peer {
     }
 
     /// Sends records in one gossip frame, and waits until the other end has received it.
+    // rename-later: send_records
     pub async fn tell(&self, sites: Vec<GatewayRecord>) {
         let frame = GossipFrame {
             from_datacenter: self.datacenter.clone(),
@@ -173,6 +174,7 @@ impl Peer {
     }
 
     /// Sends any bytes on a unidirectional stream, and waits until the other end has received or refused them or closed the connection.
+    // rename-later: send_message
     pub async fn say(&self, tag: u8, body: &[u8]) {
         send_uni(&self.conn(), tag, body).await;
     }
@@ -203,12 +205,12 @@ impl Peer {
         let (mut send, mut recv) = self.conn().open_bi().await.unwrap();
         let asking = async {
             send.write_all(&frame::request_head(path, &head(to)).unwrap()).await?;
-            for piece in frame::data(Bytes::from(vec![0; bytes])) {
-                send.write_all(&piece).await?;
+            for chunk in frame::data(Bytes::from(vec![0; bytes])) {
+                send.write_all(&chunk).await?;
             }
             Ok::<_, quinn::WriteError>(())
         };
-        let answer = async { recv.read_to_end(MAX_STREAM).await.unwrap_or_default() };
+        let answer = async { recv.read_to_end(MAX_STREAM_BYTES).await.unwrap_or_default() };
         // The answer may come before the request is sent.
         let asking = async {
             let _ = asking.await;
@@ -221,6 +223,7 @@ impl Peer {
     }
 
     /// Whether these bytes were received in any form.
+    // rename-later: has_received
     pub fn has_heard(&self, text: &[u8]) -> bool {
         let has = |heard: &Heard| heard.lock().unwrap().iter().any(|bytes| holds(bytes, text));
         has(&self.streams) || has(&self.rest)
@@ -249,7 +252,7 @@ impl Ears {
         let into = Arc::clone(&self.streams);
         let one_way = tokio::spawn(async move {
             while let Ok(mut stream) = ears.accept_uni().await {
-                if let Ok(bytes) = stream.read_to_end(MAX_STREAM).await {
+                if let Ok(bytes) = stream.read_to_end(MAX_STREAM_BYTES).await {
                     into.lock().unwrap().push(bytes);
                 }
             }
@@ -269,7 +272,7 @@ impl Ears {
                     if let Some(next) = next {
                         return carry(&name, &next, send, recv).await.unwrap_or_default();
                     }
-                    let Ok(bytes) = recv.read_to_end(MAX_STREAM).await else { return };
+                    let Ok(bytes) = recv.read_to_end(MAX_STREAM_BYTES).await else { return };
                     let said = known.lock().unwrap().iter_mut().find(|(path, ..)| holds(&bytes, path.as_bytes())).map(
                         |(_, count, answer)| {
                             *count += 1;
@@ -315,7 +318,7 @@ async fn exchange(conn: &quinn::Connection, request: &[u8]) -> Option<Vec<u8>> {
     let (mut send, mut recv) = conn.open_bi().await.ok()?;
     send.write_all(request).await.ok()?;
     send.finish().ok()?;
-    recv.read_to_end(MAX_STREAM).await.ok()
+    recv.read_to_end(MAX_STREAM_BYTES).await.ok()
 }
 
 /// Forwards a stream of a relayed link, as a gateway of this datacenter; `None`: it ended early.
@@ -333,8 +336,8 @@ async fn carry(datacenter: &str, next: &quinn::Connection, send: SendStream, mut
     let (mut there, back) = next.open_bi().await.ok()?;
     there.write_all(&frame::request_head(&path, &headers).ok()?).await.ok()?;
     let pass = async |mut from: RecvStream, mut to: SendStream| {
-        while let Ok(Some(piece)) = from.read_chunk(64 << 10, true).await {
-            if to.write_chunk(piece.bytes).await.is_err() {
+        while let Ok(Some(chunk)) = from.read_chunk(64 << 10, true).await {
+            if to.write_chunk(chunk.bytes).await.is_err() {
                 return;
             }
         }

@@ -15,7 +15,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 /// As in the control loop.
-const SAVE: Duration = Duration::from_secs(2);
+const SAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// Configuration, which survives restarts.
 #[derive(Debug, Clone)]
@@ -42,7 +42,9 @@ pub struct SimLink {
 #[derive(Debug)]
 pub struct OutgoingFrame {
     pub conn: ConnId,
+    // rename-later: records
     pub sites: Vec<GatewayRecord>,
+    // rename-later: reliable
     pub surely: bool,
 }
 
@@ -52,8 +54,10 @@ pub struct SimGateway {
     pub links: Links,
     pub directory: Directory,
     pub alive: bool,
+    // rename-later: incarnation
     pub life: u32,
     pub next: ConnId,
+    // rename-later: connections
     pub held: BTreeMap<ConnId, SimLink>,
     pub disk: Vec<GatewayRecord>,
     /// Removed datacenters; saved on disk too.
@@ -128,11 +132,11 @@ impl SimGateway {
         self.table_stale = true;
     }
 
-    pub fn frame_of(&self, sites: Vec<GatewayRecord>) -> GossipFrame {
+    pub fn frame_of(&self, records: Vec<GatewayRecord>) -> GossipFrame {
         GossipFrame {
             from_datacenter: self.plan.datacenter.clone(),
             from_gateway: self.plan.gateway.clone(),
-            sites,
+            sites: records,
             notices: self.membership.notices.clone(),
             ..GossipFrame::default()
         }
@@ -147,14 +151,14 @@ impl SimGateway {
     }
 
     pub fn send_whole(&mut self, now: Instant, conn: ConnId) {
-        let sites = self.directory.sites();
-        if let Some(held) = self.held.get_mut(&conn) {
-            held.sync.whole(now);
-            self.out.push(OutgoingFrame { conn, sites, surely: true });
+        let records = self.directory.sites();
+        if let Some(link) = self.held.get_mut(&conn) {
+            link.sync.whole(now);
+            self.out.push(OutgoingFrame { conn, sites: records, surely: true });
         }
     }
 
-    fn tell_all(&mut self) {
+    fn announce_own_record(&mut self) {
         let own = self.directory.own();
         for id in self.held.keys().filter(|id| self.links.state(**id) == State::Up) {
             self.out.push(OutgoingFrame { conn: *id, sites: vec![own.clone()], surely: false });
@@ -162,13 +166,14 @@ impl SimGateway {
     }
 
     /// Applies notices of removal: closes links, drops hearsay from removed datacenters, and informs the others.
+    // rename-later: apply_removals
     pub fn hear_removals(&mut self, now: Instant, notices: &[Notice]) {
-        let news = notices.iter().filter(|notice| self.membership.take(notice, |_| true)).count();
-        if news == 0 {
+        let updates = notices.iter().filter(|notice| self.membership.take(notice, |_| true)).count();
+        if updates == 0 {
             return;
         }
         let removed = self.membership.removed();
-        let shut = self.held.iter().filter(|(_, held)| removed.contains(&held.datacenter)).map(|(id, _)| *id);
+        let shut = self.held.iter().filter(|(_, link)| removed.contains(&link.datacenter)).map(|(id, _)| *id);
         for conn in shut.collect::<Vec<_>>() {
             self.effects.push(Effect::Close(conn, CloseCode::Removed));
             self.links.handle(now, Event::Closed { conn, end: End::Gone, reason: "its datacenter was removed".into() });
@@ -195,9 +200,9 @@ impl SimGateway {
         if !self.held.contains_key(&conn) {
             return Vec::new();
         }
-        if let Some(life) = gossip::life(frame) {
+        if let Some(incarnation) = gossip::life(frame) {
             let greeting = self.links.state(conn) == State::Greeting;
-            self.links.handle(now, Event::Hello { conn, gateway: frame.from_gateway.clone(), life });
+            self.links.handle(now, Event::Hello { conn, gateway: frame.from_gateway.clone(), life: incarnation });
             // If another gateway answered than was dialled, and has a link already, the connection is dropped without sending anything.
             if greeting && self.links.state(conn) == State::Up {
                 self.send_whole(now, conn);
@@ -207,21 +212,21 @@ impl SimGateway {
         self.hear_removals(now, &frame.notices);
         // Records from a removed datacenter may return by way of others.
         let removed = self.membership.removed();
-        let mut sites = frame.sites.clone();
-        sites.retain(|site| !site.told_by.iter().any(|dc| removed.contains(dc)));
+        let mut records = frame.sites.clone();
+        records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
         let source = self.source(now, &frame.from_datacenter);
-        let merged = self.directory.merge(now, source, sites);
+        let merged = self.directory.merge(now, source, records);
         self.directory.linked(now, &frame.from_datacenter, &frame.from_gateway);
         if merged.ways {
             self.touched();
             self.directory_changed = now;
-            self.save_at.get_or_insert(now + SAVE);
+            self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         if !merged.news.is_empty() {
-            for (id, held) in self.held.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up) {
-                let sites = gossip::passed_on(&merged.news, &held.datacenter);
-                if !sites.is_empty() {
-                    self.out.push(OutgoingFrame { conn: *id, sites, surely: false });
+            for (id, link) in self.held.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up) {
+                let records = gossip::passed_on(&merged.news, &link.datacenter);
+                if !records.is_empty() {
+                    self.out.push(OutgoingFrame { conn: *id, sites: records, surely: false });
                 }
             }
         }
@@ -229,7 +234,7 @@ impl SimGateway {
         if merged.own {
             self.touched();
             self.directory_changed = now;
-            self.tell_all();
+            self.announce_own_record();
         }
         merged.news
     }
@@ -244,16 +249,16 @@ impl SimGateway {
     pub fn probed(&mut self, now: Instant, conn: ConnId, theirs: u64) {
         let same = theirs == self.digest();
         let changed = self.directory_changed;
-        let Some(held) = self.held.get_mut(&conn) else { return };
-        let rtt = held.rtt;
-        if held.sync.compare(now, same, changed, rtt) {
+        let Some(link) = self.held.get_mut(&conn) else { return };
+        let rtt = link.rtt;
+        if link.sync.compare(now, same, changed, rtt) {
             self.send_whole(now, conn);
         }
     }
 
     pub fn set_servers(&mut self, now: Instant, servers: Vec<Server>) {
         self.servers = servers;
-        self.speak(now);
+        self.update_own_record(now);
     }
 
     /// Updates servers and gateways of its datacenter, as LAN gossip would.
@@ -263,16 +268,16 @@ impl SimGateway {
         self.set_servers(now, servers);
     }
 
-    fn speak(&mut self, now: Instant) {
+    fn update_own_record(&mut self, now: Instant) {
         let up = self.links.up().filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.held.get(&id)?.rtt)));
         let rtts: BTreeMap<String, Duration> = up.collect();
-        let mut news = self.directory.update(self.servers.clone(), self.links.neighbours());
-        news |= self.directory.set_colleagues(self.colleagues.clone());
-        news |= self.directory.set_round_trips(now, &rtts);
-        if news {
+        let mut updates = self.directory.update(self.servers.clone(), self.links.neighbours());
+        updates |= self.directory.set_colleagues(self.colleagues.clone());
+        updates |= self.directory.set_round_trips(now, &rtts);
+        if updates {
             self.touched();
             self.directory_changed = now;
-            self.tell_all();
+            self.announce_own_record();
         }
     }
 
@@ -295,7 +300,7 @@ impl SimGateway {
         let effects = self.links.effects();
         if effects.iter().any(|e| matches!(e, Effect::State(..))) {
             self.table_stale = true;
-            self.speak(now);
+            self.update_own_record(now);
         }
 
         for effect in effects {
@@ -338,6 +343,6 @@ impl SimGateway {
     /// Recomputes the table for changed round trips, as the control loop does once a second.
     pub fn measure(&mut self, now: Instant) {
         self.table_stale = true;
-        self.speak(now);
+        self.update_own_record(now);
     }
 }

@@ -38,6 +38,7 @@ pub const SUMMARY: &str = "/causeway.catalog.v1.Catalog/Summary";
 pub const NEVER: &str = "/causeway.kv.v1.Kv/List";
 
 /// Deadline of every wait: it ends a test that hangs and measures no speed.
+// rename-later: TEST_TIMEOUT
 pub const SOON: Duration = Duration::from_secs(300);
 
 /// A test's lock on this machine, shared or exclusive. [`Federation`] holds it.
@@ -137,6 +138,7 @@ impl Federation {
         self.site("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await
     }
 
+    // rename-later: datacenter
     pub fn site(&self, datacenter: &str) -> Plan {
         Plan::new(datacenter, self.material(datacenter))
     }
@@ -223,6 +225,7 @@ impl Plan {
         if let Some(listen) = &mut plan.config.listen {
             *listen = gateway.local_addr();
         }
+        // rename-later: TestDatacenter
         Site { gateway: Some(gateway), runtime: Some(runtime), toy, members, plan }
     }
 }
@@ -280,7 +283,7 @@ impl Site {
         links.any(|link| link.gateway == gateway && link.transport == transport && link.state == "up")
     }
 
-    pub async fn state(&self, datacenter: &str, wanted: Option<SiteState>, within: Duration) -> Vec<SiteStatus> {
+    pub async fn state(&self, datacenter: &str, expected: Option<SiteState>, within: Duration) -> Vec<SiteStatus> {
         let mut sites = self.gateway().sites();
         let found = tokio::time::timeout(
             within,
@@ -289,14 +292,14 @@ impl Site {
                     .iter()
                     .find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter))
                     .map(SiteStatus::state);
-                state == wanted
+                state == expected
             }),
         )
         .await
         .map(|r| r.unwrap().as_ref().clone());
         found.unwrap_or_else(|_| {
             panic!(
-                "{} never saw {datacenter} {wanted:?}: {:#?}",
+                "{} never saw {datacenter} {expected:?}: {:#?}",
                 self.plan.config.datacenter,
                 self.gateway().sites().borrow()
             )
@@ -319,6 +322,7 @@ impl Drop for Site {
 
 /// Stub server, which records what it receives.
 #[derive(Default)]
+// rename-later: StubServer
 pub struct Toy {
     pub datacenter: String,
     pub begun: AtomicUsize,
@@ -436,6 +440,7 @@ pub fn request(path: &str, datacenter: &str, body: impl Into<Bytes>) -> Request 
 /// Answering datacenter and body, or reason and text of the refusal.
 pub type Answer = Result<(String, Bytes), (Reason, String)>;
 
+// rename-later: send_request
 pub async fn ask(channel: &Channel, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
     read(channel.call(request(path, datacenter, body)).await.unwrap()).await
 }
@@ -460,15 +465,15 @@ pub async fn read(response: Response) -> Answer {
 
 /// Retries until the datacenter answers, and returns how long that took.
 pub async fn answered(site: &Site, datacenter: &str) -> Duration {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match ask(&site.channel(), GET, datacenter, "x").await {
             Ok((by, _)) => {
                 assert_eq!(by, datacenter, "who answered");
-                return begun.elapsed();
+                return started.elapsed();
             }
             Err(reason) => {
-                assert!(begun.elapsed() < SOON, "{datacenter} from {}: {reason:?}", site.plan.config.datacenter)
+                assert!(started.elapsed() < SOON, "{datacenter} from {}: {reason:?}", site.plan.config.datacenter)
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -32,7 +32,7 @@ pub struct ProxyBehaviour {
 }
 
 /// Copies bytes both ways until one side closes or the tunnel is idle for too long. Returns whether the idle timeout ended it.
-async fn tunnel(client: TcpStream, server: TcpStream, idle: Option<Duration>) -> bool {
+async fn copy_both_ways(client: TcpStream, server: TcpStream, idle: Option<Duration>) -> bool {
     async fn one_way(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, passed: Arc<Notify>) {
         let mut bytes = vec![0; 16 << 10];
         while let Ok(n @ 1..) = from.read(&mut bytes).await {
@@ -62,7 +62,7 @@ impl ConnectProxy {
         Self::with(password, target, ProxyBehaviour::default()).await
     }
 
-    pub async fn with(password: Option<&'static str>, target: SocketAddr, manners: ProxyBehaviour) -> Self {
+    pub async fn with(password: Option<&'static str>, target: SocketAddr, behaviour: ProxyBehaviour) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let opened = Arc::new(AtomicU64::new(0));
         let ended = Arc::new(AtomicU64::new(0));
@@ -87,14 +87,14 @@ impl ConnectProxy {
                         let _ = client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n").await;
                         return;
                     }
-                    tokio::time::sleep(manners.slow).await;
+                    tokio::time::sleep(behaviour.slow).await;
                     let Ok(server) = TcpStream::connect(target).await else {
                         let _ = client.write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n").await;
                         return;
                     };
                     count.fetch_add(1, Ordering::SeqCst);
                     let _ = client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await;
-                    if tunnel(client, server, manners.idle).await {
+                    if copy_both_ways(client, server, behaviour.idle).await {
                         over.fetch_add(1, Ordering::SeqCst);
                     }
                 });

@@ -13,15 +13,16 @@ use rand::{RngExt, SeedableRng};
 use super::station::{Plan, SimGateway, SimLink};
 
 /// Idle timeout of QUIC.
-const IDLE: Duration = Duration::from_secs(6);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Shortest retransmission timeout of QUIC and TCP.
-const AGAIN: Duration = Duration::from_millis(30);
+const MIN_RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(30);
 /// Times at which handshake packets are sent.
-const FLIGHTS: [u64; 4] = [0, 300, 900, 2100];
+const HANDSHAKE_FLIGHTS_MS: [u64; 4] = [0, 300, 900, 2100];
 /// Initial wall clock: 2026, in Unix milliseconds.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
 /// Largest error of a wall clock, in milliseconds. Two of them may differ by an hour, as for certificates; records need part of that.
+// rename-later: MAX_CLOCK_ERROR_MS
 pub const CLOCKS: i64 = 25 * 60_000;
 
 /// Content of a packet.
@@ -37,7 +38,7 @@ enum Payload {
 #[derive(Debug)]
 enum SimEvent {
     /// A handshake reaches the other end.
-    Shake {
+    Handshake {
         from: usize,
         life: u32,
         key: String,
@@ -113,7 +114,7 @@ struct Wire {
 #[derive(Debug, Default)]
 struct Invariants {
     /// The first seen content of each record's version, which must never change.
-    said: BTreeMap<(String, String, u64, u64), GatewayRecord>,
+    first_seen: BTreeMap<(String, String, u64, u64), GatewayRecord>,
     /// The newest version of each record that each incarnation of a gateway received.
     taken: BTreeMap<(usize, u32, String, String), (u64, u64)>,
 }
@@ -144,8 +145,8 @@ pub struct World {
     queue: BTreeMap<(Instant, u64), SimEvent>,
     wakes: Vec<Option<Instant>>,
     /// Time of the next check for idle connections, and the number of checks.
-    look: Instant,
-    looks: u32,
+    next_idle_check: Instant,
+    idle_checks: u32,
     sequence: u64,
     invariants: Invariants,
     /// Number of events so far.
@@ -202,8 +203,8 @@ impl World {
             storm: 0,
             wires: Vec::new(),
             queue: BTreeMap::new(),
-            look: start,
-            looks: 0,
+            next_idle_check: start,
+            idle_checks: 0,
             sequence: 0,
             invariants: Invariants::default(),
             count: 0,
@@ -241,7 +242,7 @@ impl World {
     /// Whether two gateways have a connection.
     #[allow(dead_code, reason = "for the streams of tests/federation")]
     pub fn is_linked(&self, a: usize, b: usize) -> bool {
-        let leads = |held: &SimLink| self.wires[held.wire].ends[1 - held.end].station == b;
+        let leads = |link: &SimLink| self.wires[link.wire].ends[1 - link.end].station == b;
         self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].held.values().any(leads)
     }
 
@@ -256,9 +257,9 @@ impl World {
         if !self.runs(from) || !self.runs(to) {
             return false;
         }
-        let leads = |held: &&SimLink| self.wires[held.wire].ends[1 - held.end].station == to;
+        let leads = |link: &&SimLink| self.wires[link.wire].ends[1 - link.end].station == to;
         let mut between = self.gateways[from].held.values().filter(leads);
-        between.any(|held| self.open(from, to, self.wires[held.wire].kind))
+        between.any(|link| self.open(from, to, self.wires[link.wire].kind))
     }
 
     fn lost(&mut self) -> bool {
@@ -387,13 +388,13 @@ impl World {
         }
         let old = &self.gateways[i];
         let plan = old.plan.clone();
-        let life = old.life + 1;
+        let incarnation = old.life + 1;
         let clock = old.clock;
         let membership = old.membership.clone();
         let disk = if self.rng.random_bool(0.7) { old.disk.clone() } else { Vec::new() };
         let wall = EPOCH_MS + clock + i64::try_from((self.now - self.start).as_millis()).unwrap();
         let seed = self.rng.random();
-        self.gateways[i] = SimGateway::new(plan, self.now, wall, life, seed, disk);
+        self.gateways[i] = SimGateway::new(plan, self.now, wall, incarnation, seed, disk);
         self.gateways[i].directory.forget_hearsay_from(&membership.removed());
         self.gateways[i].clock = clock;
         self.gateways[i].membership = membership;
@@ -415,7 +416,7 @@ impl World {
 
     /// The gateway that answers at this address. If several share it, any may receive the packets, and forwards them while it knows the
     /// right one.
-    fn who_answers(&mut self, address: &str, wanted: Option<&str>) -> usize {
+    fn gateway_at(&mut self, address: &str, expected: Option<&str>) -> usize {
         let first: usize = address.parse().unwrap();
         let shares = |(i, it): &(usize, &SimGateway)| *i == first || it.plan.addresses.iter().any(|at| at == address);
         let all: Vec<usize> = self.gateways.iter().enumerate().filter(shares).map(|(i, _)| i).collect();
@@ -424,34 +425,34 @@ impl World {
         }
         let any = all[self.rng.random_range(0..all.len())];
         let knows = self.runs(any) && self.rng.random_bool(0.9);
-        let wanted = all.into_iter().find(|i| wanted.is_some_and(|name| self.gateways[*i].plan.gateway == name));
-        wanted.filter(|i| knows && self.runs(*i)).unwrap_or(any)
+        let expected = all.into_iter().find(|i| expected.is_some_and(|name| self.gateways[*i].plan.gateway == name));
+        expected.filter(|i| knows && self.runs(*i)).unwrap_or(any)
     }
 
     fn dial(
         &mut self,
         i: usize,
         (key, attempt): (String, u64),
-        (addresses, expect, wanted): (&[String], Option<&str>, Option<&str>),
-        ways: &[DelayedTransport],
+        (addresses, expect, expected): (&[String], Option<&str>, Option<&str>),
+        routes: &[DelayedTransport],
         deadline: Duration,
     ) {
-        let life = self.gateways[i].life;
+        let incarnation = self.gateways[i].life;
         let mut best: Option<(Duration, usize, TransportKind)> = None;
-        for way in ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
+        for route in routes.iter().filter(|w| w.kind != TransportKind::Proxy) {
             for address in addresses {
-                let to = self.who_answers(address, wanted);
+                let to = self.gateway_at(address, expected);
                 let fits = expect.is_none_or(|dc| self.gateways[to].plan.datacenter == dc);
-                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, way.kind) {
+                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, route.kind) {
                     continue;
                 }
-                for flight in FLIGHTS {
+                for flight in HANDSHAKE_FLIGHTS_MS {
                     if self.lost() || self.lost() {
                         continue;
                     }
-                    let time = way.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
+                    let time = route.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
                     if time < deadline && best.is_none_or(|b| time < b.0) {
-                        best = Some((time, to, way.kind));
+                        best = Some((time, to, route.kind));
                     }
                     break;
                 }
@@ -461,9 +462,11 @@ impl World {
         let now = self.now;
         match best {
             Some((time, to, kind)) => {
-                self.schedule(now + time, SimEvent::Shake { from: i, life, key, attempt, to, kind })
+                self.schedule(now + time, SimEvent::Handshake { from: i, life: incarnation, key, attempt, to, kind })
             }
-            None => self.schedule(now + deadline, SimEvent::Dialled { at: i, life, key, attempt, wire: None }),
+            None => {
+                self.schedule(now + deadline, SimEvent::Dialled { at: i, life: incarnation, key, attempt, wire: None })
+            }
         }
     }
 
@@ -503,8 +506,8 @@ impl World {
             let when = self.now + self.delay(from, at);
             self.schedule(when, SimEvent::Arrive { wire, to, load });
         } else if times < 5 {
-            let pause = (self.delays[from][at] * 3 + AGAIN) * 2_u32.pow(times);
-            self.schedule(self.now + pause, SimEvent::Send { wire, to, load, times: times + 1 });
+            let delay = (self.delays[from][at] * 3 + MIN_RETRANSMISSION_TIMEOUT) * 2_u32.pow(times);
+            self.schedule(self.now + delay, SimEvent::Send { wire, to, load, times: times + 1 });
         }
     }
 
@@ -532,8 +535,8 @@ impl World {
         if !e.pinging {
             e.pinging = true;
             let chain = e.chain;
-            let pause = self.delays[from][at] * 2 + AGAIN;
-            self.schedule(self.now + pause, SimEvent::Ping { wire, from: end, chain, times: 0 });
+            let delay = self.delays[from][at] * 2 + MIN_RETRANSMISSION_TIMEOUT;
+            self.schedule(self.now + delay, SimEvent::Ping { wire, from: end, chain, times: 0 });
         }
     }
 
@@ -566,8 +569,8 @@ impl World {
         };
         match load {
             Payload::Frame(frame) => {
-                let news = self.gateways[i].frame(now, conn, &frame);
-                self.check_news(i, news);
+                let updates = self.gateways[i].frame(now, conn, &frame);
+                self.check_updates(i, updates);
             }
             Payload::Probe(digest) => {
                 self.gateways[i].probed(now, conn, digest);
@@ -604,18 +607,18 @@ impl World {
             let station = &mut self.gateways[i];
             station.settle(now);
             let effects = std::mem::take(&mut station.effects);
-            let letters = std::mem::take(&mut station.out);
-            if effects.is_empty() && letters.is_empty() {
+            let frames = std::mem::take(&mut station.out);
+            if effects.is_empty() && frames.is_empty() {
                 break;
             }
 
-            for letter in letters {
+            for frame in frames {
                 let station = &self.gateways[i];
-                let Some(held) = station.held.get(&letter.conn) else { continue };
-                let wire = held.wire;
-                let to = 1 - held.end;
-                let load = Payload::Frame(Rc::new(station.frame_of(letter.sites)));
-                if letter.surely || !self.wires[wire].kind.is_quic() {
+                let Some(link) = station.held.get(&frame.conn) else { continue };
+                let wire = link.wire;
+                let to = 1 - link.end;
+                let load = Payload::Frame(Rc::new(station.frame_of(frame.sites)));
+                if frame.surely || !self.wires[wire].kind.is_quic() {
                     self.send(wire, to, load, 0);
                 } else {
                     self.send_once(wire, to, load);
@@ -624,21 +627,21 @@ impl World {
 
             for effect in effects {
                 match effect {
-                    Effect::Dial { key, attempt, addresses, expect, gateway, ways, deadline } => {
-                        let aim = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
-                        self.dial(i, (key, attempt), aim, &ways, deadline);
+                    Effect::Dial { key, attempt, addresses, expect, gateway, ways: routes, deadline } => {
+                        let target = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
+                        self.dial(i, (key, attempt), target, &routes, deadline);
                     }
                     Effect::Probe(conn) => {
                         let digest = self.gateways[i].digest();
-                        if let Some(held) = self.gateways[i].held.get(&conn) {
-                            let wire = held.wire;
-                            let end = held.end;
+                        if let Some(link) = self.gateways[i].held.get(&conn) {
+                            let wire = link.wire;
+                            let end = link.end;
                             self.probe(wire, end, digest);
                         }
                     }
                     Effect::Close(conn, code) => {
-                        if let Some(held) = self.gateways[i].held.remove(&conn) {
-                            self.send(held.wire, 1 - held.end, Payload::Gone(Some(code)), 0);
+                        if let Some(link) = self.gateways[i].held.remove(&conn) {
+                            self.send(link.wire, 1 - link.end, Payload::Gone(Some(code)), 0);
                         }
                     }
                     // The other end learns of a replacement when the link is closed.
@@ -670,32 +673,33 @@ impl World {
             return self.paused[i].1.push(what);
         }
         match what {
-            SimEvent::Shake { from, life, key, attempt, to, kind } => {
-                let there = self.gateways[from].alive && self.gateways[from].life == life;
+            SimEvent::Handshake { from, life: incarnation, key, attempt, to, kind } => {
+                let there = self.gateways[from].alive && self.gateways[from].life == incarnation;
                 // A paused gateway answers too late.
                 if !there || !self.runs(to) || !self.open_both_ways(from, to, kind) {
                     let when = self.now + Duration::from_secs(1);
-                    return self.schedule(when, SimEvent::Dialled { at: from, life, key, attempt, wire: None });
+                    return self
+                        .schedule(when, SimEvent::Dialled { at: from, life: incarnation, key, attempt, wire: None });
                 }
                 let wire = self.wires.len();
-                let end = |station: usize, life: u32| WireEnd {
+                let end = |station: usize, incarnation: u32| WireEnd {
                     station,
-                    life,
+                    life: incarnation,
                     conn: None,
                     heard: self.now,
                     chain: 0,
                     pinging: false,
                 };
-                let ends = [end(from, life), end(to, self.gateways[to].life)];
+                let ends = [end(from, incarnation), end(to, self.gateways[to].life)];
                 self.wires.push(Wire { kind, ends });
                 // The dialling end completes the handshake first.
                 let when = self.now + Duration::from_millis(1);
                 self.connected(wire, 1, None);
                 self.settle(to);
-                self.schedule(when, SimEvent::Dialled { at: from, life, key, attempt, wire: Some(wire) });
+                self.schedule(when, SimEvent::Dialled { at: from, life: incarnation, key, attempt, wire: Some(wire) });
             }
-            SimEvent::Dialled { at, life, key, attempt, wire } => {
-                if !self.gateways[at].alive || self.gateways[at].life != life {
+            SimEvent::Dialled { at, life: incarnation, key, attempt, wire } => {
+                if !self.gateways[at].alive || self.gateways[at].life != incarnation {
                     return;
                 }
                 match wire {
@@ -735,8 +739,8 @@ impl World {
                     }
                 }
                 if times < 6 {
-                    let pause = (self.delays[a][b] * 2 + AGAIN) * 2_u32.pow(times + 1);
-                    self.schedule(self.now + pause, SimEvent::Ping { wire, from, chain, times: times + 1 });
+                    let delay = (self.delays[a][b] * 2 + MIN_RETRANSMISSION_TIMEOUT) * 2_u32.pow(times + 1);
+                    self.schedule(self.now + delay, SimEvent::Ping { wire, from, chain, times: times + 1 });
                 }
             }
             SimEvent::Acked { wire, to } => {
@@ -766,7 +770,7 @@ impl World {
             let silent: Vec<ConnId> = self.gateways[i]
                 .held
                 .iter()
-                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].heard > IDLE)
+                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].heard > IDLE_TIMEOUT)
                 .map(|(id, _)| *id)
                 .collect();
             for conn in &silent {
@@ -782,8 +786,8 @@ impl World {
 
     /// Runs the simulation for this time; calls `each` every quarter of a second, and ends early if that returns `true`.
     pub fn run(&mut self, time: Duration, each: impl FnMut(&mut Self) -> bool) -> bool {
-        self.look = self.now;
-        self.looks = 0;
+        self.next_idle_check = self.now;
+        self.idle_checks = 0;
         self.go_on(self.now + time, each)
     }
 
@@ -792,18 +796,18 @@ impl World {
         loop {
             let timer = self.wakes.iter().flatten().min().copied();
             let event = self.queue.first_key_value().map(|((at, _), _)| *at);
-            let next = [timer, event, Some(self.look)].into_iter().flatten().min().unwrap_or(until);
+            let next = [timer, event, Some(self.next_idle_check)].into_iter().flatten().min().unwrap_or(until);
             if next >= until {
                 self.now = until;
                 return false;
             }
             self.now = self.now.max(next);
             self.count += 1;
-            if self.look <= self.now {
-                self.look = self.now + Duration::from_millis(250);
+            if self.next_idle_check <= self.now {
+                self.next_idle_check = self.now + Duration::from_millis(250);
                 self.idle();
-                self.looks += 1;
-                if self.looks.is_multiple_of(4) {
+                self.idle_checks += 1;
+                if self.idle_checks.is_multiple_of(4) {
                     for i in 0..self.gateways.len() {
                         if self.runs(i) {
                             self.gateways[i].measure(self.now);
@@ -835,30 +839,30 @@ impl World {
     // Invariants.
 
     /// Checks that no record goes back to an older version, and no version changes its content.
-    fn check_news(&mut self, i: usize, news: Vec<GatewayRecord>) {
+    fn check_updates(&mut self, i: usize, updates: Vec<GatewayRecord>) {
         let forgotten = std::mem::take(&mut self.gateways[i].forgotten);
         let station = &self.gateways[i];
         for (datacenter, gateway) in forgotten {
             self.invariants.taken.remove(&(i, station.life, datacenter, gateway));
         }
 
-        for mut site in news {
-            site.told_by.clear();
-            let state = (site.incarnation, site.version);
-            let key = (i, station.life, site.datacenter.clone(), site.gateway.clone());
+        for mut record in updates {
+            record.told_by.clear();
+            let state = (record.incarnation, record.version);
+            let key = (i, station.life, record.datacenter.clone(), record.gateway.clone());
             let before = self.invariants.taken.insert(key, state);
             assert!(
                 before.is_none_or(|b| b < state),
                 "{}: {:?} went back from {before:?} to {state:?} at {:?}",
                 self.at(),
-                (&site.datacenter, &site.gateway),
+                (&record.datacenter, &record.gateway),
                 station.key()
             );
-            let number = (site.datacenter.clone(), site.gateway.clone(), state.0, state.1);
-            match self.invariants.said.get(&number) {
-                Some(said) => assert_eq!(*said, site, "{}: one number, two records", self.at()),
+            let number = (record.datacenter.clone(), record.gateway.clone(), state.0, state.1);
+            match self.invariants.first_seen.get(&number) {
+                Some(first_seen) => assert_eq!(*first_seen, record, "{}: one number, two records", self.at()),
                 None => {
-                    self.invariants.said.insert(number, site);
+                    self.invariants.first_seen.insert(number, record);
                 }
             }
         }
@@ -876,13 +880,15 @@ impl World {
             }
             passed.push(self.gateways[at].plan.datacenter.clone());
             let station = &mut self.gateways[at];
-            let mut way = station.table().get(target).and_then(|ways| ways.first()).cloned();
-            if way.as_ref().is_some_and(|w| passed.contains(&w.via)) {
+            let mut route = station.table().get(target).and_then(|routes| routes.first()).cloned();
+            if route.as_ref().is_some_and(|w| passed.contains(&w.via)) {
                 self.turned += 1;
-                way = self.gateways[at].paths(&passed).get(target).and_then(|ways| ways.first()).cloned();
+                route = self.gateways[at].paths(&passed).get(target).and_then(|routes| routes.first()).cloned();
             }
-            let Some(held) = way.and_then(|way| self.gateways[at].held.get(&way.conn)) else { return (seen, false) };
-            at = self.wires[held.wire].ends[1 - held.end].station;
+            let Some(link) = route.and_then(|route| self.gateways[at].held.get(&route.conn)) else {
+                return (seen, false);
+            };
+            at = self.wires[link.wire].ends[1 - link.end].station;
             assert!(
                 !seen.contains(&at),
                 "{}: a call from {from} to {target} goes in circles: {seen:?}, {at}",
@@ -915,15 +921,16 @@ impl World {
             let at = self.at();
             let station = &mut self.gateways[i];
             for datacenter in gone {
-                let linked = station.held.values().any(|held| held.datacenter == datacenter);
+                let linked = station.held.values().any(|link| link.datacenter == datacenter);
                 assert!(!linked, "{at}: {i} has a link to {datacenter}, which was removed");
-                let way = station.table().get(&datacenter);
-                assert!(way.is_none(), "{at}: {i} has a way to {datacenter}, which was removed: {way:?}");
+                let route = station.table().get(&datacenter);
+                assert!(route.is_none(), "{at}: {i} has a way to {datacenter}, which was removed: {route:?}");
             }
         }
     }
 
     /// Living datacenters that have a path to this one.
+    // rename-later: gateways_reaching
     pub fn who_reaches(&mut self, target: usize) -> Vec<usize> {
         let name = self.gateways[target].plan.datacenter.clone();
         (0..self.gateways.len())

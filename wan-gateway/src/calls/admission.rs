@@ -9,7 +9,7 @@ use http::HeaderMap;
 use tonic::Status;
 
 /// Added to the longest wait of a blocking query, as the timeout of calls without a deadline.
-const GRACE: Duration = Duration::from_secs(30);
+const BLOCKING_QUERY_GRACE: Duration = Duration::from_secs(30);
 
 /// Properties of a method that may be called across datacenters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub fn time_limit(kind: Kind, headers: &HeaderMap) -> Option<Duration> {
     match (own, kind) {
         (Some(own), _) => Some(own),
         (None, Kind::Stream) => None,
-        (None, _) => Some(meta::MAX_WAIT + meta::MAX_WAIT / 16 + GRACE),
+        (None, _) => Some(meta::MAX_WAIT + meta::MAX_WAIT / 16 + BLOCKING_QUERY_GRACE),
     }
 }
 

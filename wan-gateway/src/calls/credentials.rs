@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue};
 use prost::Message;
 
 /// Datacenters remembered; more than a federation has.
-const MAX_REMEMBERED: usize = 4096;
+const MAX_REMEMBERED_DATACENTERS: usize = 4096;
 
 /// Known releases of other datacenters. The encoded message is the file.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -30,22 +30,22 @@ pub(crate) struct Releases {
 impl Releases {
     /// Initial state after the upgrade; `known`: the datacenters known to the previous release.
     pub(crate) fn first(known: impl IntoIterator<Item = String>) -> Self {
-        let before: BTreeSet<String> = known.into_iter().take(MAX_REMEMBERED).collect();
+        let before: BTreeSet<String> = known.into_iter().take(MAX_REMEMBERED_DATACENTERS).collect();
         Self { derived: Vec::new(), before: before.into_iter().collect() }
     }
 
     /// Adds datacenters whose servers accept derived tokens; returns whether any is new.
     pub(crate) fn take(&mut self, datacenters: &BTreeSet<&str>) -> bool {
-        let mut news = false;
+        let mut changed = false;
         for dc in datacenters {
-            if self.derived.iter().any(|known| known == dc) || self.derived.len() >= MAX_REMEMBERED {
+            if self.derived.iter().any(|known| known == dc) || self.derived.len() >= MAX_REMEMBERED_DATACENTERS {
                 continue;
             }
             self.derived.push((*dc).to_owned());
             self.before.retain(|known| known != dc);
-            news = true;
+            changed = true;
         }
-        news
+        changed
     }
 
     /// Forgets removed datacenters; a later one with the same name is not the same.

@@ -1,7 +1,7 @@
 #![allow(clippy::disallowed_methods, reason = "makes calls over links, under deadlines")]
 //! Forwards calls to other datacenters: one stream each, with an undecoded body.
 //!
-//! Forwards calls to other datacenters, and retries or hedges them over another link where that is safe.
+//! A call is retried or hedged over another link where that is safe.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -37,9 +37,9 @@ use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};
 
 /// Request bodies up to this size, in bytes, are buffered until the response begins, so that the call can be retried.
-const MAX_BUFFERED: usize = 8 << 20;
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Timeout for opening a stream; with thousands of calls in flight the peer's limit may be reached.
-const OPEN: Duration = Duration::from_secs(1);
+const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the routing table that follows the break of a link. It normally comes at once, but later on a busy machine.
 const NEXT_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Links that carry one call at the same time.
@@ -49,16 +49,16 @@ const MAX_PARALLEL_ATTEMPTS: usize = 4;
 const MAX_ATTEMPTS: usize = 32;
 /// Time beyond a round trip (but at least half of one) without an acknowledgement or response, after which a link is doubtful or a response
 /// late. A healthy link acknowledges within a round trip and some 25 ms.
-const HEDGE: Duration = Duration::from_millis(40);
+const HEDGE_DELAY: Duration = Duration::from_millis(40);
 /// Largest request body that is hedged, in bytes.
-const MAX_HEDGED: usize = 16 << 10;
-/// If a call waited this long for a link, its refusal is delayed at random: by up to [`DELAY_PER_CALL`] for each call in flight to the datacenter,
-/// and [`MAX_DELAY`] at most.
-const LONG_WAIT: Duration = Duration::from_secs(1);
-const DELAY_PER_CALL: Duration = Duration::from_millis(2);
-const MAX_DELAY: Duration = Duration::from_secs(1);
+const MAX_HEDGED_BYTES: usize = 16 << 10;
+/// If a call waited this long for a link, its refusal is delayed at random: by up to [`REFUSAL_DELAY_PER_CALL`] for each call in flight to the datacenter,
+/// and [`MAX_REFUSAL_DELAY`] at most.
+const LONG_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
+const REFUSAL_DELAY_PER_CALL: Duration = Duration::from_millis(2);
+const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// Responses up to this size, in bytes, are read completely before they are returned.
-const MAX_READ_AHEAD: usize = 256 << 10;
+const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// State of the link that carries a response, as an extension of it. Readers of long streams move to another link when this one drains.
 #[derive(Clone)]
@@ -127,7 +127,7 @@ async fn attempt_all(
             NameStatus::Yes => {}
         }
         table.permit(target).ok_or_else(|| {
-            // The label `reason` has been in use since the first release.
+            // The label `why` has been in use since the first release.
             let labels = [
                 ("datacenter", target.to_owned()),
                 ("limit", "calls_out".to_owned()),
@@ -149,32 +149,45 @@ async fn attempt_all(
     }
 
     // The servers recognise a retried write by this key.
-    let name = (class.kind == Kind::Write).then(|| meta.call.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
-    let keyed = name.map(|name| (name, Instant::now()));
+    let idempotency_key =
+        (class.kind == Kind::Write).then(|| meta.call.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
+    let keyed = idempotency_key.map(|idempotency_key| (idempotency_key, Instant::now()));
     frame::request_head(parts.uri.path(), &parts.headers)
         .map_err(|error| Reason::TooLarge.status(error.to_string()))?;
-    let (kept, rest) = within(until, buffer_body(body)).await.ok_or_else(|| deadline_exceeded(target))??;
-    if kept.iter().map(Bytes::len).sum::<usize>() > request_limit {
+    let (buffered_body, rest) = within(until, buffer_body(body)).await.ok_or_else(|| deadline_exceeded(target))??;
+    if buffered_body.iter().map(Bytes::len).sum::<usize>() > request_limit {
         return Err(
             Reason::TooLarge.status(format!("the request is too large to forward: {request_limit} bytes are allowed"))
         );
     }
 
-    let waits = meta.min_index > 0;
+    let is_blocking_query = meta.min_index > 0;
     let sent = AtomicUsize::new(0);
     let begun = Arc::default();
-    let call = OutboundCall { target, parts: &parts, keyed, sent, kept, request_limit, class, waits, begun };
+    let call = OutboundCall {
+        target,
+        parts: &parts,
+        keyed,
+        sent,
+        buffered_body,
+        request_limit,
+        class,
+        is_blocking_query,
+        begun,
+    };
     let first = Box::pin(first_response(routes, &call, rest));
     let begun = Instant::now();
     let outcome = match within(until, first).await {
         Some(outcome) => outcome,
         None => Err(deadline_exceeded(target)),
     };
-    if outcome.as_ref().is_err_and(|status| Reason::of(status) == Reason::Unreachable) && begun.elapsed() >= LONG_WAIT {
+    if outcome.as_ref().is_err_and(|status| Reason::of(status) == Reason::Unreachable)
+        && begun.elapsed() >= LONG_WAIT_THRESHOLD
+    {
         // All calls that waited for a link fail at once. Spread them, so that local calls are not delayed by hundreds of refusals.
-        let crowd = DELAY_PER_CALL * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
-        let pause = crowd.min(MAX_DELAY).mul_f64(rand::random_range(0.0..1.0));
-        let _ = within(until, tokio::time::sleep(pause)).await;
+        let crowd = REFUSAL_DELAY_PER_CALL * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
+        let delay = crowd.min(MAX_REFUSAL_DELAY).mul_f64(rand::random_range(0.0..1.0));
+        let _ = within(until, tokio::time::sleep(delay)).await;
     }
 
     let mut answer = outcome.map_err(|status| call.or_uncertain(status))?;
@@ -191,11 +204,11 @@ struct OutboundCall<'a> {
     keyed: Option<(IdempotencyKey, Instant)>,
     /// Number of links on which a write was sent and not refused.
     sent: AtomicUsize,
-    kept: Vec<Bytes>,
+    buffered_body: Vec<Bytes>,
     request_limit: usize,
     class: Class,
     /// Whether it is a blocking query, for which a late response is normal.
-    waits: bool,
+    is_blocking_query: bool,
     /// Whether a response has begun.
     begun: Arc<AtomicBool>,
 }
@@ -203,19 +216,19 @@ struct OutboundCall<'a> {
 impl OutboundCall<'_> {
     /// For calls that may be hedged when late: whether the response has begun. Large requests are not sent twice.
     fn late(&self) -> Option<Arc<AtomicBool>> {
-        let size: usize = self.kept.iter().map(Bytes::len).sum();
-        (!self.waits && size <= MAX_HEDGED).then(|| Arc::clone(&self.begun))
+        let size: usize = self.buffered_body.iter().map(Bytes::len).sum();
+        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES).then(|| Arc::clone(&self.begun))
     }
 }
 
 impl OutboundCall<'_> {
     /// Encodes the head, with the current age of the idempotency key.
     fn head(&self) -> Result<Bytes, FrameError> {
-        let Some((name, since)) = self.keyed else {
+        let Some((idempotency_key, since)) = self.keyed else {
             return frame::request_head(self.parts.uri.path(), &self.parts.headers);
         };
         let mut headers = self.parts.headers.clone();
-        headers.insert(CALL, name.aged(since.elapsed()).value());
+        headers.insert(CALL, idempotency_key.aged(since.elapsed()).value());
         frame::request_head(self.parts.uri.path(), &headers)
     }
 
@@ -248,7 +261,7 @@ async fn first_response(
     let mut tried = Vec::new();
     let mut attempts = 0;
     let mut last_failure = Instant::now();
-    let mut doubts: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
+    let mut hedge_trigger: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
 
     loop {
         if attempts_in_flight.is_empty() {
@@ -275,7 +288,7 @@ async fn first_response(
             };
             tried.push(link.id);
             attempts += 1;
-            doubts = Box::pin(should_hedge(Arc::clone(&link), call.waits, call.late()));
+            hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late()));
             attempts_in_flight.push(attempt(link, call, rest.take()));
         }
 
@@ -293,7 +306,7 @@ async fn first_response(
                 }
                 Err(failure) => failure,
             },
-            () = &mut doubts, if repeatable && attempts < MAX_ATTEMPTS && attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS => {
+            () = &mut hedge_trigger, if repeatable && attempts < MAX_ATTEMPTS && attempts_in_flight.len() < MAX_PARALLEL_ATTEMPTS => {
                 let table = routes.load_full();
                 match table.pick(target, &tried) {
                     Some(link) => {
@@ -302,20 +315,20 @@ async fn first_response(
                             .increment(1);
                         tried.push(link.id);
                         attempts += 1;
-                        doubts = Box::pin(should_hedge(Arc::clone(&link), call.waits, call.late()));
+                        hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late()));
                         attempts_in_flight.push(attempt(link, call, None));
                     }
                     // Hedge later: when there is another link, or this one works again.
                     None => {
                         let last = tried.last().and_then(|id| table.link(target, *id));
-                        let waits = call.waits;
+                        let is_blocking_query = call.is_blocking_query;
                         let late = call.late();
-                        doubts = Box::pin(async move {
+                        hedge_trigger = Box::pin(async move {
                             table.replaced().await;
                             // If the link is still silent, it may have been replaced, and nothing will suspect it any more. If it works
                             // again, the request or response may have been lost, which QUIC notices late.
                             if let Some(link) = last.filter(|link| !link.is_doubted()) {
-                                should_hedge(link, waits, late).await;
+                                should_hedge(link, is_blocking_query, late).await;
                             }
                         });
                     }
@@ -342,19 +355,19 @@ async fn first_response(
     }
 }
 
-/// Completes when the call should be hedged: the link may be broken, or the response is late (`late`) and there is credit. `waits`: only
+/// Completes when the call should be hedged: the link may be broken, or the response is late (`late`) and there is credit. `is_blocking_query`: only
 /// when the link is suspected.
-async fn should_hedge(link: Arc<Link>, waits: bool, late: Option<Arc<AtomicBool>>) {
+async fn should_hedge(link: Arc<Link>, is_blocking_query: bool, late: Option<Arc<AtomicBool>>) {
     let mut state = link.watch();
     let suspected = at_least(&mut state, State::Suspected);
-    if waits {
+    if is_blocking_query {
         return suspected.await;
     }
     let doubted = link.doubted.notified();
     let before = link.conn.progress();
     let silence = async {
         let rtt = link.conn.rtt();
-        tokio::time::sleep((rtt * 3 / 2).max(rtt + HEDGE)).await;
+        tokio::time::sleep((rtt * 3 / 2).max(rtt + HEDGE_DELAY)).await;
         if link.conn.progress() == before {
             link.doubt(before);
         } else if late.is_none_or(|begun| begun.load(Ordering::Relaxed)) || !link.take_hedge() {
@@ -382,9 +395,9 @@ async fn within<T>(until: Option<Instant>, future: impl Future<Output = T>) -> O
     }
 }
 
-/// Buffers a request body up to [`MAX_BUFFERED`]; returns the rest of a longer one.
+/// Buffers a request body up to [`MAX_BUFFERED_BYTES`]; returns the rest of a longer one.
 async fn buffer_body(mut body: Body) -> Result<(Vec<Bytes>, Option<Body>), Status> {
-    let mut kept = Vec::new();
+    let mut buffered_body = Vec::new();
     let mut size = 0;
     while !body.is_end_stream() {
         match body.frame().await {
@@ -393,15 +406,15 @@ async fn buffer_body(mut body: Body) -> Result<(Vec<Bytes>, Option<Body>), Statu
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
                     size += data.len();
-                    kept.push(data);
+                    buffered_body.push(data);
                 }
             }
         }
-        if size > MAX_BUFFERED {
-            return Ok((kept, Some(body)));
+        if size > MAX_BUFFERED_BYTES {
+            return Ok((buffered_body, Some(body)));
         }
     }
-    Ok((kept, None))
+    Ok((buffered_body, None))
 }
 
 /// Sends the buffered part of a request, then the rest.
@@ -431,7 +444,7 @@ async fn at_least(state: &mut watch::Receiver<State>, level: State) {
 async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -> Result<ForwardedResponse, Failure> {
     let mut state = link.watch();
     let opened = tokio::select! {
-        opened = tokio::time::timeout(OPEN, link.conn.open_bi()) => opened,
+        opened = tokio::time::timeout(OPEN_STREAM_TIMEOUT, link.conn.open_bi()) => opened,
         () = at_least(&mut state, State::Suspected) => {
             return Err(Failure::Unsent(link.id, "link suspected".to_owned(), rest));
         }
@@ -448,8 +461,8 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
     let head = call.head().map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
     call.sent.fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
     let mut first = vec![head];
-    first.extend(call.kept.iter().flat_map(|piece| frame::data(piece.clone())));
-    let size: usize = call.kept.iter().map(Bytes::len).sum();
+    first.extend(call.buffered_body.iter().flat_map(|chunk| frame::data(chunk.clone())));
+    let size: usize = call.buffered_body.iter().map(Bytes::len).sum();
     let sending = send(out, first, rest, call.request_limit.saturating_sub(size));
     let id = link.id;
     let mut answer = ForwardedResponse {
@@ -484,7 +497,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
 
     // Short responses are read completely first, so that the call can still be retried without the caller noticing.
     let mut size = 0;
-    while call.class.kind != Kind::Stream && answer.stage != Stage::Over && size < MAX_READ_AHEAD {
+    while call.class.kind != Kind::Stream && answer.stage != Stage::Over && size < MAX_READ_AHEAD_BYTES {
         match answer.next_item().await.map_err(broken)? {
             Some(Item::Data(data)) => {
                 size += data.len();

@@ -9,11 +9,12 @@ const HEAD: u8 = 1;
 const DATA: u8 = 2;
 const TRAILERS: u8 = 3;
 /// Length of the prefix in bytes: kind and length (big endian).
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Largest encoded headers of a call, in bytes.
+// rename-later: MAX_HEAD_BYTES
 pub const MAX_HEAD: usize = 64 << 10;
 /// Largest `DATA` payload sent, in bytes.
-pub const MAX_DATA: usize = 256 << 10;
+pub const MAX_DATA_BYTES: usize = 256 << 10;
 
 /// Error of a stream that holds no valid call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -80,7 +81,7 @@ fn encode(kind: u8, path: &str, status: u16, headers: &HeaderMap) -> Result<Byte
     if len > MAX_HEAD {
         return Err(FrameError::Long(len));
     }
-    let mut out = BytesMut::with_capacity(PREFIX + len);
+    let mut out = BytesMut::with_capacity(PREFIX_BYTES + len);
     out.put_u8(kind);
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
     prost::Message::encode(&message, &mut out).map_err(|_| FrameError::Head)?;
@@ -111,11 +112,11 @@ pub fn trailers(headers: &HeaderMap) -> Result<Bytes, FrameError> {
 }
 
 /// Splits a piece of a body into frames: prefix and payload alternate, and nothing is copied.
-pub fn data(mut piece: Bytes) -> Vec<Bytes> {
+pub fn data(mut chunk: Bytes) -> Vec<Bytes> {
     let mut out = Vec::with_capacity(2);
-    while !piece.is_empty() {
-        let payload = piece.split_to(piece.len().min(MAX_DATA));
-        let mut prefix = BytesMut::with_capacity(PREFIX);
+    while !chunk.is_empty() {
+        let payload = chunk.split_to(chunk.len().min(MAX_DATA_BYTES));
+        let mut prefix = BytesMut::with_capacity(PREFIX_BYTES);
         prefix.put_u8(DATA);
         prefix.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
         out.push(prefix.freeze());
@@ -152,9 +153,9 @@ impl Decoder {
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Item>, FrameError> {
         loop {
             let Some((kind, left)) = self.frame else {
-                let take = input.len().min(PREFIX - self.gathered.len());
+                let take = input.len().min(PREFIX_BYTES - self.gathered.len());
                 self.gathered.extend_from_slice(&input.split_to(take));
-                if self.gathered.len() < PREFIX {
+                if self.gathered.len() < PREFIX_BYTES {
                     return Ok(None);
                 }
                 let kind = self.gathered.get_u8();
@@ -177,9 +178,9 @@ impl Decoder {
                 if input.is_empty() {
                     return Ok(None);
                 }
-                let piece = input.split_to(input.len().min(left));
-                self.frame = (left > piece.len()).then(|| (kind, left - piece.len()));
-                return Ok(Some(Item::Data(piece)));
+                let chunk = input.split_to(input.len().min(left));
+                self.frame = (left > chunk.len()).then(|| (kind, left - chunk.len()));
+                return Ok(Some(Item::Data(chunk)));
             }
 
             let take = input.len().min(left);
@@ -254,8 +255,8 @@ mod tests {
         headers.append("x-bin", HeaderValue::from_static("two"));
         headers.insert("connection", HeaderValue::from_static("close"));
         let mut out = request_head("/a.B/C", &headers).unwrap().to_vec();
-        for piece in data(Bytes::copy_from_slice(body)) {
-            out.extend_from_slice(&piece);
+        for chunk in data(Bytes::copy_from_slice(body)) {
+            out.extend_from_slice(&chunk);
         }
         let mut last = HeaderMap::new();
         last.insert("grpc-status", HeaderValue::from_static("0"));
@@ -272,8 +273,8 @@ mod tests {
         let mut last = None;
         let mut rest = Bytes::copy_from_slice(bytes);
         while !rest.is_empty() {
-            let mut piece = rest.split_to(cut().clamp(1, rest.len()));
-            while let Some(item) = decoder.next(&mut piece)? {
+            let mut chunk = rest.split_to(cut().clamp(1, rest.len()));
+            while let Some(item) = decoder.next(&mut chunk)? {
                 match item {
                     Item::Head { path: p, headers, .. } => {
                         assert_eq!(headers.get_all("x-bin").iter().count(), 2);
@@ -294,7 +295,7 @@ mod tests {
     fn a_call_cut_anywhere_is_the_same_call() {
         let seed = 7;
         let mut rng = StdRng::seed_from_u64(seed);
-        for size in [0, 1, 4, 5, 6, 1000, MAX_DATA, MAX_DATA + 1, 1 << 20] {
+        for size in [0, 1, 4, 5, 6, 1000, MAX_DATA_BYTES, MAX_DATA_BYTES + 1, 1 << 20] {
             let body: Vec<u8> = (0..size).map(|i| i as u8).collect();
             let bytes = call(&body);
             for max in [1_usize, 7, 1500, 1 << 21] {

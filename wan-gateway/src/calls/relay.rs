@@ -64,7 +64,7 @@ pub enum Refusal {
     Removed(String),
     /// There is no path, or only one that leads back.
     #[error("{own} has no path to {target}")]
-    NoWay {
+    NoPath {
         /// Refusing datacenter.
         own: String,
         /// Requested datacenter.
@@ -80,7 +80,7 @@ impl Refusal {
         let reason = match self {
             Self::Malformed => Reason::Invalid,
             Self::Forged | Self::Loop(_) | Self::TooFar | Self::Closed(_) | Self::Removed(_) => Reason::Refused,
-            Self::NoWay { .. } => Reason::NoPath,
+            Self::NoPath { .. } => Reason::NoPath,
             Self::Full(_) => Reason::Overloaded,
         };
         reason.status(self.to_string())
@@ -114,7 +114,7 @@ impl RelayRequest {
     /// Decodes a request.
     pub fn read(headers: &HeaderMap) -> Result<Self, Refusal> {
         let text = |name: &HeaderName| headers.get(name).and_then(|v| v.to_str().ok()).ok_or(Refusal::Malformed);
-        let site = |text: &str| match name::datacenter(text) {
+        let datacenter = |text: &str| match name::datacenter(text) {
             Ok(name) if name == text => Ok(name),
             _ => Err(Refusal::Malformed),
         };
@@ -122,8 +122,8 @@ impl RelayRequest {
         if passed.split(',').count() > MAX_PASSED {
             return Err(Refusal::TooFar);
         }
-        let passed: Vec<String> = passed.split(',').map(site).collect::<Result<_, _>>()?;
-        Ok(Self { target: site(text(&TO)?)?, passed })
+        let passed: Vec<String> = passed.split(',').map(datacenter).collect::<Result<_, _>>()?;
+        Ok(Self { target: datacenter(text(&TO)?)?, passed })
     }
 
     /// Decides on a request that reached a gateway of `own` over a link from `from`. `carries`: whether the gateway relays links.
@@ -131,7 +131,7 @@ impl RelayRequest {
         if self.passed.last().is_none_or(|last| last != from) {
             return Err(Refusal::Forged);
         }
-        if let Some(twice) = self.passed.iter().find(|site| *site == own || **site == self.target) {
+        if let Some(twice) = self.passed.iter().find(|datacenter| *datacenter == own || **datacenter == self.target) {
             return Err(Refusal::Loop(twice.clone()));
         }
         if self.target == own {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn handed_on_once_by_each_site() {
+    fn handed_on_once_by_each_datacenter() {
         assert_eq!(ask("c", &["a"]).decide("c", "a", false), Ok(RelayDecision::Ours));
         assert_eq!(ask("c", &["a"]).decide("b", "a", true), Ok(RelayDecision::Onward(ask("c", &["a", "b"]))));
         assert_eq!(ask("c", &["a"]).decide("b", "a", false), Err(Refusal::Closed("b".into())));

@@ -39,7 +39,7 @@ pub(crate) struct Route {
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     own: String,
-    sites: HashMap<String, Route>,
+    by_datacenter: HashMap<String, Route>,
     /// Limit on calls in flight to one datacenter.
     calls: usize,
     /// Established direct links: connection, datacenter, round trip.
@@ -53,22 +53,24 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn known(&self, datacenter: &str) -> NameStatus {
-        self.sites.get(datacenter).map_or(NameStatus::No, |r| r.known)
+        self.by_datacenter.get(datacenter).map_or(NameStatus::No, |r| r.known)
     }
 
     pub(crate) fn permit(&self, datacenter: &str) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.sites.get(datacenter)?.permits).try_acquire_owned().ok()
+        Arc::clone(&self.by_datacenter.get(datacenter)?.permits).try_acquire_owned().ok()
     }
 
     /// Calls in flight to a datacenter.
     pub(crate) fn in_flight(&self, datacenter: &str) -> usize {
-        self.sites.get(datacenter).map_or(0, |route| self.calls.saturating_sub(route.permits.available_permits()))
+        self.by_datacenter
+            .get(datacenter)
+            .map_or(0, |route| self.calls.saturating_sub(route.permits.available_permits()))
     }
 
     /// Whether a datacenter without a link may have one shortly.
     pub(crate) fn may_be_linked_soon(&self, datacenter: &str) -> bool {
         // A link may have been suspected after this table was built; callers learn of that before the next one is published.
-        self.sites
+        self.by_datacenter
             .get(datacenter)
             .is_some_and(|r| r.may_recover || r.links.iter().any(|l| l.state() == State::Suspected))
     }
@@ -78,7 +80,7 @@ impl Routes {
         if self.may_be_linked_soon(datacenter) {
             return Some(Duration::MAX);
         }
-        let left = self.sites.get(datacenter)?.redial_until?.saturating_duration_since(now);
+        let left = self.by_datacenter.get(datacenter)?.redial_until?.saturating_duration_since(now);
         Some(left).filter(|left| !left.is_zero())
     }
 
@@ -92,7 +94,7 @@ impl Routes {
 
     /// Looks up a link of this datacenter.
     pub(crate) fn link(&self, datacenter: &str, id: ConnId) -> Option<Arc<Link>> {
-        self.sites.get(datacenter)?.links.iter().find(|l| l.id == id).cloned()
+        self.by_datacenter.get(datacenter)?.links.iter().find(|l| l.id == id).cloned()
     }
 
     /// Completes when a newer table is published.
@@ -107,7 +109,7 @@ impl Routes {
 
     /// Error for a known datacenter without a usable link: Consul's text, followed by details.
     pub(crate) fn unreachable(&self, now: Instant, datacenter: &str) -> Status {
-        let text = match self.sites.get(datacenter).and_then(|r| r.unlinked_since) {
+        let text = match self.by_datacenter.get(datacenter).and_then(|r| r.unlinked_since) {
             Some(unlinked_since) => {
                 let seconds = now.saturating_duration_since(unlinked_since).as_secs();
                 format!("{UNREACHABLE}: no link to {datacenter} for {seconds} s")
@@ -119,8 +121,8 @@ impl Routes {
 
     /// Records since when datacenters have no link, based on the previous table.
     pub(crate) fn mark_unlinked(&mut self, before: &Self, now: Instant) {
-        for (datacenter, route) in &mut self.sites {
-            let earlier = before.sites.get(datacenter).and_then(|r| r.unlinked_since);
+        for (datacenter, route) in &mut self.by_datacenter {
+            let earlier = before.by_datacenter.get(datacenter).and_then(|r| r.unlinked_since);
             route.unlinked_since =
                 (route.links.is_empty() && route.siblings.is_empty()).then(|| earlier.unwrap_or(now));
         }
@@ -128,57 +130,58 @@ impl Routes {
 
     /// Sets the siblings that have a link to a known datacenter.
     pub(crate) fn set_siblings(&mut self, datacenter: &str, siblings: Vec<Arc<Sibling>>) {
-        if let Some(route) = self.sites.get_mut(datacenter) {
+        if let Some(route) = self.by_datacenter.get_mut(datacenter) {
             route.siblings = siblings;
         }
     }
 
     /// The siblings to try for a datacenter; none while a link of our own is up.
     pub(crate) fn siblings(&self, datacenter: &str) -> &[Arc<Sibling>] {
-        let route = self.sites.get(datacenter).filter(|route| route.links.iter().all(|link| link.state() != State::Up));
+        let route =
+            self.by_datacenter.get(datacenter).filter(|route| route.links.iter().all(|link| link.state() != State::Up));
         route.map_or(&[][..], |route| route.siblings.as_slice())
     }
 
     /// The sibling for a relayed stream that [`Routes::next`] has no link for. A relayed link of our own cannot carry it.
     pub(crate) fn relaying_sibling(&self, target: &str) -> Option<Arc<Sibling>> {
-        self.sites.get(target)?.siblings.first().cloned()
+        self.by_datacenter.get(target)?.siblings.first().cloned()
     }
 
     /// Selects the link for the next call, other than those tried.
     pub(crate) fn pick(&self, datacenter: &str, tried: &[ConnId]) -> Option<Arc<Link>> {
-        pick(self.sites.get(datacenter)?.links.iter().filter(|l| !tried.contains(&l.id)))
+        pick(self.by_datacenter.get(datacenter)?.links.iter().filter(|l| !tried.contains(&l.id)))
     }
 
     /// Whether links to a datacenter answer, but none over UDP.
     pub(crate) fn answer_without_udp(&self, datacenter: &str) -> bool {
-        let links = self.sites.get(datacenter).into_iter().flat_map(|route| &route.links);
+        let links = self.by_datacenter.get(datacenter).into_iter().flat_map(|route| &route.links);
         let mut up = links.filter(|link| link.state() == State::Up).peekable();
         up.peek().is_some() && up.all(|link| !link.conn.kind().is_quic())
     }
 
     /// A counter that grows while links to a datacenter receive something without UDP.
     pub(crate) fn progress_without_udp(&self, datacenter: &str) -> u64 {
-        let links = self.sites.get(datacenter).into_iter().flat_map(|route| &route.links);
+        let links = self.by_datacenter.get(datacenter).into_iter().flat_map(|route| &route.links);
         links.filter(|link| !link.conn.kind().is_quic()).map(|link| link.conn.progress()).sum()
     }
 
     /// The round trips of all links that use the UDP socket directly.
     pub(crate) fn round_trips_over_udp(&self) -> impl Iterator<Item = Duration> {
-        let links = self.sites.values().flat_map(|route| &route.links);
+        let links = self.by_datacenter.values().flat_map(|route| &route.links);
         links.filter(|link| link.conn.kind().is_quic()).map(|link| link.conn.rtt())
     }
 
     /// Selects a direct link to a neighbour.
     pub(crate) fn neighbour(&self, datacenter: &str) -> Option<Arc<Link>> {
-        pick(self.sites.get(datacenter)?.links.iter().filter(|l| l.conn.kind() != TransportKind::Relay))
+        pick(self.by_datacenter.get(datacenter)?.links.iter().filter(|l| l.conn.kind() != TransportKind::Relay))
     }
 
     /// Selects the next link for a relayed stream to `target`; never to a datacenter that it passed.
     pub(crate) fn next(&self, target: &str, passed: &[String]) -> Option<Arc<Link>> {
         let direct: Vec<DirectLink<'_>> =
             self.direct.iter().map(|(conn, dc, rtt)| DirectLink { conn: *conn, datacenter: dc, rtt: *rtt }).collect();
-        let ways = self.net.paths(&self.own, &direct, passed);
-        ways.get(target)?.iter().find_map(|way| self.neighbour(&way.via))
+        let routes = self.net.paths(&self.own, &direct, passed);
+        routes.get(target)?.iter().find_map(|route| self.neighbour(&route.via))
     }
 }
 
@@ -228,7 +231,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
     // Linked before its record arrived, or despite it: a datacenter that left has no working link.
     names.extend(from.up.iter().map(|link| (link.datacenter.as_str(), NameStatus::Yes)));
     permits.retain(|name, _| names.contains_key(name.as_str()));
-    let mut sites = HashMap::with_capacity(names.len());
+    let mut by_datacenter = HashMap::with_capacity(names.len());
 
     for (name, known) in names {
         let links = from.up.iter().filter(|l| l.datacenter == name).cloned().collect();
@@ -238,11 +241,11 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
         let permits = Arc::clone(permits);
         let route =
             Route { known, links, siblings: Vec::new(), may_recover, redial_until, permits, unlinked_since: None };
-        sites.insert(name.to_owned(), route);
+        by_datacenter.insert(name.to_owned(), route);
     }
     Routes {
         own: from.own.to_owned(),
-        sites,
+        by_datacenter,
         calls: from.calls,
         direct: from.direct,
         net: from.net,

@@ -14,14 +14,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use tonic::body::Body;
 
 /// Marks a request from a sibling. The value is the name of our datacenter, since gateways of earlier releases send the header on to others.
-const MARK: HeaderName = HeaderName::from_static("causeway-sibling-of");
+const SIBLING_HEADER: HeaderName = HeaderName::from_static("causeway-sibling-of");
 
 /// Connections to a sibling for flows and relayed links, so that a bulk transfer delays neither calls nor all other flows.
-const LANES: usize = 8;
+const BULK_CONNECTIONS: usize = 8;
 
 /// Whether a sibling passed this request to us. `own`: our datacenter.
 pub(crate) fn is_from_sibling(headers: &HeaderMap, own: &str) -> bool {
-    headers.get(MARK).is_some_and(|datacenter| datacenter == own)
+    headers.get(SIBLING_HEADER).is_some_and(|datacenter| datacenter == own)
 }
 
 /// The connections to a sibling. Each is opened by its first request.
@@ -31,7 +31,7 @@ pub(crate) struct Sibling {
     pub(crate) name: String,
     mark: HeaderValue,
     calls: Channel,
-    lanes: [Channel; LANES],
+    lanes: [Channel; BULK_CONNECTIONS],
     next_lane: AtomicUsize,
 }
 
@@ -50,7 +50,7 @@ impl Sibling {
 
     /// Passes a call or a subscription to the sibling.
     pub(crate) async fn call(&self, mut request: Request) -> Result<Response, TransportError> {
-        request.headers_mut().insert(MARK, self.mark.clone());
+        request.headers_mut().insert(SIBLING_HEADER, self.mark.clone());
         self.calls.call(request).await
     }
 
@@ -65,9 +65,9 @@ impl Sibling {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static(path);
         *request.headers_mut() = headers;
-        request.headers_mut().insert(MARK, self.mark.clone());
+        request.headers_mut().insert(SIBLING_HEADER, self.mark.clone());
 
-        let lane = &self.lanes[self.next_lane.fetch_add(1, Ordering::Relaxed) % LANES];
+        let lane = &self.lanes[self.next_lane.fetch_add(1, Ordering::Relaxed) % BULK_CONNECTIONS];
         lane.call(request).await
     }
 }

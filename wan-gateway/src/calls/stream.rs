@@ -110,9 +110,9 @@ impl Outgoing {
     }
 
     /// Writes all pieces; waits while the peer's flow control blocks.
-    pub(crate) async fn write(&mut self, pieces: &mut [Bytes]) -> std::io::Result<()> {
-        let size = pieces.iter().map(Bytes::len).sum();
-        self.stream.write(pieces).await?;
+    pub(crate) async fn write(&mut self, chunks: &mut [Bytes]) -> std::io::Result<()> {
+        let size = chunks.iter().map(Bytes::len).sum();
+        self.stream.write(chunks).await?;
         self.traffic.rpc.sent(size);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Flows: connections of programs to services in other datacenters, which agents open as byte streams.
+//! The tunnel carries connections of programs to services in other datacenters. Each connection is a flow, which an agent opens as a
+//! byte stream.
 //!
 //! Gateways forward each flow undecoded on a stream of its own. Flows have their own connections between gateways
 //! ([`crate::transport::tls::FLOWS_ALPN`]), so that bulk data delays neither calls nor gossip; without one they use the link. The gateway

@@ -30,13 +30,13 @@ pub(crate) struct ViewKey {
 
 impl ViewKey {
     /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message or names no datacenter.
-    pub(crate) fn of(meta: &Meta, ask: &Bytes) -> Option<Self> {
+    pub(crate) fn of(meta: &Meta, request_body: &Bytes) -> Option<Self> {
         let datacenter = meta.datacenter.clone()?;
-        (ask.len() >= wire::PREFIX).then(|| Self {
+        (request_body.len() >= wire::PREFIX).then(|| Self {
             datacenter,
             token: meta.token.clone(),
             version: TokenVersion::Unchecked,
-            ask: ask.clone(),
+            ask: request_body.clone(),
         })
     }
 }
@@ -52,8 +52,8 @@ mod tests {
             token: token.map(str::to_owned),
             ..Meta::default()
         };
-        let ask = |name: &str| Bytes::from(format!("\0\0\0\0\0{name}"));
-        let of = |dc, token, name| ViewKey::of(&meta(dc, token), &ask(name));
+        let request_body = |name: &str| Bytes::from(format!("\0\0\0\0\0{name}"));
+        let of = |dc, token, name| ViewKey::of(&meta(dc, token), &request_body(name));
         let web = of(Some("dc2"), Some("t"), "web");
         assert!(web.is_some() && web == of(Some("dc2"), Some("t"), "web"));
         for other in [

@@ -10,7 +10,7 @@ use causeway_proto::federation::v1::CatalogSummary;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Added interval for each datacenter. With fifty datacenters whose catalogs change all the time, a hub forwards a few hundred messages a
 /// second.
-const PER_SITE: Duration = Duration::from_millis(100);
+const INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(100);
 /// Interval for changes of the index alone, which show that the summary is current.
 const INDEX_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -31,7 +31,7 @@ pub(crate) enum ExportedSummary {
 /// Limits the rate of announcements: keeps the last summary announced, and the newest one.
 #[derive(Debug, Default)]
 pub(crate) struct AnnouncementLimiter {
-    told: Option<(Instant, CatalogSummary)>,
+    announced: Option<(Instant, CatalogSummary)>,
     newest: Option<CatalogSummary>,
 }
 
@@ -44,13 +44,14 @@ impl AnnouncementLimiter {
     }
 
     /// When the next announcement is due; `None`: there is no summary.
-    pub(crate) fn due(&self, sites: usize) -> Option<Due> {
+    pub(crate) fn due(&self, datacenters: usize) -> Option<Due> {
         let newest = self.newest.as_ref()?;
-        let Some((at, told)) = &self.told else { return Some(Due::Now) };
-        let least = MIN_INTERVAL.max(PER_SITE.saturating_mul(u32::try_from(sites).unwrap_or(u32::MAX)));
+        let Some((at, announced)) = &self.announced else { return Some(Due::Now) };
+        let least =
+            MIN_INTERVAL.max(INTERVAL_PER_DATACENTER.saturating_mul(u32::try_from(datacenters).unwrap_or(u32::MAX)));
         match () {
-            () if newest == told => Some(Due::At(*at + REPEAT_INTERVAL)),
-            () if (CatalogSummary { index: 0, ..*newest }) != (CatalogSummary { index: 0, ..*told }) => {
+            () if newest == announced => Some(Due::At(*at + REPEAT_INTERVAL)),
+            () if (CatalogSummary { index: 0, ..*newest }) != (CatalogSummary { index: 0, ..*announced }) => {
                 Some(Due::At(*at + least))
             }
             () => Some(Due::At(*at + INDEX_INTERVAL.max(least))),
@@ -58,13 +59,13 @@ impl AnnouncementLimiter {
     }
 
     /// Returns the summary to announce, if that is due.
-    pub(crate) fn take(&mut self, now: Instant, sites: usize) -> Option<CatalogSummary> {
-        match self.due(sites)? {
+    pub(crate) fn take(&mut self, now: Instant, datacenters: usize) -> Option<CatalogSummary> {
+        match self.due(datacenters)? {
             Due::At(at) if now < at => return None,
             Due::Now | Due::At(_) => {}
         }
         let newest = self.newest?;
-        self.told = Some((now, newest));
+        self.announced = Some((now, newest));
         Some(newest)
     }
 }
@@ -124,7 +125,7 @@ mod tests {
             let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
             let start = Instant::now();
             let mut pace = AnnouncementLimiter::default();
-            let mut told = 0;
+            let mut announced = 0;
             let mut last = None;
             for ms in 0..20_000 {
                 if ms < 15_000 && rng.random_bool(0.05) {
@@ -132,11 +133,11 @@ mod tests {
                     pace.update(newest);
                     last = Some(newest);
                 }
-                told += u32::from(pace.take(start + Duration::from_millis(ms), 3).is_some());
+                announced += u32::from(pace.take(start + Duration::from_millis(ms), 3).is_some());
             }
-            assert!(told <= 16, "seed {seed}: told {told} times");
+            assert!(announced <= 16, "seed {seed}: told {announced} times");
             let same = |a: CatalogSummary, b: CatalogSummary| (a.digest, a.services) == (b.digest, b.services);
-            assert!(pace.told.zip(last).is_some_and(|((_, a), b)| same(a, b)), "seed {seed}");
+            assert!(pace.announced.zip(last).is_some_and(|((_, a), b)| same(a, b)), "seed {seed}");
         }
     }
 }

@@ -11,24 +11,24 @@ use std::time::Instant;
 use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, SignedRecord};
 
 /// How far in the future an incarnation may lie, in milliseconds. Certificates tolerate as much clock skew.
-const AHEAD_MS: u64 = 3_600_000;
+const MAX_INCARNATION_LEAD_MS: u64 = 3_600_000;
 /// Addresses of one gateway.
 const MAX_ADDRESSES: usize = 16;
 
 /// Whether an incarnation can be the start time of a gateway.
 pub(super) fn is_plausible(incarnation: u64, unix_ms: u64) -> bool {
-    incarnation <= unix_ms.saturating_add(AHEAD_MS)
+    incarnation <= unix_ms.saturating_add(MAX_INCARNATION_LEAD_MS)
 }
 
 /// Order of the records of one gateway: by version, then by catalog. Records from the future rank lowest, so that no number is too high to
 /// be replaced.
-pub(super) fn rank(site: &GatewayRecord, unix_ms: u64) -> (bool, u64, u64, u64) {
-    (is_plausible(site.incarnation, unix_ms), site.incarnation, site.version, number(site))
+pub(super) fn rank(record: &GatewayRecord, unix_ms: u64) -> (bool, u64, u64, u64) {
+    (is_plausible(record.incarnation, unix_ms), record.incarnation, record.version, number(record))
 }
 
 /// Number of the catalog summary.
-fn number(site: &GatewayRecord) -> u64 {
-    site.catalog.map_or(0, |c: CatalogSummary| c.number)
+fn number(record: &GatewayRecord) -> u64 {
+    record.catalog.map_or(0, |c: CatalogSummary| c.number)
 }
 
 /// Origin of a record.
@@ -54,7 +54,7 @@ impl Origin {
 
 /// The record of one gateway, with its origin.
 #[derive(Debug, Clone)]
-pub(super) struct Record {
+pub(super) struct Entry {
     /// The newest record.
     newest: GatewayRecord,
     /// Datacenters that forwarded it; empty: received from its own datacenter.
@@ -64,7 +64,7 @@ pub(super) struct Record {
     /// The last record from its own datacenter, if the newest came from another one.
     own: Option<GatewayRecord>,
     /// The combined record that is used.
-    pub(super) site: GatewayRecord,
+    pub(super) combined: GatewayRecord,
     /// When it was last updated or linked.
     pub(super) alive: Instant,
 }
@@ -82,17 +82,17 @@ pub(super) enum RecordChange {
     Yes,
 }
 
-impl Record {
-    pub(super) fn new(now: Instant, site: GatewayRecord, from: Origin) -> Self {
+impl Entry {
+    pub(super) fn new(now: Instant, record: GatewayRecord, from: Origin) -> Self {
         let (sources, proof) = from.parts();
-        Self { newest: site.clone(), sources, proof, own: None, site, alive: now }
+        Self { newest: record.clone(), sources, proof, own: None, combined: record, alive: now }
     }
 
     /// Merges another record of the same gateway.
-    pub(super) fn merge(&mut self, now: Instant, unix_ms: u64, site: GatewayRecord, from: Origin) -> RecordChange {
+    pub(super) fn merge(&mut self, now: Instant, unix_ms: u64, record: GatewayRecord, from: Origin) -> RecordChange {
         let (sources, proof) = from.parts();
-        let rank = |site: &GatewayRecord| rank(site, unix_ms);
-        let order = |site: &GatewayRecord| (site.incarnation, site.version);
+        let rank = |record: &GatewayRecord| rank(record, unix_ms);
+        let order = |record: &GatewayRecord| (record.incarnation, record.version);
         let first_hand = sources.is_empty();
 
         // A first-hand record competes with the last first-hand one, and hearsay with the newest of all.
@@ -100,7 +100,7 @@ impl Record {
         let known = if first_hand { own } else { Some(&self.newest) };
         // A signature that arrives after the record makes it one that can be forwarded.
         let proves = proof.is_some() && self.proof.is_none();
-        if known.is_some_and(|known| rank(&site) < rank(known) || rank(&site) == rank(known) && !proves) {
+        if known.is_some_and(|known| rank(&record) < rank(known) || rank(&record) == rank(known) && !proves) {
             return RecordChange::No;
         }
 
@@ -109,30 +109,30 @@ impl Record {
             return RecordChange::No;
         }
 
-        let news = match rank(&site).cmp(&rank(&self.newest)) {
+        let change = match rank(&record).cmp(&rank(&self.newest)) {
             // Signed: unsigned reports no longer matter.
             Ordering::Less | Ordering::Equal if proof.is_some() => {
-                self.newest = site;
+                self.newest = record;
                 self.sources = sources;
                 self.own = None;
                 RecordChange::Here
             }
             // From its own datacenter, while others report a newer one.
             Ordering::Less => {
-                self.own = Some(site);
+                self.own = Some(record);
                 RecordChange::Here
             }
             // Confirms what others reported before.
             Ordering::Equal => {
-                self.newest = site;
+                self.newest = record;
                 self.sources = sources;
                 self.own = None;
                 RecordChange::Here
             }
             Ordering::Greater => {
-                let catalog = order(&site) == order(&self.newest);
+                let catalog = order(&record) == order(&self.newest);
                 let spoke = self.is_confirmed();
-                let before = std::mem::replace(&mut self.newest, site);
+                let before = std::mem::replace(&mut self.newest, record);
                 if first_hand {
                     self.own = None;
                 } else if self.sources.is_empty() {
@@ -151,9 +151,9 @@ impl Record {
         if news != RecordChange::Here || self.own.is_none() {
             self.proof = proof;
         }
-        self.site = self.own.as_ref().map_or_else(|| self.newest.clone(), |own| with_reports(own, &self.newest));
+        self.combined = self.own.as_ref().map_or_else(|| self.newest.clone(), |own| with_reports(own, &self.newest));
         self.alive = now;
-        news
+        change
     }
 
     /// Signature of the newest record.
@@ -172,9 +172,9 @@ impl Record {
     }
 
     /// Whether a signed record would change anything.
-    pub(super) fn needs(&self, site: &GatewayRecord, unix_ms: u64) -> bool {
+    pub(super) fn needs(&self, record: &GatewayRecord, unix_ms: u64) -> bool {
         let own = if self.sources.is_empty() { Some(&self.newest) } else { self.own.as_ref() };
-        let new = rank(site, unix_ms);
+        let new = rank(record, unix_ms);
         let known = own.map(|own| rank(own, unix_ms));
         known.is_none_or(|known| new > known || new == known && self.proof.is_none())
     }
@@ -196,7 +196,7 @@ impl Record {
 
     /// The records to save; the last source is the gateway's own datacenter if that sent them.
     pub(super) fn saved(&self) -> impl Iterator<Item = GatewayRecord> {
-        let own = |site: &GatewayRecord| GatewayRecord { told_by: vec![site.datacenter.clone()], ..site.clone() };
+        let own = |record: &GatewayRecord| GatewayRecord { told_by: vec![record.datacenter.clone()], ..record.clone() };
         let newest = if self.sources.is_empty() { own(&self.newest) } else { self.outgoing() };
         self.own.as_ref().map(own).into_iter().chain([newest])
     }
@@ -219,36 +219,36 @@ impl Record {
         let Some(own) = self.own.take() else { return false };
         self.newest = own.clone();
         self.sources = Vec::new();
-        self.site = own;
+        self.combined = own;
         true
     }
 }
 
 /// Adds reports of others to a gateway's own record.
-fn with_reports(own: &GatewayRecord, told: &GatewayRecord) -> GatewayRecord {
-    let mut site = own.clone();
+fn with_reports(own: &GatewayRecord, reported: &GatewayRecord) -> GatewayRecord {
+    let mut record = own.clone();
     // It may have returned.
-    site.left &= told.left;
+    record.left &= reported.left;
     let known: BTreeSet<&String> = own.neighbours.iter().collect();
-    site.neighbour_rtt_us.resize(site.neighbours.len(), 0);
-    for (i, neighbour) in told.neighbours.iter().enumerate().filter(|(_, n)| !known.contains(n)) {
-        site.neighbours.push(neighbour.clone());
-        site.neighbour_rtt_us.push(told.neighbour_rtt_us.get(i).copied().unwrap_or(0));
+    record.neighbour_rtt_us.resize(record.neighbours.len(), 0);
+    for (i, neighbour) in reported.neighbours.iter().enumerate().filter(|(_, n)| !known.contains(n)) {
+        record.neighbours.push(neighbour.clone());
+        record.neighbour_rtt_us.push(reported.neighbour_rtt_us.get(i).copied().unwrap_or(0));
     }
 
-    for Gateway { name, addresses } in &told.gateways {
-        match site.gateways.iter_mut().find(|g| g.name == *name) {
+    for Gateway { name, addresses } in &reported.gateways {
+        match record.gateways.iter_mut().find(|g| g.name == *name) {
             Some(gateway) => {
                 let new = addresses.iter().filter(|a| !gateway.addresses.contains(a)).cloned().collect::<Vec<_>>();
                 gateway.addresses.extend(new);
                 gateway.addresses.truncate(MAX_ADDRESSES);
             }
-            None => site.gateways.push(Gateway { name: name.clone(), addresses: addresses.clone() }),
+            None => record.gateways.push(Gateway { name: name.clone(), addresses: addresses.clone() }),
         }
     }
 
-    site.catalog = told.catalog.or(own.catalog);
-    site
+    record.catalog = reported.catalog.or(own.catalog);
+    record
 }
 
 #[cfg(test)]
@@ -258,7 +258,7 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000_000;
 
-    fn site(incarnation: u64, version: u64) -> GatewayRecord {
+    fn gateway_record(incarnation: u64, version: u64) -> GatewayRecord {
         let gateways = vec![Gateway { name: "g".into(), addresses: vec![format!("10.0.0.{version}:443")] }];
         let neighbours = vec![format!("n{version}")];
         GatewayRecord {
@@ -279,38 +279,38 @@ mod tests {
     #[test]
     fn others_add_to_what_a_gateway_says_and_take_nothing_back() {
         let now = Instant::now();
-        let mut record = Record::new(now, site(NOW, 1), Origin::Own);
-        let told = GatewayRecord { left: true, ..site(NOW + 1, 2) };
-        assert_eq!(record.merge(now, NOW, told.clone(), others()), RecordChange::Yes);
-        assert_eq!((record.site.left, record.newest().left), (false, true));
-        assert_eq!(record.site.neighbours, ["n1", "n2"]);
-        assert_eq!(record.site.gateways[0].addresses, ["10.0.0.1:443", "10.0.0.2:443"]);
-        assert_eq!(record.merge(now, NOW, told, others()), RecordChange::No);
+        let mut entry = Entry::new(now, gateway_record(NOW, 1), Origin::Own);
+        let reported = GatewayRecord { left: true, ..gateway_record(NOW + 1, 2) };
+        assert_eq!(entry.merge(now, NOW, reported.clone(), others()), RecordChange::Yes);
+        assert_eq!((entry.combined.left, entry.newest().left), (false, true));
+        assert_eq!(entry.combined.neighbours, ["n1", "n2"]);
+        assert_eq!(entry.combined.gateways[0].addresses, ["10.0.0.1:443", "10.0.0.2:443"]);
+        assert_eq!(entry.merge(now, NOW, reported, others()), RecordChange::No);
 
         // The same after a restart.
-        let mut again: Option<Record> = None;
-        for mut site in record.saved() {
-            let sources = std::mem::take(&mut site.told_by);
+        let mut again: Option<Entry> = None;
+        for mut record in entry.saved() {
+            let sources = std::mem::take(&mut record.told_by);
             let from = if sources == ["b"] { Origin::Own } else { Origin::Others(sources) };
             match &mut again {
-                Some(record) => assert_eq!(record.merge(now, NOW, site, from), RecordChange::Yes),
-                None => again = Some(Record::new(now, site, from)),
+                Some(entry) => assert_eq!(entry.merge(now, NOW, record, from), RecordChange::Yes),
+                None => again = Some(Entry::new(now, record, from)),
             }
         }
-        assert_eq!(again.unwrap().site, record.site);
+        assert_eq!(again.unwrap().combined, entry.combined);
 
         // Its own record counts, although another one has a higher number. Once it is the newest, it alone counts.
-        assert_eq!(record.merge(now, NOW, site(NOW, 3), Origin::Own), RecordChange::Here);
-        assert_eq!(record.site.neighbours, ["n3", "n2"]);
-        assert_eq!(record.merge(now, NOW, site(NOW + 2, 4), Origin::Own), RecordChange::Yes);
-        assert_eq!(record.site, site(NOW + 2, 4));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own), RecordChange::Here);
+        assert_eq!(entry.combined.neighbours, ["n3", "n2"]);
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW + 2, 4), Origin::Own), RecordChange::Yes);
+        assert_eq!(entry.combined, gateway_record(NOW + 2, 4));
 
         // Also once the datacenters that reported more are removed.
-        record.merge(now, NOW, site(NOW + 3, 5), others());
-        assert!(record.forget(&BTreeSet::from(["x".to_owned()])) && record.site.neighbours.len() == 2);
-        assert!(record.forget(&BTreeSet::from(["c".to_owned()])) && record.site == site(NOW + 2, 4));
+        entry.merge(now, NOW, gateway_record(NOW + 3, 5), others());
+        assert!(entry.forget(&BTreeSet::from(["x".to_owned()])) && entry.combined.neighbours.len() == 2);
+        assert!(entry.forget(&BTreeSet::from(["c".to_owned()])) && entry.combined == gateway_record(NOW + 2, 4));
 
-        let mut second_hand = Record::new(now, site(NOW, 1), others());
+        let mut second_hand = Entry::new(now, gateway_record(NOW, 1), others());
         assert!(second_hand.sole_source() == Some("c") && !second_hand.forget(&BTreeSet::from(["c".to_owned()])));
     }
 
@@ -318,10 +318,10 @@ mod tests {
     fn no_number_is_so_high_that_nothing_replaces_it() {
         let now = Instant::now();
         for from in [Origin::Own, others()] {
-            let mut record = Record::new(now, site(u64::MAX, u64::MAX), from.clone());
-            assert_eq!(record.merge(now, NOW, site(NOW, 1), from.clone()), RecordChange::Yes);
-            assert_eq!(record.merge(now, NOW, site(u64::MAX, u64::MAX), from), RecordChange::No);
-            assert_eq!(record.site, site(NOW, 1));
+            let mut entry = Entry::new(now, gateway_record(u64::MAX, u64::MAX), from.clone());
+            assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), from.clone()), RecordChange::Yes);
+            assert_eq!(entry.merge(now, NOW, gateway_record(u64::MAX, u64::MAX), from), RecordChange::No);
+            assert_eq!(entry.combined, gateway_record(NOW, 1));
         }
     }
 
@@ -329,36 +329,36 @@ mod tests {
     fn what_a_gateway_signed_counts_whatever_others_tell() {
         let now = Instant::now();
         let signed = |n| Origin::Signed(SignedRecord { signature: vec![n], ..SignedRecord::default() });
-        let mut record = Record::new(now, site(NOW + 9, 9), others());
-        assert!(record.needs(&site(NOW, 1), NOW));
-        assert_eq!(record.merge(now, NOW, site(NOW, 1), signed(1)), RecordChange::Here);
-        assert_eq!((&record.site, record.newest()), (&site(NOW, 1), &site(NOW, 1)));
-        assert_eq!(record.merge(now, NOW, site(NOW + 9, 9), others()), RecordChange::No);
-        assert_eq!(record.merge(now, NOW, site(NOW, 1), signed(2)), RecordChange::No);
-        assert!(!record.needs(&site(NOW, 1), NOW) && record.needs(&site(NOW, 2), NOW));
-        assert_eq!(record.merge(now, NOW, site(NOW, 2), signed(3)), RecordChange::Yes);
-        assert_eq!(record.proof().unwrap().signature, [3]);
+        let mut entry = Entry::new(now, gateway_record(NOW + 9, 9), others());
+        assert!(entry.needs(&gateway_record(NOW, 1), NOW));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), signed(1)), RecordChange::Here);
+        assert_eq!((&entry.combined, entry.newest()), (&gateway_record(NOW, 1), &gateway_record(NOW, 1)));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW + 9, 9), others()), RecordChange::No);
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), signed(2)), RecordChange::No);
+        assert!(!entry.needs(&gateway_record(NOW, 1), NOW) && entry.needs(&gateway_record(NOW, 2), NOW));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 2), signed(3)), RecordChange::Yes);
+        assert_eq!(entry.proof().unwrap().signature, [3]);
         // It is downgraded to a release that does not sign, and says so itself; then it signs the same record.
-        assert_eq!(record.merge(now, NOW, site(NOW, 3), Origin::Own), RecordChange::Yes);
-        assert!(record.proof().is_none() && record.needs(&site(NOW, 3), NOW));
-        assert_eq!(record.merge(now, NOW, site(NOW, 3), signed(4)), RecordChange::Here);
-        assert_eq!((record.proof().unwrap().signature.as_slice(), &record.site), (&[4][..], &site(NOW, 3)));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own), RecordChange::Yes);
+        assert!(entry.proof().is_none() && entry.needs(&gateway_record(NOW, 3), NOW));
+        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), signed(4)), RecordChange::Here);
+        assert_eq!((entry.proof().unwrap().signature.as_slice(), &entry.combined), (&[4][..], &gateway_record(NOW, 3)));
         // Its certificate expires: it stays known, and its next signed record counts.
-        assert!(record.distrust(&BTreeSet::from([Vec::new()])) && record.proof().is_none());
-        assert!(record.site == site(NOW, 3) && record.needs(&site(NOW, 1), NOW));
+        assert!(entry.distrust(&BTreeSet::from([Vec::new()])) && entry.proof().is_none());
+        assert!(entry.combined == gateway_record(NOW, 3) && entry.needs(&gateway_record(NOW, 1), NOW));
     }
 
     #[test]
-    fn a_catalogue_alone_is_less_news() {
+    fn a_new_catalog_alone_is_a_lesser_change() {
         let now = Instant::now();
-        let told = |number| GatewayRecord {
+        let reported = |number| GatewayRecord {
             catalog: Some(CatalogSummary { number, index: number, ..CatalogSummary::default() }),
-            ..site(NOW, 1)
+            ..gateway_record(NOW, 1)
         };
-        let mut record = Record::new(now, told(1), Origin::Own);
-        assert_eq!(record.merge(now, NOW, told(2), others()), RecordChange::CatalogSummary);
-        assert_eq!(record.merge(now, NOW, told(2), Origin::Own), RecordChange::Here);
-        assert_eq!(record.merge(now, NOW, told(1), others()), RecordChange::No);
-        assert_eq!(record.site, told(2));
+        let mut entry = Entry::new(now, reported(1), Origin::Own);
+        assert_eq!(entry.merge(now, NOW, reported(2), others()), RecordChange::CatalogSummary);
+        assert_eq!(entry.merge(now, NOW, reported(2), Origin::Own), RecordChange::Here);
+        assert_eq!(entry.merge(now, NOW, reported(1), others()), RecordChange::No);
+        assert_eq!(entry.combined, reported(2));
     }
 }

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use causeway_proto::federation::v1::{GatewayRecord, NameClaim};
 
 use super::Directory;
-use super::merge::Record;
+use super::merge::Entry;
 
 /// Contested names in a gateway's record.
 pub(super) const MAX_CONTESTED: usize = 8;
 /// Claims in a gateway's record: two for each of two names.
 pub(super) const MAX_CLAIMS: usize = 4;
 /// Largest claim, in bytes.
+// rename-later: MAX_CLAIM_BYTES
 pub const MAX_CLAIM: usize = 512;
 /// Questions answered by one proof; gateways that were answered stop asking for a while.
 const MAX_ANSWERS: usize = 32;
@@ -27,9 +28,9 @@ fn short(identity: &str) -> u32 {
 }
 
 /// Hash of the identity of this name's datacenter to which a gateway is linked; 0: none, or unknown.
-fn linked_with(site: &GatewayRecord, name: &str) -> u32 {
-    let at = site.neighbours.iter().position(|neighbour| neighbour == name);
-    at.and_then(|at| site.neighbour_identities.get(at)).copied().unwrap_or(0)
+fn linked_with(record: &GatewayRecord, name: &str) -> u32 {
+    let at = record.neighbours.iter().position(|neighbour| neighbour == name);
+    at.and_then(|at| record.neighbour_identities.get(at)).copied().unwrap_or(0)
 }
 
 impl Directory {
@@ -58,7 +59,7 @@ impl Directory {
         whole.contested = contested;
         whole.claims = claims;
         whole.question = question;
-        self.revise();
+        self.raise_version();
         true
     }
 
@@ -70,7 +71,7 @@ impl Directory {
         }
         self.holders = holders;
         let strangers =
-            self.records.iter().filter(|(_, r)| self.is_of_another(&r.site) || self.is_of_another(r.newest()));
+            self.records.iter().filter(|(_, r)| self.is_of_another(&r.combined) || self.is_of_another(r.newest()));
         let strangers: Vec<_> = strangers.map(|(key, _)| key.clone()).collect();
         for key in &strangers {
             self.records.remove(key);
@@ -80,10 +81,10 @@ impl Directory {
     }
 
     /// Whether a record belongs to a datacenter that does not hold its name.
-    pub(super) fn is_of_another(&self, site: &GatewayRecord) -> bool {
-        let ours = (site.datacenter == self.own.datacenter).then_some(&self.own.identity);
-        let holder = ours.or_else(|| self.holders.get(&site.datacenter)).filter(|holder| !holder.is_empty());
-        !site.identity.is_empty() && holder.is_some_and(|holder| *holder != site.identity)
+    pub(super) fn is_of_another(&self, record: &GatewayRecord) -> bool {
+        let ours = (record.datacenter == self.own.datacenter).then_some(&self.own.identity);
+        let holder = ours.or_else(|| self.holders.get(&record.datacenter)).filter(|holder| !holder.is_empty());
+        !record.identity.is_empty() && holder.is_some_and(|holder| *holder != record.identity)
     }
 
     /// Identity hashes in the order of `neighbours`.
@@ -95,21 +96,21 @@ impl Directory {
     }
 
     /// Records confirmed by a datacenter's own gateways.
-    fn first_hand(&self, datacenter: &str) -> impl Iterator<Item = &Record> {
+    fn first_hand(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
         let records = self.records.range((datacenter.to_owned(), String::new())..);
-        let there = records.map(|(_, r)| r).take_while(move |r| r.site.datacenter == datacenter);
-        there.filter(|r| r.sole_source().is_none() && !r.site.left)
+        let there = records.map(|(_, r)| r).take_while(move |r| r.combined.datacenter == datacenter);
+        there.filter(|r| r.sole_source().is_none() && !r.combined.left)
     }
 
     /// Identities of this name that signed a record and are linked to another datacenter, which confirms it; each with that datacenter.
     pub fn linked_elsewhere<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let signed = self.first_hand(name).filter(|r| r.proof().is_some() && !r.site.identity.is_empty());
+        let signed = self.first_hand(name).filter(|r| r.proof().is_some() && !r.combined.identity.is_empty());
         signed.filter_map(move |record| {
-            let identity = record.site.identity.as_str();
-            let neighbours = &record.site.neighbours;
+            let identity = record.combined.identity.as_str();
+            let neighbours = &record.combined.neighbours;
             let says_so = |other: &&String| {
                 **other != self.own.datacenter
-                    && self.first_hand(other).any(|r| linked_with(&r.site, name) == short(identity))
+                    && self.first_hand(other).any(|r| linked_with(&r.combined, name) == short(identity))
             };
             neighbours.iter().find(says_so).map(|other| (identity, other.as_str()))
         })
@@ -117,8 +118,9 @@ impl Directory {
 
     /// Our own record, and those confirmed by their own datacenters. `is_current`: whether a record is up to date.
     fn current(&self, is_current: impl Fn(&GatewayRecord) -> bool) -> impl Iterator<Item = &GatewayRecord> {
-        let others = self.records.values().filter(|r| r.sole_source().is_none() && !r.site.left).map(|r| &r.site);
-        std::iter::once(&self.own).chain(others.filter(move |site| is_current(site)))
+        let others =
+            self.records.values().filter(|r| r.sole_source().is_none() && !r.combined.left).map(|r| &r.combined);
+        std::iter::once(&self.own).chain(others.filter(move |record| is_current(record)))
     }
 
     /// Names that seem to belong to several datacenters, and those for which a gateway refuses a datacenter. Gateways may report false
@@ -126,11 +128,13 @@ impl Directory {
     pub fn disputed(&self, is_current: impl Fn(&GatewayRecord) -> bool) -> BTreeSet<String> {
         let mut identities: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
         let mut disputed = BTreeSet::new();
-        for site in self.current(is_current) {
-            for (name, identity) in site.neighbours.iter().zip(&site.neighbour_identities).filter(|(_, id)| **id != 0) {
+        for record in self.current(is_current) {
+            for (name, identity) in
+                record.neighbours.iter().zip(&record.neighbour_identities).filter(|(_, id)| **id != 0)
+            {
                 identities.entry(name).or_default().insert(*identity);
             }
-            disputed.extend(site.contested.iter().cloned());
+            disputed.extend(record.contested.iter().cloned());
         }
         if !self.own.identity.is_empty() {
             identities.entry(&self.own.datacenter).or_default().insert(short(&self.own.identity));
@@ -143,18 +147,19 @@ impl Directory {
     /// of any, since a datacenter may have many, or invent them.
     pub fn questions(&self, is_current: impl Fn(&GatewayRecord) -> bool) -> Vec<u32> {
         let mut turns: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut asked = BTreeSet::new();
-        for site in self.current(is_current).filter(|site| site.question != 0) {
-            let turn = turns.entry(&site.datacenter).or_default();
+        let mut request = BTreeSet::new();
+        for record in self.current(is_current).filter(|record| record.question != 0) {
+            let turn = turns.entry(&record.datacenter).or_default();
             *turn += 1;
-            asked.insert((*turn, site.question));
+            request.insert((*turn, record.question));
         }
-        asked.into_iter().map(|(_, question)| question).take(MAX_ANSWERS).collect()
+        request.into_iter().map(|(_, question)| question).take(MAX_ANSWERS).collect()
     }
 
     /// Claims of disputed names, each with the datacenter that reports it.
     pub fn claims(&self, is_current: impl Fn(&GatewayRecord) -> bool) -> impl Iterator<Item = (&str, &NameClaim)> {
-        self.current(is_current).flat_map(|site| site.claims.iter().map(|claim| (site.datacenter.as_str(), claim)))
+        self.current(is_current)
+            .flat_map(|record| record.claims.iter().map(|claim| (record.datacenter.as_str(), claim)))
     }
 }
 
@@ -166,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn site(datacenter: &str, identity: &str, linked: &[(&str, &str)]) -> GatewayRecord {
+    fn gateway_record(datacenter: &str, identity: &str, linked: &[(&str, &str)]) -> GatewayRecord {
         GatewayRecord {
             datacenter: datacenter.into(),
             gateway: format!("{datacenter}-{identity}"),
@@ -184,26 +189,26 @@ mod tests {
     fn two_datacenters_of_one_name_are_noticed_wherever_they_are_linked() {
         let now = Instant::now();
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
-        let mut hear = |sites: Vec<GatewayRecord>| {
-            let signed = sites.into_iter().map(|site| (site, SignedRecord::default())).collect();
+        let mut hear = |records: Vec<GatewayRecord>| {
+            let signed = records.into_iter().map(|record| (record, SignedRecord::default())).collect();
             directory.merge_signed(now, 1, signed);
-            let disputed = Vec::from_iter(directory.disputed(|site| site.datacenter != "gone"));
+            let disputed = Vec::from_iter(directory.disputed(|record| record.datacenter != "gone"));
             let elsewhere: Vec<String> =
                 directory.linked_elsewhere("dc2").map(|(identity, by)| format!("{identity} {by}")).collect();
             (disputed.join("; "), elsewhere.join("; "))
         };
 
         let quiet = (String::new(), String::new());
-        assert_eq!(hear(vec![site("dc1", "x", &[("dc2", "one")])]), quiet, "dc2 did not say so");
-        let one = site("dc2", "one", &[("dc1", "x")]);
+        assert_eq!(hear(vec![gateway_record("dc1", "x", &[("dc2", "one")])]), quiet, "dc2 did not say so");
+        let one = gateway_record("dc2", "one", &[("dc1", "x")]);
         assert_eq!(hear(vec![one]), (String::new(), "one dc1".into()));
 
         // A datacenter that is unreachable may report outdated links.
-        assert_eq!(hear(vec![site("gone", "y", &[("dc2", "zero")])]).0, "");
-        let two = vec![site("dc3", "z", &[("dc2", "two")]), site("dc2", "two", &[("dc3", "z")])];
+        assert_eq!(hear(vec![gateway_record("gone", "y", &[("dc2", "zero")])]).0, "");
+        let two = vec![gateway_record("dc3", "z", &[("dc2", "two")]), gateway_record("dc2", "two", &[("dc3", "z")])];
         assert_eq!(hear(two), ("dc2".into(), "one dc1; two dc3".into()));
 
-        let refuses = GatewayRecord { contested: vec!["dc4".into()], ..site("dc5", "v", &[]) };
+        let refuses = GatewayRecord { contested: vec!["dc4".into()], ..gateway_record("dc5", "v", &[]) };
         assert_eq!(hear(vec![refuses]).0, "dc2; dc4");
     }
 
@@ -214,12 +219,12 @@ mod tests {
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
         let hear = |directory: &mut Directory| {
             // Two clusters may also have gateways with the same name.
-            let two = GatewayRecord { incarnation: 2, gateway: "dc2-one".into(), ..site("dc2", "two", &[]) };
-            let old = GatewayRecord { gateway: "old".into(), ..site("dc2", "", &[]) };
-            let all = [two, old, site("dc2", "one", &[]), site("dc3", "two", &[])];
-            directory.merge_signed(now, 1, all.map(|site| (site, SignedRecord::default())).into());
+            let two = GatewayRecord { incarnation: 2, gateway: "dc2-one".into(), ..gateway_record("dc2", "two", &[]) };
+            let old = GatewayRecord { gateway: "old".into(), ..gateway_record("dc2", "", &[]) };
+            let all = [two, old, gateway_record("dc2", "one", &[]), gateway_record("dc3", "two", &[])];
+            directory.merge_signed(now, 1, all.map(|record| (record, SignedRecord::default())).into());
             let known = directory.sites().into_iter().skip(1);
-            known.map(|site| format!("{} {}", site.gateway, site.identity)).collect::<Vec<_>>()
+            known.map(|record| format!("{} {}", record.gateway, record.identity)).collect::<Vec<_>>()
         };
         assert_eq!(hear(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
 
@@ -232,9 +237,10 @@ mod tests {
 
         // Records of another datacenter with our own name are rejected too.
         directory.set_identity("ours".into());
-        let all = ["ours", "", "another"].map(|identity| (site("dc4", identity, &[]), SignedRecord::default()));
+        let all =
+            ["ours", "", "another"].map(|identity| (gateway_record("dc4", identity, &[]), SignedRecord::default()));
         directory.merge_signed(now, 1, all.into());
-        assert_eq!(directory.of("dc4").map(|site| site.identity.as_str()).collect::<Vec<_>>(), ["", "ours"]);
+        assert_eq!(directory.of("dc4").map(|record| record.identity.as_str()).collect::<Vec<_>>(), ["", "ours"]);
     }
 
     #[test]
@@ -242,14 +248,14 @@ mod tests {
     fn a_datacenter_with_many_gateways_leaves_room_for_the_questions_of_others() {
         let mut directory = Directory::new("dc1", "g", 1, vec![]);
         let asks = |datacenter: &str, question: u32| {
-            let site = GatewayRecord { question, ..site(datacenter, &question.to_string(), &[]) };
-            (site, SignedRecord::default())
+            let record = GatewayRecord { question, ..gateway_record(datacenter, &question.to_string(), &[]) };
+            (record, SignedRecord::default())
         };
         let mut all: Vec<_> = (1..=32).map(|question| asks("dc2", question)).collect();
         all.push(asks("dc3", 99));
         directory.merge_signed(Instant::now(), 1, all);
-        let asked = directory.questions(|_| true);
-        assert!(asked.len() == MAX_ANSWERS && asked.contains(&99), "{asked:?}");
+        let request = directory.questions(|_| true);
+        assert!(request.len() == MAX_ANSWERS && request.contains(&99), "{request:?}");
     }
 
     #[test]

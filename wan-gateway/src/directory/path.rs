@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 /// Assumed cost of an edge between two other datacenters, if neither reports a round trip.
-pub const FOREIGN_EDGE: Duration = Duration::from_millis(50);
+pub const DEFAULT_EDGE_COST: Duration = Duration::from_millis(50);
 
 /// An established direct link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,8 +50,9 @@ pub struct Graph {
 impl Graph {
     /// A graph without known round trips.
     pub fn unmeasured(neighbours: &BTreeMap<String, BTreeSet<String>>) -> Self {
-        let edges =
-            neighbours.iter().map(|(site, near)| (site.clone(), near.iter().map(|n| (n.clone(), None)).collect()));
+        let edges = neighbours
+            .iter()
+            .map(|(datacenter, near)| (datacenter.clone(), near.iter().map(|n| (n.clone(), None)).collect()));
         Self { edges: edges.collect(), closed: BTreeSet::new() }
     }
 }
@@ -62,7 +63,7 @@ impl Graph {
 pub struct Topology {
     /// Sorted.
     names: Vec<String>,
-    sites: Vec<Node>,
+    nodes: Vec<Node>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -84,12 +85,12 @@ impl Topology {
             let edge = |(to, there): (&String, &Option<Duration>)| {
                 let back = graph.edges.get(to)?.get(name)?;
                 // If the two ends differ, an update is in flight: assume the higher cost.
-                Some((number(to)?, there.max(back).unwrap_or(FOREIGN_EDGE)))
+                Some((number(to)?, there.max(back).unwrap_or(DEFAULT_EDGE_COST)))
             };
             Node { near: edges.iter().filter_map(edge).collect(), closed: graph.closed.contains(name) }
         };
-        let sites = graph.edges.iter().map(node).collect();
-        Self { names, sites }
+        let nodes = graph.edges.iter().map(node).collect();
+        Self { names, nodes }
     }
 
     fn number(&self, name: &str) -> Option<usize> {
@@ -132,15 +133,15 @@ impl Topology {
             }
         }
 
-        for ways in table.values_mut() {
-            ways.sort_by_key(|w| (w.hops > 1, w.cost, w.hops, w.conn));
+        for routes in table.values_mut() {
+            routes.sort_by_key(|w| (w.hops > 1, w.cost, w.hops, w.conn));
         }
         table
     }
 
     /// Cost and edges of the paths from one datacenter to all others, without passing `passed` or datacenters that do not relay.
     fn distances(&self, from: usize, passed: &BTreeSet<usize>) -> Vec<Found> {
-        let mut found: Vec<Found> = vec![None; self.sites.len()];
+        let mut found: Vec<Found> = vec![None; self.nodes.len()];
         let mut queue = BinaryHeap::from([Reverse((Duration::ZERO, 0_u32, from))]);
         if let Some(start) = found.get_mut(from) {
             *start = Some((Duration::ZERO, 0));
@@ -151,14 +152,14 @@ impl Topology {
             if found.get(at).is_none_or(|best| *best != Some((cost, hops))) {
                 continue;
             }
-            let Some(node) = self.sites.get(at).filter(|node| !node.closed) else { continue };
+            let Some(node) = self.nodes.get(at).filter(|node| !node.closed) else { continue };
             for (next, edge) in node.near.iter().filter(|(next, _)| !passed.contains(next)) {
-                let way = (cost + *edge, hops + 1);
+                let route = (cost + *edge, hops + 1);
                 if let Some(best) = found.get_mut(*next)
-                    && best.is_none_or(|best| way < best)
+                    && best.is_none_or(|best| route < best)
                 {
-                    *best = Some(way);
-                    queue.push(Reverse((way.0, way.1, *next)));
+                    *best = Some(route);
+                    queue.push(Reverse((route.0, route.1, *next)));
                 }
             }
         }
@@ -220,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn a_way_through_two_others() {
+    fn a_path_through_two_others() {
         let links = [DirectLink { conn: 1, datacenter: "b", rtt: ms(10) }];
         let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["b", "d"]), ("d", &["c"])]));
-        assert_eq!(table["d"], [Route { conn: 1, via: "b".into(), cost: ms(10) + FOREIGN_EDGE * 2, hops: 3 }]);
+        assert_eq!(table["d"], [Route { conn: 1, via: "b".into(), cost: ms(10) + DEFAULT_EDGE_COST * 2, hops: 3 }]);
     }
 
     #[test]
-    fn an_edge_that_one_end_denies_is_none_and_no_way_comes_back_through_us() {
+    fn an_edge_that_one_end_denies_is_none_and_no_path_comes_back_through_us() {
         let links = [DirectLink { conn: 1, datacenter: "b", rtt: ms(10) }];
         let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["a"]), ("d", &["a"])]));
         assert!(!table.contains_key("c"), "b says so, c does not");
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn visited_sites_and_those_that_carry_nothing_are_passed_by() {
+    fn visited_datacenters_and_those_that_carry_nothing_are_passed_by() {
         let links = [
             DirectLink { conn: 1, datacenter: "b", rtt: ms(10) },
             DirectLink { conn: 2, datacenter: "c", rtt: ms(20) },
@@ -278,7 +279,7 @@ mod tests {
 
     /// In any graph, the result is as cheap as by trying all paths.
     #[test]
-    fn the_search_finds_the_cheapest_way() {
+    fn the_search_finds_the_cheapest_path() {
         use rand::rngs::StdRng;
         use rand::{RngExt, SeedableRng};
 
@@ -305,10 +306,10 @@ mod tests {
                 }
             }
             let relayed = costs.iter().filter(|(name, _)| **name != "s1");
-            let wanted: BTreeMap<&str, Duration> = relayed.map(|(name, cost)| (*name, *cost + ms(10))).collect();
+            let expected: BTreeMap<&str, Duration> = relayed.map(|(name, cost)| (*name, *cost + ms(10))).collect();
             let found = found.iter().filter(|(name, _)| *name != "s1");
-            let found: BTreeMap<&str, Duration> = found.map(|(name, ways)| (name.as_str(), ways[0].cost)).collect();
-            assert_eq!(found, wanted, "seed {seed}");
+            let found: BTreeMap<&str, Duration> = found.map(|(name, routes)| (name.as_str(), routes[0].cost)).collect();
+            assert_eq!(found, expected, "seed {seed}");
         }
     }
 

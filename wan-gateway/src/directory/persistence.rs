@@ -10,14 +10,14 @@ use causeway_util::files;
 use prost::Message;
 
 /// File in the data directory: an encoded [`File`].
-const FILE: &str = "wan-sites.pb";
+const FILE_NAME: &str = "wan-sites.pb";
 /// Field numbers in it.
-const RECORDS: u64 = 4;
-const LINKED: u64 = 40;
+const RECORDS_FIELD: u64 = 4;
+const LINKED_FIELD: u64 = 40;
 /// Largest record that is read, in bytes. Older releases saved longer ones unchecked, which are skipped.
-const LONGEST: u64 = 1 << 20;
+const MAX_SAVED_RECORD_BYTES: u64 = 1 << 20;
 /// Total size of the records that are read, in bytes.
-const MAX_FILE: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Content of the file. Older releases wrote an encoded `causeway.federation.v1.GossipFrame`, and read this as one.
 #[derive(Clone, PartialEq, Message)]
@@ -29,12 +29,13 @@ struct File {
 }
 
 fn file(dir: &Path) -> PathBuf {
-    dir.join(FILE)
+    dir.join(FILE_NAME)
 }
 
 /// Saved records.
 #[derive(Debug, Default)]
 pub(crate) struct SavedRecords {
+    // rename-later: records
     pub(crate) sites: Vec<GatewayRecord>,
     /// Gateways that were ever linked, as `datacenter/gateway`.
     pub(crate) linked: BTreeSet<String>,
@@ -45,26 +46,26 @@ pub(crate) struct SavedRecords {
 /// Loads the saved records. A missing file counts as empty. A damaged one is logged, and yields the records before the damage.
 pub(crate) fn load(dir: &Path) -> SavedRecords {
     let path = file(dir);
-    let mut kept = SavedRecords::default();
+    let mut saved = SavedRecords::default();
     let read = match std::fs::File::open(&path) {
-        Ok(file) => read(BufReader::new(file), &mut kept),
+        Ok(file) => read(BufReader::new(file), &mut saved),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     };
     if let Err(error) = read {
-        kept.skipped += 1;
+        saved.skipped += 1;
         tracing::warn!(
             path = %path.display(),
             %error,
-            read = kept.sites.len(),
+            read = saved.sites.len(),
             "the file of known datacenters is damaged; the configured peers send the rest"
         );
     }
-    kept
+    saved
 }
 
 /// Reads an encoded `GossipFrame` record by record, so that long ones can be skipped without being read into memory.
-fn read(mut input: impl BufRead, kept: &mut SavedRecords) -> io::Result<()> {
+fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
     let mut all = 0;
     while !input.fill_buf()?.is_empty() {
         let key = varint(&mut input)?;
@@ -74,9 +75,9 @@ fn read(mut input: impl BufRead, kept: &mut SavedRecords) -> io::Result<()> {
             }
             2 => {
                 let length = varint(&mut input)?;
-                let known = matches!(key >> 3, RECORDS | LINKED);
-                if !known || length > LONGEST || all + length > MAX_FILE {
-                    kept.skipped += usize::from(key >> 3 == RECORDS);
+                let known = matches!(key >> 3, RECORDS_FIELD | LINKED_FIELD);
+                if !known || length > MAX_SAVED_RECORD_BYTES || all + length > MAX_FILE_BYTES {
+                    saved.skipped += usize::from(key >> 3 == RECORDS_FIELD);
                     if io::copy(&mut input.by_ref().take(length), &mut io::sink())? < length {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
@@ -88,14 +89,14 @@ fn read(mut input: impl BufRead, kept: &mut SavedRecords) -> io::Result<()> {
                 if (bytes.len() as u64) < length {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
-                if key >> 3 == LINKED {
+                if key >> 3 == LINKED_FIELD {
                     // A damaged name matches no gateway.
-                    kept.linked.extend(String::from_utf8(bytes));
+                    saved.linked.extend(String::from_utf8(bytes));
                     continue;
                 }
                 match GatewayRecord::decode(bytes.as_slice()) {
-                    Ok(site) => kept.sites.push(site),
-                    Err(_) => kept.skipped += 1,
+                    Ok(record) => saved.sites.push(record),
+                    Err(_) => saved.skipped += 1,
                 }
             }
             _ => return Err(io::Error::other("not a file of known datacenters")),
@@ -118,8 +119,8 @@ fn varint(input: &mut impl Read) -> io::Result<u64> {
 }
 
 /// Saves the records atomically. Blocks.
-pub(crate) fn save(dir: &Path, sites: Vec<GatewayRecord>, linked: Vec<String>) -> std::io::Result<()> {
-    files::replace(&file(dir), File { sites, linked }.encode_to_vec(), files::PRIVATE)
+pub(crate) fn save(dir: &Path, records: Vec<GatewayRecord>, linked: Vec<String>) -> std::io::Result<()> {
+    files::replace(&file(dir), File { sites: records, linked }.encode_to_vec(), files::PRIVATE)
 }
 
 /// Loads or creates the key for QUIC stateless resets. With the same key after a restart, packets for old connections are answered by valid
@@ -150,37 +151,37 @@ mod tests {
     fn kept_over_a_restart_and_damage_is_survived() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().join("data");
-        let site = |dc: &str| GatewayRecord {
+        let record = |dc: &str| GatewayRecord {
             datacenter: dc.into(),
             gateway: "g".into(),
             incarnation: 4,
             ..GatewayRecord::default()
         };
-        let sites = vec![site("b"), site("c")];
+        let records = vec![record("b"), record("c")];
         let loaded = || {
-            let kept = load(&dir);
-            (kept.sites, kept.skipped)
+            let saved = load(&dir);
+            (saved.sites, saved.skipped)
         };
         assert_eq!(loaded(), (vec![], 0));
 
         let key = reset_key(&dir).unwrap();
         assert_eq!(reset_key(&dir).unwrap(), key);
-        save(&dir, sites.clone(), vec!["b/g".to_owned()]).unwrap();
-        assert_eq!(loaded(), (sites.clone(), 0));
+        save(&dir, records.clone(), vec!["b/g".to_owned()]).unwrap();
+        assert_eq!(loaded(), (records.clone(), 0));
         assert_eq!(load(&dir).linked, BTreeSet::from(["b/g".to_owned()]));
 
-        save(&dir, sites.clone(), Vec::new()).unwrap();
+        save(&dir, records.clone(), Vec::new()).unwrap();
         let whole = std::fs::read(file(&dir)).unwrap();
         for cut in 1..whole.len() {
             std::fs::write(file(&dir), &whole[..cut]).unwrap();
             let (read, skipped) = loaded();
-            assert!(sites.starts_with(&read) && read.len() + skipped > 0, "{cut} bytes");
+            assert!(records.starts_with(&read) && read.len() + skipped > 0, "{cut} bytes");
         }
         std::fs::write(file(&dir), b"\xff\xff\xff").unwrap();
         assert_eq!(loaded(), (vec![], 1));
 
-        save(&dir, sites.clone(), Vec::new()).unwrap();
-        assert_eq!(loaded(), (sites, 0));
+        save(&dir, records.clone(), Vec::new()).unwrap();
+        assert_eq!(loaded(), (records, 0));
     }
 
     /// An older release saved everything that peers had sent, of any length.
@@ -192,7 +193,7 @@ mod tests {
         let server = Server { name: "x".repeat(9 << 20), address: String::new() };
         let long = GatewayRecord { datacenter: "c".into(), servers: vec![server], ..good.clone() };
         save(&dir, vec![long.clone(), good.clone(), long.clone(), long], Vec::new()).unwrap();
-        let kept = load(&dir);
-        assert_eq!((kept.sites, kept.skipped), (vec![good], 3));
+        let saved = load(&dir);
+        assert_eq!((saved.sites, saved.skipped), (vec![good], 3));
     }
 }

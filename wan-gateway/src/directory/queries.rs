@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use causeway_proto::federation::v1::GatewayRecord;
 
-use super::merge::Record;
+use super::merge::Entry;
 use super::path::Graph;
 use super::{Directory, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
 
@@ -13,24 +13,25 @@ impl Directory {
     /// Gateways of other datacenters to dial. Their own addresses come first, then those that another gateway of their datacenter reports,
     /// which helps to find one that moved while it was unreachable.
     pub fn dialable(&self) -> impl Iterator<Item = Dialable<'_>> {
-        let all: Vec<&Record> = self.others_records().collect();
+        let all: Vec<&Entry> = self.others_records().collect();
         let mut found = Vec::new();
-        for records in all.chunk_by(|one, next| one.site.datacenter == next.site.datacenter) {
+        for records in all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter) {
             // A gateway's own record comes last and takes precedence.
             let named = |own: bool| {
-                let all =
-                    records.iter().flat_map(|record| record.site.gateways.iter().map(move |of| (&record.site, of)));
-                all.filter(move |(site, of)| (of.name == site.gateway) == own)
+                let all = records
+                    .iter()
+                    .flat_map(|entry| entry.combined.gateways.iter().map(move |of| (&entry.combined, of)));
+                all.filter(move |(record, of)| (of.name == record.gateway) == own)
             };
             let gateways = named(false).chain(named(true)).map(|(_, of)| (of.name.as_str(), of.addresses.as_slice()));
             for (gateway, own) in gateways.collect::<BTreeMap<_, _>>() {
-                let others = records.iter().filter(|record| record.site.gateway != gateway);
-                let witness = others.max_by_key(|record| record.alive);
-                let seen = witness.and_then(|other| other.site.gateways.iter().find(|seen| seen.name == gateway));
+                let others = records.iter().filter(|entry| entry.combined.gateway != gateway);
+                let witness = others.max_by_key(|entry| entry.alive);
+                let seen = witness.and_then(|other| other.combined.gateways.iter().find(|seen| seen.name == gateway));
                 let mut addresses = own.to_vec();
                 let more = seen.into_iter().flat_map(|seen| &seen.addresses).filter(|address| !own.contains(address));
                 addresses.extend(more.cloned());
-                let datacenter = records.first().map_or("", |record| record.site.datacenter.as_str());
+                let datacenter = records.first().map_or("", |entry| entry.combined.datacenter.as_str());
                 found.push(Dialable { datacenter, gateway, addresses, seen: seen.is_some() });
             }
         }
@@ -45,32 +46,32 @@ impl Directory {
 
     /// Records of this datacenter's gateways.
     pub(super) fn of(&self, datacenter: &str) -> impl Iterator<Item = &GatewayRecord> {
-        self.records_of(datacenter).map(|record| &record.site)
+        self.records_of(datacenter).map(|entry| &entry.combined)
     }
 
-    fn records_of(&self, datacenter: &str) -> impl Iterator<Item = &Record> {
+    fn records_of(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
         let records = self.records.range((datacenter.to_owned(), String::new())..);
-        records.map(|(_, record)| record).take_while(move |record| record.site.datacenter == datacenter)
+        records.map(|(_, entry)| entry).take_while(move |entry| entry.combined.datacenter == datacenter)
     }
 
     /// Records of other datacenters' gateways that did not leave.
-    fn others_records(&self) -> impl Iterator<Item = &Record> {
-        self.records.values().filter(|r| r.site.datacenter != self.own.datacenter && !r.site.left)
+    fn others_records(&self) -> impl Iterator<Item = &Entry> {
+        self.records.values().filter(|r| r.combined.datacenter != self.own.datacenter && !r.combined.left)
     }
 
     /// Unsigned records to send to a peer that signs: as many as it accepts, those received first-hand first. Those reported by one other
     /// datacenter are limited to [`MAX_UNSIGNED`].
     pub fn unsigned_to_forward(&self) -> BTreeSet<(String, String)> {
         let unsigned =
-            self.records.iter().filter(|(_, r)| r.proof().is_none() && r.site.datacenter != self.own.datacenter);
+            self.records.iter().filter(|(_, r)| r.proof().is_none() && r.combined.datacenter != self.own.datacenter);
         let mut unsigned: Vec<_> = unsigned.map(|(key, r)| (r.sources().len(), key, r.sources().last())).collect();
         unsigned.sort_unstable();
-        let mut told = BTreeMap::<_, usize>::new();
-        unsigned.retain(|(_, _, teller)| {
-            teller.is_none_or(|teller| {
-                let told = told.entry(teller).or_default();
-                *told += 1;
-                *told <= MAX_UNSIGNED
+        let mut forwarded = BTreeMap::<_, usize>::new();
+        unsigned.retain(|(_, _, forwarder)| {
+            forwarder.is_none_or(|forwarder| {
+                let forwarded = forwarded.entry(forwarder).or_default();
+                *forwarded += 1;
+                *forwarded <= MAX_UNSIGNED
             })
         });
         unsigned.into_iter().take(MAX_SECOND_HAND).map(|(_, key, _)| key.clone()).collect()
@@ -88,11 +89,11 @@ impl Directory {
 
     /// All other datacenters with their status.
     pub fn datacenters(&self) -> BTreeMap<&str, NameStatus> {
-        self.records.values().filter(|r| r.site.datacenter != self.own.datacenter).fold(
+        self.records.values().filter(|r| r.combined.datacenter != self.own.datacenter).fold(
             BTreeMap::new(),
             |mut map, r| {
-                let known = map.entry(r.site.datacenter.as_str()).or_insert(NameStatus::Left);
-                if !r.site.left {
+                let known = map.entry(r.combined.datacenter.as_str()).or_insert(NameStatus::Left);
+                if !r.combined.left {
                     *known = NameStatus::Yes;
                 }
                 map
@@ -109,16 +110,16 @@ impl Directory {
     /// certificate expires. So do those from files of older releases, which list no source.
     pub fn proven(&self) -> BTreeSet<&str> {
         let confirmed = self.records.values().filter(|r| r.is_confirmed());
-        confirmed.map(|r| r.site.datacenter.as_str()).filter(|dc| *dc != self.own.datacenter).collect()
+        confirmed.map(|r| r.combined.datacenter.as_str()).filter(|dc| *dc != self.own.datacenter).collect()
     }
 
     /// The proven datacenters whose gateways did not all leave, and whether the servers of each accept derived tokens, according to its own
     /// gateways.
     pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
         let of = |dc| {
-            let there = self.records_of(dc).filter(|r| !r.site.left);
+            let there = self.records_of(dc).filter(|r| !r.combined.left);
             let takes =
-                there.map(|r| r.site.takes_derived && r.sole_source().is_none()).reduce(|one, other| one | other);
+                there.map(|r| r.combined.takes_derived && r.sole_source().is_none()).reduce(|one, other| one | other);
             Some((dc, takes?))
         };
         self.proven().into_iter().filter_map(of).collect()
@@ -131,28 +132,28 @@ impl Directory {
 
     /// Whether a datacenter is our own or proven: see [`Directory::proven`].
     pub fn is_proven(&self, datacenter: &str) -> bool {
-        datacenter == self.own.datacenter || self.records_of(datacenter).any(Record::is_confirmed)
+        datacenter == self.own.datacenter || self.records_of(datacenter).any(Entry::is_confirmed)
     }
 
     /// Whether a gateway of this datacenter signed its record; then reports by others are ignored. Not if it left, since the remaining
     /// gateways may run the previous release.
     pub(super) fn signs(&self, datacenter: &str) -> bool {
-        self.records_of(datacenter).any(|record| record.proof().is_some() && !record.site.left)
+        self.records_of(datacenter).any(|entry| entry.proof().is_some() && !entry.combined.left)
     }
 
     /// The records to gossip: without unproven datacenters, which may be invented.
     pub fn gossiped(&self) -> Vec<GatewayRecord> {
-        let mut told = self.proven();
-        told.insert(&self.own.datacenter);
-        let others = told.into_iter().flat_map(|dc| self.records_of(dc)).map(Record::outgoing);
+        let mut forwarded = self.proven();
+        forwarded.insert(&self.own.datacenter);
+        let others = forwarded.into_iter().flat_map(|dc| self.records_of(dc)).map(Entry::outgoing);
         std::iter::once(self.own.clone()).chain(others).collect()
     }
 
     /// Neighbours of each datacenter, according to its gateways.
     pub fn neighbours(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut map: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for site in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.site)) {
-            map.entry(site.datacenter.clone()).or_default().extend(site.neighbours.iter().cloned());
+        for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
+            map.entry(record.datacenter.clone()).or_default().extend(record.neighbours.iter().cloned());
         }
         map
     }
@@ -161,21 +162,23 @@ impl Directory {
     pub fn anomalies(&self, linked: impl Fn(&str, &str) -> bool) -> Anomalies {
         let mut found = Anomalies::default();
         for datacenter in self.proven() {
-            let all: Vec<&GatewayRecord> = self.of(datacenter).filter(|site| !site.left).collect();
-            let linked: Vec<&&GatewayRecord> = all.iter().filter(|site| linked(datacenter, &site.gateway)).collect();
+            let all: Vec<&GatewayRecord> = self.of(datacenter).filter(|record| !record.left).collect();
+            let linked: Vec<&&GatewayRecord> =
+                all.iter().filter(|record| linked(datacenter, &record.gateway)).collect();
             let alive: BTreeSet<&str> =
-                linked.iter().flat_map(|site| &site.gateways).map(|g| g.name.as_str()).collect();
-            let gone = all.iter().filter(|site| !linked.is_empty() && !alive.contains(site.gateway.as_str()));
-            found.retired.extend(gone.map(|site| (datacenter.to_owned(), site.gateway.clone())));
-            let servers = |site: &GatewayRecord| site.servers.iter().map(|s| s.name.clone()).collect::<BTreeSet<_>>();
+                linked.iter().flat_map(|record| &record.gateways).map(|g| g.name.as_str()).collect();
+            let gone = all.iter().filter(|record| !linked.is_empty() && !alive.contains(record.gateway.as_str()));
+            found.retired.extend(gone.map(|record| (datacenter.to_owned(), record.gateway.clone())));
+            let servers =
+                |record: &GatewayRecord| record.servers.iter().map(|s| s.name.clone()).collect::<BTreeSet<_>>();
             let apart = linked.iter().enumerate().any(|(i, one)| {
                 let one = servers(one);
                 let others = linked.iter().skip(i + 1).map(|other| servers(other));
                 others.into_iter().any(|other| !one.is_empty() && !other.is_empty() && one.is_disjoint(&other))
             });
             if apart {
-                let of = |site: &&&GatewayRecord| {
-                    format!("{} ({})", site.gateway, servers(site).into_iter().collect::<Vec<_>>().join(" "))
+                let of = |record: &&&GatewayRecord| {
+                    format!("{} ({})", record.gateway, servers(record).into_iter().collect::<Vec<_>>().join(" "))
                 };
                 let clusters: Vec<String> = linked.iter().map(of).collect();
                 found.split.insert(datacenter.to_owned(), clusters.join(", "));
@@ -188,10 +191,10 @@ impl Directory {
     pub fn graph(&self) -> Graph {
         let mut graph = Graph::default();
         let mut open = BTreeSet::new();
-        for site in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.site)) {
-            let edges = graph.edges.entry(site.datacenter.clone()).or_default();
-            for (i, neighbour) in site.neighbours.iter().enumerate() {
-                let rtt = site.neighbour_rtt_us.get(i).filter(|us| **us > 0);
+        for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
+            let edges = graph.edges.entry(record.datacenter.clone()).or_default();
+            for (i, neighbour) in record.neighbours.iter().enumerate() {
+                let rtt = record.neighbour_rtt_us.get(i).filter(|us| **us > 0);
                 let rtt = rtt.map(|us| Duration::from_micros(u64::from(*us)));
                 let edge = edges.entry(neighbour.clone()).or_insert(rtt);
                 // The nearest of several gateways relays.
@@ -200,8 +203,8 @@ impl Directory {
                     (one, other) => one.or(other),
                 };
             }
-            if !site.left && !site.no_relay {
-                open.insert(site.datacenter.clone());
+            if !record.left && !record.no_relay {
+                open.insert(record.datacenter.clone());
             }
         }
 
@@ -212,12 +215,12 @@ impl Directory {
     /// Combines the records of a datacenter's gateways: all gateways and neighbours, and the newest servers.
     pub fn merged(&self, datacenter: &str) -> Option<GatewayRecord> {
         let own = Some((true, &self.own)).filter(|(_, own)| own.datacenter == datacenter);
-        let records = self.records_of(datacenter).map(|record| (record.is_confirmed(), &record.site));
+        let records = self.records_of(datacenter).map(|entry| (entry.is_confirmed(), &entry.combined));
         let mut all: Vec<(bool, &GatewayRecord)> = own.into_iter().chain(records).collect();
 
         // Gateways known by hearsay add to confirmed ones, but replace none of their data.
         all.sort_by_key(|(speaks, s)| (!s.left, *speaks, s.incarnation, s.version));
-        let all: Vec<&GatewayRecord> = all.into_iter().map(|(_, site)| site).collect();
+        let all: Vec<&GatewayRecord> = all.into_iter().map(|(_, record)| record).collect();
         let newest = (*all.last()?).clone();
 
         // Gateways of older releases have no identity.
@@ -226,9 +229,9 @@ impl Directory {
         let newest = all.last().map_or(newest, |newest| (*newest).clone());
         let mut neighbours = BTreeSet::new();
         let mut gateways = BTreeMap::new();
-        for site in all.iter().filter(|s| !s.left || newest.left) {
-            neighbours.extend(site.neighbours.iter().cloned());
-            gateways.extend(site.gateways.iter().map(|g| (g.name.clone(), g.clone())));
+        for record in all.iter().filter(|s| !s.left || newest.left) {
+            neighbours.extend(record.neighbours.iter().cloned());
+            gateways.extend(record.gateways.iter().map(|g| (g.name.clone(), g.clone())));
         }
         Some(GatewayRecord {
             gateway: String::new(),

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Updates in a row that contain only round trips.
-const BURST: u32 = 6;
+const UPDATE_BURST: u32 = 6;
 /// Time until another one is allowed.
-const REFILL: Duration = Duration::from_secs(5);
+const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Smallest change that is announced.
-const LEAST: Duration = Duration::from_millis(4);
+const MIN_RTT_CHANGE: Duration = Duration::from_millis(4);
 
 /// The announced round trips, and a limit on updates.
 #[derive(Debug, Default)]
@@ -18,24 +18,24 @@ pub(super) struct RttDamping {
     refilled: Option<Instant>,
 }
 
-fn differs(told: Duration, now: Duration) -> bool {
-    now.abs_diff(told) > LEAST.max(told / 5)
+fn differs(announced: Duration, now: Duration) -> bool {
+    now.abs_diff(announced) > MIN_RTT_CHANGE.max(announced / 5)
 }
 
 impl RttDamping {
     /// Records measured round trips; returns whether to announce them.
     pub(super) fn set_round_trips(&mut self, now: Instant, rtts: &BTreeMap<String, Duration>) -> bool {
         let refilled = *self.refilled.get_or_insert(now);
-        let more =
-            u32::try_from(now.saturating_duration_since(refilled).as_millis() / REFILL.as_millis()).unwrap_or(BURST);
+        let more = u32::try_from(now.saturating_duration_since(refilled).as_millis() / REFILL_INTERVAL.as_millis())
+            .unwrap_or(UPDATE_BURST);
         if more > 0 {
             self.spent = self.spent.saturating_sub(more);
             self.refilled = Some(now);
         }
         let fresh = rtts.keys().any(|dc| !self.rtts.contains_key(dc));
-        let changed = rtts.iter().any(|(dc, rtt)| self.rtts.get(dc).is_some_and(|told| differs(*told, *rtt)));
+        let changed = rtts.iter().any(|(dc, rtt)| self.rtts.get(dc).is_some_and(|announced| differs(*announced, *rtt)));
         self.rtts.retain(|dc, _| rtts.contains_key(dc));
-        if !fresh && (!changed || self.spent >= BURST) {
+        if !fresh && (!changed || self.spent >= UPDATE_BURST) {
             return false;
         }
         if !fresh {
@@ -65,16 +65,16 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn changes_are_told_jitter_is_not_and_flapping_only_for_a_while() {
         let mut now = Instant::now();
-        let mut told = RttDamping::default();
-        assert!(told.set_round_trips(now, &rtts(100)), "the first is always told");
-        assert!(!told.set_round_trips(now, &rtts(115)));
-        assert!(told.set_round_trips(now, &rtts(130)));
-        assert_eq!(told.aligned(&["a".into(), "b".into()]), [0, 130_000]);
-        let mut news = 0;
+        let mut announced = RttDamping::default();
+        assert!(announced.set_round_trips(now, &rtts(100)), "the first is always told");
+        assert!(!announced.set_round_trips(now, &rtts(115)));
+        assert!(announced.set_round_trips(now, &rtts(130)));
+        assert_eq!(announced.aligned(&["a".into(), "b".into()]), [0, 130_000]);
+        let mut changed = 0;
         for i in 0..240 {
             now += Duration::from_millis(250);
-            news += u32::from(told.set_round_trips(now, &rtts(if i % 2 == 0 { 10 } else { 300 })));
+            changed += u32::from(announced.set_round_trips(now, &rtts(if i % 2 == 0 { 10 } else { 300 })));
         }
-        assert!((12..=20).contains(&news), "{news} in a minute");
+        assert!((12..=20).contains(&changed), "{changed} in a minute");
     }
 }

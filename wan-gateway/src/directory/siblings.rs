@@ -29,7 +29,7 @@ struct Entry<'a> {
 }
 
 fn datacenter(status: &SiteStatus) -> &str {
-    status.site.as_ref().map_or("", |site| site.datacenter.as_str())
+    status.site.as_ref().map_or("", |entry| entry.datacenter.as_str())
 }
 
 impl Entry<'_> {
@@ -95,8 +95,8 @@ impl Entry<'_> {
 
 impl SiblingReports {
     /// Replaces the report of a sibling.
-    pub fn received(&mut self, gateway: &str, sites: Vec<SiteStatus>) {
-        self.0.insert(gateway.to_owned(), Report { sites, failure: None });
+    pub fn received(&mut self, gateway: &str, statuses: Vec<SiteStatus>) {
+        self.0.insert(gateway.to_owned(), Report { sites: statuses, failure: None });
     }
 
     /// Notes that a sibling does not answer. The first reason is kept.
@@ -153,12 +153,12 @@ impl SiblingReports {
     }
 
     /// Completes our own status of all datacenters: each is linked if any gateway of ours has a link, and known if any knows it.
-    pub fn complete_status(&self, sites: &mut Vec<SiteStatus>) {
+    pub fn complete_status(&self, statuses: &mut Vec<SiteStatus>) {
         for (name, entries) in self.entries() {
             let Some(best) = entries.first() else { continue };
-            match sites.iter_mut().find(|own| datacenter(own) == name) {
-                None if best.is_linked() => sites.push(best.through(None)),
-                None => sites.push(best.unreached()),
+            match statuses.iter_mut().find(|own| datacenter(own) == name) {
+                None if best.is_linked() => statuses.push(best.through(None)),
+                None => statuses.push(best.unreached()),
                 Some(own) if own.state() == SiteState::Linked => {}
                 Some(own) if best.is_linked() => *own = best.through(Some(&*own)),
                 Some(own) if own.state() == SiteState::Left => {}
@@ -173,8 +173,8 @@ impl SiblingReports {
         // Siblings of earlier releases send no record, which would name their neighbours.
         let answering = self.0.values().filter(|report| report.failure.is_none()).flat_map(|report| &report.sites);
         let theirs = answering.filter(|status| status.local).filter_map(|status| status.site.as_ref());
-        if let Some(own) = sites.iter_mut().find(|status| status.local).and_then(|status| status.site.as_mut()) {
-            own.neighbours.extend(theirs.flat_map(|site| &site.neighbours).cloned());
+        if let Some(own) = statuses.iter_mut().find(|status| status.local).and_then(|status| status.site.as_mut()) {
+            own.neighbours.extend(theirs.flat_map(|entry| &entry.neighbours).cloned());
             own.neighbours.sort_unstable();
             own.neighbours.dedup();
         }

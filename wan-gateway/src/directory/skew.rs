@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Largest difference without a warning, in milliseconds.
-const SMALL_MS: u64 = 5_000;
+const MAX_SKEW_MS: u64 = 5_000;
 /// A probe that was delayed looks like a clock that is behind, but delays vary. So a difference must stay within this many milliseconds
 /// for this time.
-const STEADY_MS: u64 = 500;
-const STEADY: Duration = Duration::from_secs(10);
+const MAX_SKEW_JITTER_MS: u64 = 500;
+const MIN_SKEW_DURATION: Duration = Duration::from_secs(10);
 /// Interval between warnings about one datacenter.
-const QUIET: Duration = Duration::from_secs(3600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Remembers which datacenters were warned about.
 #[derive(Debug, Default)]
 pub struct SkewWarnings {
-    told: BTreeMap<String, Instant>,
+    warned_at: BTreeMap<String, Instant>,
     /// Differences that were not warned of yet, and since when they are measured. By link, since each gateway has its own clock.
     seen: BTreeMap<u64, (Instant, i64)>,
 }
@@ -23,27 +23,27 @@ pub struct SkewWarnings {
 impl SkewWarnings {
     /// Whether to warn about a datacenter's clock now. `skew_ms`: its clock minus ours.
     pub fn due(&mut self, now: Instant, datacenter: &str, link: u64, skew_ms: i64) -> bool {
-        if skew_ms.unsigned_abs() <= SMALL_MS {
+        if skew_ms.unsigned_abs() <= MAX_SKEW_MS {
             self.seen.remove(&link);
             return false;
         }
 
         // Forget old entries, so that datacenters that come and go take up no memory.
-        self.told.retain(|_, told| now.saturating_duration_since(*told) < QUIET);
-        self.seen.retain(|_, (since, _)| now.saturating_duration_since(*since) < STEADY * 6);
-        if self.told.contains_key(datacenter) {
+        self.warned_at.retain(|_, warned_at| now.saturating_duration_since(*warned_at) < WARNING_INTERVAL);
+        self.seen.retain(|_, (since, _)| now.saturating_duration_since(*since) < MIN_SKEW_DURATION * 6);
+        if self.warned_at.contains_key(datacenter) {
             return false;
         }
         let (since, first_ms) = self.seen.entry(link).or_insert((now, skew_ms));
-        if first_ms.abs_diff(skew_ms) > STEADY_MS {
+        if first_ms.abs_diff(skew_ms) > MAX_SKEW_JITTER_MS {
             *since = now;
             *first_ms = skew_ms;
         }
-        if now.saturating_duration_since(*since) < STEADY {
+        if now.saturating_duration_since(*since) < MIN_SKEW_DURATION {
             return false;
         }
         self.seen.remove(&link);
-        self.told.insert(datacenter.to_owned(), now);
+        self.warned_at.insert(datacenter.to_owned(), now);
         true
     }
 }
@@ -57,11 +57,11 @@ mod tests {
     fn expect(probes: &[(u64, &str, i64, bool)]) {
         let start = Instant::now();
         let mut warnings = SkewWarnings::default();
-        for &(second, datacenter, skew_ms, wanted) in probes {
+        for &(second, datacenter, skew_ms, expected) in probes {
             let now = start + Duration::from_secs(second);
             assert!(!warnings.due(now, datacenter, 0, 0), "another gateway there has the right time");
             let link = if datacenter == "dc2" { 2 } else { 3 };
-            assert_eq!(warnings.due(now, datacenter, link, skew_ms), wanted, "{datacenter} at {second} s");
+            assert_eq!(warnings.due(now, datacenter, link, skew_ms), expected, "{datacenter} at {second} s");
         }
     }
 

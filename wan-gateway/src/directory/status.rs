@@ -89,25 +89,25 @@ impl Status {
     }
 
     /// The second half of [`Status::show`]: adds for how long each datacenter has been in its state, and sorts them.
-    pub fn dated(&mut self, now: Instant, mut sites: Vec<SiteStatus>) -> Vec<SiteStatus> {
+    pub fn dated(&mut self, now: Instant, mut statuses: Vec<SiteStatus>) -> Vec<SiteStatus> {
         let mut before = std::mem::take(&mut self.since);
-        for status in &mut sites {
-            let Some(name) = status.site.as_ref().map(|site| site.datacenter.clone()) else { continue };
+        for status in &mut statuses {
+            let Some(name) = status.site.as_ref().map(|entry| entry.datacenter.clone()) else { continue };
             let since = before.remove(&name).filter(|(state, _)| *state == status.state()).map_or(now, |(_, at)| at);
             status.since_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
             self.since.insert(name, (status.state(), since));
         }
 
-        sites.sort_by_key(|s| (!s.local, s.state, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
-        sites
+        statuses.sort_by_key(|s| (!s.local, s.state, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
+        statuses
     }
 }
 
 /// A hash that changes when a datacenter appears, disappears or changes its state; never 0. Gateways with the same view return the same
 /// value.
-pub fn index(sites: &[SiteStatus]) -> u64 {
+pub fn index(statuses: &[SiteStatus]) -> u64 {
     let mut states: Vec<_> =
-        sites.iter().filter_map(|s| Some((s.site.as_ref()?.datacenter.as_str(), s.state, s.local))).collect();
+        statuses.iter().filter_map(|s| Some((s.site.as_ref()?.datacenter.as_str(), s.state, s.local))).collect();
     states.sort_unstable();
     let mut hasher = DefaultHasher::new();
     states.hash(&mut hasher);
@@ -124,7 +124,7 @@ mod tests {
     fn states_and_their_age() {
         let now = Instant::now();
         let mut directory = Directory::new("a", "g", 1, vec![]);
-        let site = |dc: &str, left| GatewayRecord {
+        let entry = |dc: &str, left| GatewayRecord {
             datacenter: dc.into(),
             gateway: "g".into(),
             incarnation: 1,
@@ -134,16 +134,16 @@ mod tests {
         };
 
         for (from, dc, left) in [("b", "b", false), ("c", "c", false), ("d", "d", true), ("b", "hearsay", false)] {
-            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![site(dc, left)]);
+            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![entry(dc, left)]);
         }
         let up = LinkView { up: true, rtt: Duration::from_millis(5), ..LinkView::default() };
         let mut status = Status::default();
         let links = BTreeMap::from([("c".to_owned(), up)]);
         status.show(now, &directory, &links);
 
-        let shown = status.show(now + Duration::from_secs(3), &directory, &links);
+        let listed = status.show(now + Duration::from_secs(3), &directory, &links);
         let states: Vec<_> =
-            shown.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
+            listed.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
         assert_eq!(
             states,
             [
@@ -154,8 +154,8 @@ mod tests {
             ]
         );
 
-        let shown = status.show(now + Duration::from_secs(4), &directory, &BTreeMap::new());
-        let c = shown.iter().find(|s| s.site.as_ref().unwrap().datacenter == "c").unwrap();
+        let listed = status.show(now + Duration::from_secs(4), &directory, &BTreeMap::new());
+        let c = listed.iter().find(|s| s.site.as_ref().unwrap().datacenter == "c").unwrap();
         assert_eq!((c.state(), c.since_ms), (SiteState::Unreachable, 0));
     }
 
@@ -165,9 +165,9 @@ mod tests {
         let directory = Directory::new("a", "g", 1, vec![]);
         let refused = LinkView { name_taken: "two datacenters answer to it".into(), ..LinkView::default() };
         let links = BTreeMap::from([("b".to_owned(), refused), ("c".to_owned(), LinkView::default())]);
-        let shown = Status::default().show(Instant::now(), &directory, &links);
-        let names: Vec<_> = shown.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state())).collect();
+        let status = Status::default().show(Instant::now(), &directory, &links);
+        let names: Vec<_> = status.iter().map(|s| (s.site.as_ref().unwrap().datacenter.as_str(), s.state())).collect();
         assert_eq!(names, [("a", SiteState::Linked), ("b", SiteState::Unreachable)]);
-        assert_eq!(shown[1].name_taken, "two datacenters answer to it");
+        assert_eq!(status[1].name_taken, "two datacenters answer to it");
     }
 }

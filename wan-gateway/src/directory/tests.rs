@@ -6,12 +6,12 @@ use super::*;
 
 const HUB: Source<'_> = Source { datacenter: "hub", unix_ms: 1_800_000_000_000, signs: false };
 
-fn site(dc: &str, gw: &str, incarnation: u64, version: u64) -> GatewayRecord {
+fn gateway_record(dc: &str, gw: &str, incarnation: u64, version: u64) -> GatewayRecord {
     GatewayRecord { datacenter: dc.into(), gateway: gw.into(), incarnation, version, ..GatewayRecord::default() }
 }
 
 #[test]
-fn a_catalogue_is_news_and_makes_no_difference() {
+fn a_catalog_is_an_update_that_keeps_the_digest() {
     let now = Instant::now_for_tests();
     let mut a = Directory::new("a", "g", 5, vec![]);
     let mut b = Directory::new("b", "g", 6, vec![]);
@@ -23,8 +23,8 @@ fn a_catalogue_is_news_and_makes_no_difference() {
 
     a.catalog(CatalogSummary { index: 7, services: 3, ..CatalogSummary::default() });
     assert_eq!(a.digest(), digest);
-    let told = b.merge(now, HUB, vec![a.own().clone()]);
-    assert!(told.news.len() == 1 && !told.ways, "{told:?}");
+    let reported = b.merge(now, HUB, vec![a.own().clone()]);
+    assert!(reported.news.len() == 1 && !reported.ways, "{reported:?}");
     assert_eq!(b.digest(), digest);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().index, 7);
 
@@ -34,36 +34,36 @@ fn a_catalogue_is_news_and_makes_no_difference() {
 
     // A new version includes the current catalog.
     a.update(Vec::new(), BTreeSet::from(["b".to_owned()]));
-    let told = b.merge(now, HUB, vec![a.own().clone()]);
-    assert!(told.news.len() == 1 && told.ways);
+    let reported = b.merge(now, HUB, vec![a.own().clone()]);
+    assert!(reported.news.len() == 1 && reported.ways);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().services, 3);
 
     // Of two gateways of a datacenter, the more recent summary counts.
     let catalog = Some(CatalogSummary { index: 9, number: 1, ..CatalogSummary::default() });
-    b.merge(now, HUB, vec![GatewayRecord { catalog, ..site("a", "h", 1, 1) }]);
+    b.merge(now, HUB, vec![GatewayRecord { catalog, ..gateway_record("a", "h", 1, 1) }]);
     assert_eq!(b.merged("a").unwrap().catalog.unwrap().index, 9);
 }
 
 /// Catalogs converge in whatever order they arrive.
 #[test]
-fn catalogues_agree_in_any_order() {
+fn catalogs_agree_in_any_order() {
     let now = Instant::now_for_tests();
     for seed in 0..50 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut author = Directory::new("a", "g", 1, vec![]);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for step in 0..40 {
             if rng.random_bool(0.7) {
                 author.catalog(CatalogSummary { index: rng.random_range(1..9), ..CatalogSummary::default() });
             } else {
                 author.update(Vec::new(), BTreeSet::from([format!("n{step}")]));
             }
-            told.push(author.own().clone());
+            reported.push(author.own().clone());
         }
-        told.shuffle(&mut rng);
+        reported.shuffle(&mut rng);
         let mut other = Directory::new("b", "g", 1, vec![]);
-        for site in told {
-            other.merge(now, HUB, vec![site]);
+        for record in reported {
+            other.merge(now, HUB, vec![record]);
         }
         assert_eq!(other.merged("a"), author.merged("a"), "seed {seed}");
     }
@@ -74,23 +74,23 @@ fn the_higher_record_wins_in_any_order() {
     let now = Instant::now_for_tests();
     let seed = 3;
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut told: Vec<GatewayRecord> = Vec::new();
+    let mut reported: Vec<GatewayRecord> = Vec::new();
 
     for _ in 0..200 {
         let i = rng.random_range(1..4);
         let v = rng.random_range(1..4);
-        told.push(GatewayRecord {
+        reported.push(GatewayRecord {
             // Equal (incarnation, version) always means equal content.
             neighbours: vec![format!("n{i}{v}")],
-            ..site(&format!("dc{}", rng.random_range(1..6)), &format!("g{}", rng.random_range(1..3)), i, v)
+            ..gateway_record(&format!("dc{}", rng.random_range(1..6)), &format!("g{}", rng.random_range(1..3)), i, v)
         });
     }
     let mut first = Directory::new("own", "g", 1, vec![]);
-    first.merge(now, HUB, told.clone());
+    first.merge(now, HUB, reported.clone());
     for _ in 0..20 {
-        told.shuffle(&mut rng);
+        reported.shuffle(&mut rng);
         let mut other = Directory::new("own", "g", 1, vec![]);
-        for chunk in told.chunks(7) {
+        for chunk in reported.chunks(7) {
             other.merge(now, HUB, chunk.to_vec());
         }
         assert_eq!(other.sites(), first.sites(), "seed {seed}");
@@ -99,23 +99,23 @@ fn the_higher_record_wins_in_any_order() {
 }
 
 #[test]
-fn news_is_news_once() {
+fn an_update_is_reported_once() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 1, vec![]);
-    assert_eq!(d.merge(now, HUB, vec![site("b", "g", 1, 1)]).news.len(), 1);
-    assert_eq!(d.merge(now, HUB, vec![site("b", "g", 1, 1)]).news.len(), 0);
-    assert_eq!(d.merge(now, HUB, vec![site("b", "g", 2, 1)]).news.len(), 1);
-    assert_eq!(d.merge(now, HUB, vec![site("b", "g", 1, 9)]).news.len(), 0);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).news.len(), 1);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 1)]).news.len(), 0);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 2, 1)]).news.len(), 1);
+    assert_eq!(d.merge(now, HUB, vec![gateway_record("b", "g", 1, 9)]).news.len(), 0);
 }
 
 #[test]
 fn nobody_speaks_for_us() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec!["1.2.3.4:1".into()]);
-    let merged = d.merge(now, HUB, vec![GatewayRecord { left: true, ..site("own", "g", 9, 4) }]);
+    let merged = d.merge(now, HUB, vec![GatewayRecord { left: true, ..gateway_record("own", "g", 9, 4) }]);
     assert!(merged.own && merged.news.is_empty());
     assert!(!d.own().left && (d.own().incarnation, d.own().version) == (15, 1));
-    assert!(!d.merge(now, HUB, vec![site("own", "g", 9, 5)]).own);
+    assert!(!d.merge(now, HUB, vec![gateway_record("own", "g", 9, 5)]).own);
 }
 
 #[test]
@@ -123,14 +123,14 @@ fn two_lives_with_clocks_gone_back_raise_themselves_to_different_numbers() {
     let now = Instant::now_for_tests();
     let raised = |birth| {
         let mut d = Directory::new("own", "g", birth, vec![]);
-        assert!(d.merge(now, HUB, vec![site("own", "g", 9000, 4)]).own);
+        assert!(d.merge(now, HUB, vec![gateway_record("own", "g", 9000, 4)]).own);
         d.own().incarnation
     };
     assert_ne!(raised(50), raised(51));
 }
 
 #[test]
-fn two_gateways_of_a_site_do_not_overwrite_each_other() {
+fn two_gateways_of_a_datacenter_do_not_overwrite_each_other() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
     let gateway = |n: &str| vec![Gateway { name: n.into(), addresses: vec![format!("{n}:1")] }];
@@ -138,8 +138,8 @@ fn two_gateways_of_a_site_do_not_overwrite_each_other() {
         now,
         HUB,
         vec![
-            GatewayRecord { gateways: gateway("g1"), neighbours: vec!["x".into()], ..site("b", "g1", 1, 1) },
-            GatewayRecord { gateways: gateway("g2"), neighbours: vec!["y".into()], ..site("b", "g2", 7, 7) },
+            GatewayRecord { gateways: gateway("g1"), neighbours: vec!["x".into()], ..gateway_record("b", "g1", 1, 1) },
+            GatewayRecord { gateways: gateway("g2"), neighbours: vec!["y".into()], ..gateway_record("b", "g2", 7, 7) },
         ],
     );
     let b = d.merged("b").unwrap();
@@ -150,7 +150,7 @@ fn two_gateways_of_a_site_do_not_overwrite_each_other() {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-fn what_a_site_says_when_it_leaves_is_taken_up() {
+fn what_a_datacenter_says_when_it_leaves_is_taken_up() {
     let now = Instant::now();
     let mut own = Directory::new("a", "g", 1, vec![]);
     own.update(vec![], BTreeSet::from(["b".to_owned()]));
@@ -163,7 +163,7 @@ fn what_a_site_says_when_it_leaves_is_taken_up() {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
-fn a_gateway_is_learnt_of_from_another_of_its_site() {
+fn a_gateway_is_learned_of_from_another_of_its_datacenter() {
     let now = Instant::now();
     let gateway = |name: &str, at: &str| Gateway { name: name.into(), addresses: vec![at.into()] };
     let mut one = Directory::new("a", "g1", 1, vec!["h1:1".into()]);
@@ -228,7 +228,7 @@ fn retired_gateways_and_two_clusters_of_one_name_are_noticed() {
     let record = |name: &str, knows: &[&str], server: &str| GatewayRecord {
         gateways: std::iter::once(name).chain(knows.iter().copied()).map(gateway).collect(),
         servers: vec![Server { name: server.into(), address: String::new() }],
-        ..site("b", name, 1, 1)
+        ..gateway_record("b", name, 1, 1)
     };
     let mut d = Directory::new("own", "g", 5, vec![]);
     let of_b = Source { datacenter: "b", ..HUB };
@@ -250,7 +250,7 @@ fn a_gateway_that_never_knew_its_identity_is_not_listed_with_those_that_do() {
         gateways: vec![Gateway { name: name.into(), addresses: vec![format!("{name}:1")] }],
         identity: identity.into(),
         until,
-        ..site("b", name, incarnation, 1)
+        ..gateway_record("b", name, incarnation, 1)
     };
     let mut d = Directory::new("own", "g", 5, vec![]);
     let listed = |d: &Directory| d.merged("b").unwrap().gateways.into_iter().map(|g| g.name).collect::<Vec<_>>();
@@ -262,16 +262,16 @@ fn a_gateway_that_never_knew_its_identity_is_not_listed_with_those_that_do() {
 }
 
 #[test]
-fn a_site_left_when_all_its_gateways_did() {
+fn a_datacenter_left_when_all_its_gateways_did() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
     assert_eq!(d.known("b"), NameStatus::No);
-    d.merge(now, HUB, vec![site("b", "g1", 1, 1), site("b", "g2", 1, 1)]);
-    d.merge(now, HUB, vec![GatewayRecord { left: true, ..site("b", "g1", 1, 2) }]);
+    d.merge(now, HUB, vec![gateway_record("b", "g1", 1, 1), gateway_record("b", "g2", 1, 1)]);
+    d.merge(now, HUB, vec![GatewayRecord { left: true, ..gateway_record("b", "g1", 1, 2) }]);
     assert_eq!(d.known("b"), NameStatus::Yes);
-    d.merge(now, HUB, vec![GatewayRecord { left: true, ..site("b", "g2", 1, 2) }]);
+    d.merge(now, HUB, vec![GatewayRecord { left: true, ..gateway_record("b", "g2", 1, 2) }]);
     assert_eq!(d.known("b"), NameStatus::Left);
-    d.merge(now, HUB, vec![site("b", "g2", 2, 1)]);
+    d.merge(now, HUB, vec![gateway_record("b", "g2", 2, 1)]);
     assert_eq!(d.known("b"), NameStatus::Yes, "it came back in a new life");
 }
 
@@ -279,13 +279,17 @@ fn a_site_left_when_all_its_gateways_did() {
 fn records_expire() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.merge(now, HUB, vec![site("b", "g", 1, 1), GatewayRecord { left: true, ..site("c", "g", 1, 1) }]);
+    d.merge(
+        now,
+        HUB,
+        vec![gateway_record("b", "g", 1, 1), GatewayRecord { left: true, ..gateway_record("c", "g", 1, 1) }],
+    );
     assert!(!d.expire(now + TOMBSTONE / 2, |_| false));
     d.linked(now + TOMBSTONE, "b", "g");
     assert!(d.expire(now + TOMBSTONE, |_| false));
     assert_eq!((d.known("b"), d.known("c")), (NameStatus::Yes, NameStatus::No));
-    assert!(!d.expire(now + FORGET, |_| false));
-    assert!(d.expire(now + FORGET + TOMBSTONE, |_| false));
+    assert!(!d.expire(now + UNSIGNED_RECORD_TTL, |_| false));
+    assert!(d.expire(now + UNSIGNED_RECORD_TTL + TOMBSTONE, |_| false));
 }
 
 /// The search for paths reads all of them.
@@ -295,7 +299,8 @@ fn neighbours_that_one_datacenter_tells_of_others_have_a_limit() {
     let mut d = Directory::new("own", "g", 5, vec![]);
     let names: Vec<String> = (0..300).map(|n| format!("s{n}")).collect();
     for version in 1..4 {
-        let linked = |name: &String| GatewayRecord { neighbours: names.clone(), ..site(name, "g", 1, version) };
+        let linked =
+            |name: &String| GatewayRecord { neighbours: names.clone(), ..gateway_record(name, "g", 1, version) };
         let merged = d.merge(now, HUB, names.iter().map(linked).collect());
         assert_eq!((merged.news.len(), merged.full), (300, 300 - MAX_HEARSAY_EDGES / 300));
         assert_eq!(d.sites().iter().map(|s| s.neighbours.len()).sum::<usize>(), MAX_HEARSAY_EDGES);
@@ -307,24 +312,32 @@ fn one_datacenter_has_a_part_of_the_directory() {
     let mut now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
     let from = |datacenter| Source { datacenter, ..HUB };
-    let made_up = |by: &str| (0..MAX_RECORDS).map(|n| site(&format!("{by}-{n}"), "g", 1, 1)).collect::<Vec<_>>();
+    let made_up =
+        |by: &str| (0..MAX_RECORDS).map(|n| gateway_record(&format!("{by}-{n}"), "g", 1, 1)).collect::<Vec<_>>();
     let merged = d.merge(now, from("c"), made_up("c"));
     assert_eq!((merged.news.len(), merged.full), (MAX_SECOND_HAND, MAX_RECORDS - MAX_SECOND_HAND));
 
     // Another datacenter still has room, for itself and for others.
-    assert_eq!(d.merge(now, from("hub"), vec![site("hub", "g", 1, 1), site("b", "g", 1, 1)]).news.len(), 2);
+    assert_eq!(
+        d.merge(now, from("hub"), vec![gateway_record("hub", "g", 1, 1), gateway_record("b", "g", 1, 1)]).news.len(),
+        2
+    );
     for by in ["e", "f", "h"] {
         d.merge(now, from(by), made_up(by));
     }
     assert_eq!(d.sites().len(), MAX_RECORDS + 1);
-    assert_eq!(d.merge(now, from("i"), vec![site("j", "g", 1, 1)]).full, 1);
-    assert_eq!(d.merge(now, from("i"), vec![site("i", "g", 1, 1)]).news.len(), 1, "who speaks for itself is heard");
+    assert_eq!(d.merge(now, from("i"), vec![gateway_record("j", "g", 1, 1)]).full, 1);
+    assert_eq!(
+        d.merge(now, from("i"), vec![gateway_record("i", "g", 1, 1)]).news.len(),
+        1,
+        "who speaks for itself is heard"
+    );
     assert_eq!(d.sites().len(), MAX_RECORDS + 1);
 
     // Of one datacenter's gateways, the latest are kept.
     for n in 0..MAX_GATEWAYS + 10 {
         now += Duration::from_secs(1);
-        d.merge(now, from("i"), vec![site("i", &format!("g{n}"), 1, 1)]);
+        d.merge(now, from("i"), vec![gateway_record("i", &format!("g{n}"), 1, 1)]);
     }
     assert_eq!(d.of("i").count(), MAX_GATEWAYS);
     assert!(d.of("i").any(|s| s.gateway == format!("g{}", MAX_GATEWAYS + 9)));
@@ -337,26 +350,26 @@ fn no_more_unsigned_records_are_passed_on_than_are_taken() {
     let now = Instant::now_for_tests();
     let mut hub = Directory::new("hub", "g", 5, vec![]);
     let mut other = Directory::new("own", "g", 5, vec![]);
-    let made_up = (0..1000).map(|n| site(&format!("a-{n}"), "g", 1, 1)).collect();
+    let made_up = (0..1000).map(|n| gateway_record(&format!("a-{n}"), "g", 1, 1)).collect();
     hub.merge(now, Source { datacenter: "liar", ..HUB }, made_up);
-    let signed = (0..100).map(|n| (site(&format!("signed-{n}"), "g", 1, 1), SignedRecord::default()));
+    let signed = (0..100).map(|n| (gateway_record(&format!("signed-{n}"), "g", 1, 1), SignedRecord::default()));
     hub.merge_signed(now, HUB.unix_ms, signed.collect());
 
-    let mut told = |hub: &Directory| {
-        let told = hub.unsigned_to_forward();
-        let is_told = |site: &GatewayRecord| told.contains(&(site.datacenter.clone(), site.gateway.clone()));
+    let mut reported = |hub: &Directory| {
+        let reported = hub.unsigned_to_forward();
+        let is_told = |record: &GatewayRecord| reported.contains(&(record.datacenter.clone(), record.gateway.clone()));
         let merged = other.merge(now, Source { signs: true, ..HUB }, hub.sites().into_iter().filter(is_told).collect());
         assert_eq!(merged.full, 0);
-        assert_eq!(other.sites().len(), 1 + told.len());
-        (told.len(), other.known("old-299"))
+        assert_eq!(other.sites().len(), 1 + reported.len());
+        (reported.len(), other.known("old-299"))
     };
-    assert_eq!(told(&hub), (MAX_UNSIGNED, NameStatus::No));
+    assert_eq!(reported(&hub), (MAX_UNSIGNED, NameStatus::No));
 
     for old in (0..300).map(|n| format!("old-{n}")) {
-        hub.merge(now, Source { datacenter: &old, ..HUB }, vec![site(&old, "g", 1, 1)]);
+        hub.merge(now, Source { datacenter: &old, ..HUB }, vec![gateway_record(&old, "g", 1, 1)]);
     }
-    assert_eq!(told(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes), "all of the release before are known");
-    assert_eq!(told(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes));
+    assert_eq!(reported(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes), "all of the release before are known");
+    assert_eq!(reported(&hub), (MAX_UNSIGNED + 300, NameStatus::Yes));
 
     // Regardless of what a neighbour sends.
     let merged = other.merge(now, Source { signs: true, ..HUB }, hub.sites());
@@ -373,11 +386,11 @@ fn no_more_unsigned_records_are_passed_on_than_are_taken() {
 fn a_datacenter_stays_proven_when_its_certificate_ends() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.merge(now, HUB, vec![site("heard-of", "g", 1, 1)]);
-    d.merge_signed(now, HUB.unix_ms, vec![(site("b", "g", 1, 1), SignedRecord::default())]);
+    d.merge(now, HUB, vec![gateway_record("heard-of", "g", 1, 1)]);
+    d.merge_signed(now, HUB.unix_ms, vec![(gateway_record("b", "g", 1, 1), SignedRecord::default())]);
     assert!(d.distrust(&BTreeSet::from([Vec::new()])));
     assert_eq!(d.proven(), BTreeSet::from(["b"]));
-    d.merge(now, HUB, vec![site("b", "g", 1, 2)]);
+    d.merge(now, HUB, vec![gateway_record("b", "g", 1, 2)]);
     assert_eq!(d.proven(), BTreeSet::from(["b"]), "others tell more of it");
 }
 
@@ -386,9 +399,9 @@ fn a_datacenter_stays_proven_when_its_certificate_ends() {
 fn a_datacenter_of_an_older_file_stays_proven_whatever_others_tell() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", 5, vec![]);
-    d.restore(now, HUB.unix_ms, vec![site("b", "g", 1, 1)]);
+    d.restore(now, HUB.unix_ms, vec![gateway_record("b", "g", 1, 1)]);
     for version in 2..4 {
-        d.merge(now, HUB, vec![site("b", "g", 1, version), site("heard-of", "g", 1, version)]);
+        d.merge(now, HUB, vec![gateway_record("b", "g", 1, version), gateway_record("heard-of", "g", 1, version)]);
         assert_eq!(d.proven(), BTreeSet::from(["b"]));
         let kept = d.saved();
         d = Directory::new("own", "g", 5, vec![]);
@@ -405,21 +418,21 @@ fn gateways_that_others_tell_of_replace_nothing() {
     d.merge(
         now,
         Source { datacenter: "b", ..HUB },
-        vec![GatewayRecord { servers: server("s1"), ..site("b", "g", 1, 1) }],
+        vec![GatewayRecord { servers: server("s1"), ..gateway_record("b", "g", 1, 1) }],
     );
-    d.merge_signed(now, HUB.unix_ms, vec![(site("signs", "g", 1, 1), SignedRecord::default())]);
+    d.merge_signed(now, HUB.unix_ms, vec![(gateway_record("signs", "g", 1, 1), SignedRecord::default())]);
 
-    let further = |dc: &str| GatewayRecord { servers: server("made-up"), ..site(dc, "made-up", 9, 9) };
+    let further = |dc: &str| GatewayRecord { servers: server("made-up"), ..gateway_record(dc, "made-up", 9, 9) };
     d.merge(now, HUB, ["b", "signs", "made-up"].map(further).into());
     assert_eq!(d.merged("b").unwrap().servers, server("s1"));
     assert_eq!((d.of("b").count(), d.of("signs").count()), (2, 1), "of one that signs nothing is to be told");
     assert_eq!(d.counted(&BTreeSet::new()).into_keys().collect::<Vec<_>>(), ["b", "signs"]);
-    assert!(d.gossiped().iter().all(|site| site.datacenter != "made-up"));
+    assert!(d.gossiped().iter().all(|record| record.datacenter != "made-up"));
 
     // Its only signing gateway leaves; the remaining one does not sign yet.
-    let gone = GatewayRecord { left: true, ..site("signs", "g", 1, 2) };
+    let gone = GatewayRecord { left: true, ..gateway_record("signs", "g", 1, 2) };
     d.merge_signed(now, HUB.unix_ms, vec![(gone, SignedRecord::default())]);
-    d.merge(now, HUB, vec![site("signs", "older", 1, 1)]);
+    d.merge(now, HUB, vec![gateway_record("signs", "older", 1, 1)]);
     assert_eq!(d.known("signs"), NameStatus::Yes);
 }
 
@@ -428,11 +441,11 @@ fn gateways_that_others_tell_of_replace_nothing() {
 fn a_made_up_number_neither_silences_a_gateway_nor_raises_it() {
     let now = Instant::now_for_tests();
     let mut d = Directory::new("own", "g", HUB.unix_ms, vec![]);
-    assert!(!d.merge(now, HUB, vec![site("own", "g", u64::MAX, u64::MAX)]).own);
-    let left = GatewayRecord { left: true, ..site("b", "g", u64::MAX, u64::MAX) };
+    assert!(!d.merge(now, HUB, vec![gateway_record("own", "g", u64::MAX, u64::MAX)]).own);
+    let left = GatewayRecord { left: true, ..gateway_record("b", "g", u64::MAX, u64::MAX) };
     d.merge(now, HUB, vec![left.clone()]);
     assert_eq!(d.known("b"), NameStatus::Left);
-    d.merge(now, HUB, vec![site("b", "g", HUB.unix_ms, 1), left]);
+    d.merge(now, HUB, vec![gateway_record("b", "g", HUB.unix_ms, 1), left]);
     assert_eq!(d.known("b"), NameStatus::Yes);
 }
 

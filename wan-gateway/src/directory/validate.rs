@@ -7,12 +7,12 @@ use prost::Message;
 use super::names::{MAX_CLAIM, MAX_CLAIMS, MAX_CONTESTED};
 
 /// Largest encoded record in bytes; fifty neighbours with their round trips fit.
-pub const MAX_RECORD: usize = 4096;
+pub const MAX_RECORD_BYTES: usize = 4096;
 const MAX_ADDRESSES: usize = 16;
 /// Servers and neighbours read from a record.
-pub(super) const MAX_LISTED: usize = 1024;
+pub(super) const MAX_LIST_ENTRIES: usize = 1024;
 /// Longest address: a DNS name, a colon and a port.
-pub(super) const MAX_ADDRESS: usize = 262;
+pub(super) const MAX_ADDRESS_BYTES: usize = 262;
 
 /// Datacenters remembered as having forwarded a record; the latest ones.
 const MAX_SOURCES: usize = 8;
@@ -21,66 +21,66 @@ const MAX_SOURCES: usize = 8;
 pub(super) const MAX_COLLEAGUES: usize = MAX_ADDRESSES - 1;
 
 fn address(text: &str) -> bool {
-    !text.is_empty() && text.len() <= MAX_ADDRESS && text.bytes().all(|b| b.is_ascii_graphic())
+    !text.is_empty() && text.len() <= MAX_ADDRESS_BYTES && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-/// Checks a record from a peer: names and addresses must be well-formed, and it must fit into [`MAX_RECORD`]. `None`: rejected.
+/// Checks a record from a peer: names and addresses must be well-formed, and it must fit into [`MAX_RECORD_BYTES`]. `None`: rejected.
 ///
 /// Lists that are too long are truncated, as by their author. Servers with malformed names are left out, since their own datacenter may
 /// allow them.
-pub(super) fn checked(mut site: GatewayRecord) -> Option<GatewayRecord> {
+pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
     let datacenter = |text: &String| name::own_datacenter(text).is_ok_and(|name| name == *text);
-    let well_formed = datacenter(&site.datacenter)
-        && name::node(&site.gateway).is_ok()
-        && site.gateways.len() <= MAX_ADDRESSES
-        && site.gateways.iter().all(|g| {
+    let well_formed = datacenter(&record.datacenter)
+        && name::node(&record.gateway).is_ok()
+        && record.gateways.len() <= MAX_ADDRESSES
+        && record.gateways.iter().all(|g| {
             name::node(&g.name).is_ok() && g.addresses.len() <= MAX_ADDRESSES && g.addresses.iter().all(|a| address(a))
         })
-        && site.servers.len() <= MAX_LISTED
-        && site.neighbours.len() <= MAX_LISTED
-        && site.neighbours.iter().all(datacenter)
-        && site.neighbour_rtt_us.len() <= site.neighbours.len()
-        && site.neighbour_identities.len() <= site.neighbours.len()
-        && site.contested.len() <= MAX_CONTESTED
-        && site.contested.iter().all(datacenter)
-        && site.claims.len() <= MAX_CLAIMS
-        && site.claims.iter().all(|claim| claim.encoded_len() <= MAX_CLAIM);
+        && record.servers.len() <= MAX_LIST_ENTRIES
+        && record.neighbours.len() <= MAX_LIST_ENTRIES
+        && record.neighbours.iter().all(datacenter)
+        && record.neighbour_rtt_us.len() <= record.neighbours.len()
+        && record.neighbour_identities.len() <= record.neighbours.len()
+        && record.contested.len() <= MAX_CONTESTED
+        && record.contested.iter().all(datacenter)
+        && record.claims.len() <= MAX_CLAIMS
+        && record.claims.iter().all(|claim| claim.encoded_len() <= MAX_CLAIM);
     if !well_formed {
         return None;
     }
-    site.servers.retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
-    fit(site)
+    record.servers.retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
+    fit(record)
 }
 
 /// Takes the list of forwarding datacenters out of a record, and adds the peer's. Empty: received from its own datacenter.
-pub(super) fn take_sources(site: &mut GatewayRecord, teller: &str) -> Vec<String> {
-    let mut sources = std::mem::take(&mut site.told_by);
-    if teller == site.datacenter {
+pub(super) fn take_sources(record: &mut GatewayRecord, forwarder: &str) -> Vec<String> {
+    let mut sources = std::mem::take(&mut record.told_by);
+    if forwarder == record.datacenter {
         return Vec::new();
     }
     sources.retain(|dc| name::datacenter(dc).is_ok());
     let many = sources.len().saturating_sub(MAX_SOURCES - 1);
     sources.drain(..many);
-    sources.push(teller.to_owned());
+    sources.push(forwarder.to_owned());
     sources
 }
 
 /// Truncates the lists of servers and neighbours until the record fits; `None`: it is too long without them.
-pub(super) fn fit(mut site: GatewayRecord) -> Option<GatewayRecord> {
-    while site.encoded_len() > MAX_RECORD {
+pub(super) fn fit(mut record: GatewayRecord) -> Option<GatewayRecord> {
+    while record.encoded_len() > MAX_RECORD_BYTES {
         // By an eighth at a time: few steps, little loss.
         let shorter = |len: usize| len - len.div_ceil(8);
-        if site.servers.len() > site.neighbours.len() {
-            site.servers.truncate(shorter(site.servers.len()));
-        } else if !site.neighbours.is_empty() {
-            site.neighbours.truncate(shorter(site.neighbours.len()));
-            site.neighbour_rtt_us.truncate(site.neighbours.len());
-            site.neighbour_identities.truncate(site.neighbours.len());
+        if record.servers.len() > record.neighbours.len() {
+            record.servers.truncate(shorter(record.servers.len()));
+        } else if !record.neighbours.is_empty() {
+            record.neighbours.truncate(shorter(record.neighbours.len()));
+            record.neighbour_rtt_us.truncate(record.neighbours.len());
+            record.neighbour_identities.truncate(record.neighbours.len());
         } else {
             return None;
         }
     }
-    Some(site)
+    Some(record)
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    fn site() -> GatewayRecord {
+    fn gateway_record() -> GatewayRecord {
         GatewayRecord {
             datacenter: "b".into(),
             gateway: "g".into(),
@@ -107,35 +107,35 @@ mod tests {
     fn a_record_that_is_not_well_formed_is_refused() {
         let gateway = |name: &str, addresses: Vec<String>| Gateway { name: name.into(), addresses };
         let bad = [
-            GatewayRecord { datacenter: String::new(), ..site() },
-            GatewayRecord { datacenter: "B".into(), ..site() },
-            GatewayRecord { gateway: String::new(), ..site() },
-            GatewayRecord { gateway: "g/x".into(), ..site() },
-            GatewayRecord { gateways: vec![gateway("g", vec!["a:1".into(); 100])], ..site() },
-            GatewayRecord { gateways: vec![gateway("g", vec!["a\n:1".into()])], ..site() },
-            GatewayRecord { gateways: vec![gateway("\u{1b}[31m", vec![])], ..site() },
-            GatewayRecord { neighbours: vec!["x".repeat(65)], ..site() },
-            GatewayRecord { neighbour_rtt_us: vec![1], ..site() },
-            GatewayRecord { neighbour_identities: vec![1], ..site() },
-            GatewayRecord { contested: vec!["a\nb".into()], ..site() },
-            GatewayRecord { claims: vec![NameClaim::default(); 5], ..site() },
-            GatewayRecord { claims: vec![long_claim()], ..site() },
+            GatewayRecord { datacenter: String::new(), ..gateway_record() },
+            GatewayRecord { datacenter: "B".into(), ..gateway_record() },
+            GatewayRecord { gateway: String::new(), ..gateway_record() },
+            GatewayRecord { gateway: "g/x".into(), ..gateway_record() },
+            GatewayRecord { gateways: vec![gateway("g", vec!["a:1".into(); 100])], ..gateway_record() },
+            GatewayRecord { gateways: vec![gateway("g", vec!["a\n:1".into()])], ..gateway_record() },
+            GatewayRecord { gateways: vec![gateway("\u{1b}[31m", vec![])], ..gateway_record() },
+            GatewayRecord { neighbours: vec!["x".repeat(65)], ..gateway_record() },
+            GatewayRecord { neighbour_rtt_us: vec![1], ..gateway_record() },
+            GatewayRecord { neighbour_identities: vec![1], ..gateway_record() },
+            GatewayRecord { contested: vec!["a\nb".into()], ..gateway_record() },
+            GatewayRecord { claims: vec![NameClaim::default(); 5], ..gateway_record() },
+            GatewayRecord { claims: vec![long_claim()], ..gateway_record() },
             // Too long even without servers and neighbours.
-            GatewayRecord { gateways: vec![gateway("g", vec!["a".repeat(262); 16]); 2], ..site() },
+            GatewayRecord { gateways: vec![gateway("g", vec!["a".repeat(262); 16]); 2], ..gateway_record() },
         ];
-        for site in bad {
-            assert_eq!(checked(site.clone()), None, "{site:?}");
+        for record in bad {
+            assert_eq!(checked(record.clone()), None, "{record:?}");
         }
-        assert_eq!(checked(site()), Some(site()));
+        assert_eq!(checked(gateway_record()), Some(gateway_record()));
     }
 
     #[test]
     fn a_record_names_the_datacenters_that_passed_it_on() {
-        let mut told = GatewayRecord { told_by: vec!["c".into(), "not one".into()], ..site() };
-        assert_eq!(take_sources(&mut told.clone(), "d"), ["c", "d"]);
-        assert_eq!(take_sources(&mut told, "b"), [""; 0], "its own gateways are believed");
-        assert_eq!(told, site());
-        let mut long = GatewayRecord { told_by: (0..99).map(|n| n.to_string()).collect(), ..site() };
+        let mut reported = GatewayRecord { told_by: vec!["c".into(), "not one".into()], ..gateway_record() };
+        assert_eq!(take_sources(&mut reported.clone(), "d"), ["c", "d"]);
+        assert_eq!(take_sources(&mut reported, "b"), [""; 0], "its own gateways are believed");
+        assert_eq!(reported, gateway_record());
+        let mut long = GatewayRecord { told_by: (0..99).map(|n| n.to_string()).collect(), ..gateway_record() };
         let sources = take_sources(&mut long, "d");
         assert!(sources.len() == MAX_SOURCES && sources.ends_with(&["98".into(), "d".into()]), "{sources:?}");
     }
@@ -143,17 +143,23 @@ mod tests {
     #[test]
     fn servers_with_malformed_names_are_left_out() {
         let server = |name: &str| Server { name: name.into(), address: "10.0.0.1:8300".into() };
-        let told =
-            GatewayRecord { servers: vec![server(&"s".repeat(3 << 20)), server("s1"), server("a\nb")], ..site() };
-        assert_eq!(checked(told).unwrap().servers, [server("s1")]);
+        let reported = GatewayRecord {
+            servers: vec![server(&"s".repeat(3 << 20)), server("s1"), server("a\nb")],
+            ..gateway_record()
+        };
+        assert_eq!(checked(reported).unwrap().servers, [server("s1")]);
     }
 
     #[test]
     fn long_lists_are_shortened_until_the_record_fits() {
         let neighbours: Vec<String> = (0..1000).map(|n| format!("datacenter-{n}")).collect();
-        let long = GatewayRecord { neighbour_rtt_us: vec![80_000; 1000], neighbours, ..site() };
+        let long = GatewayRecord { neighbour_rtt_us: vec![80_000; 1000], neighbours, ..gateway_record() };
         let short = checked(long.clone()).unwrap();
-        assert!((MAX_RECORD * 3 / 4..=MAX_RECORD).contains(&short.encoded_len()), "{}", short.encoded_len());
+        assert!(
+            (MAX_RECORD_BYTES * 3 / 4..=MAX_RECORD_BYTES).contains(&short.encoded_len()),
+            "{}",
+            short.encoded_len()
+        );
         assert!(long.neighbours.starts_with(&short.neighbours));
         assert_eq!(short.neighbours.len(), short.neighbour_rtt_us.len());
         // Truncating it again changes nothing, so that all gateways hold the same record.

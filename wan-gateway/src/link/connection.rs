@@ -24,13 +24,13 @@ use crate::transport::happy_eyeballs::race::nobody_listens;
 use crate::transport::{CloseCode, DisconnectReason, ReceivedFrame};
 
 /// Timeout for reading or writing a gossip frame.
-const FRAME_TIME: Duration = Duration::from_secs(5);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest gossip frame, in bytes.
-const MAX_FRAME: usize = 4 << 20;
+const MAX_FRAME_BYTES: usize = 4 << 20;
 /// Bytes from which on a frame takes long to parse.
-const LONG_FRAME: usize = 32 << 10;
+const LONG_FRAME_BYTES: usize = 32 << 10;
 /// Interval at which the UDP port of a silent peer is probed, and timeout for an answer.
-const PORT_PROBE_EVERY: Duration = Duration::from_millis(500);
+const PORT_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does work on gossip. If it may take long, calls get another thread meanwhile.
 pub(crate) fn beside_calls<T>(may_be_long: bool, work: impl FnOnce() -> T) -> T {
@@ -66,12 +66,12 @@ async fn port_closed(link: &Link) -> DisconnectReason {
         // An error means that the link is closed.
         let _ = state.wait_for(|s| matches!(s, State::Suspected | State::Lost)).await;
         let Some(port) = link.conn.dialled_port() else { return std::future::pending().await };
-        let is_closed = !link.shares_address() && nobody_listens(port, PORT_PROBE_EVERY).await;
+        let is_closed = !link.shares_address() && nobody_listens(port, PORT_PROBE_INTERVAL).await;
         if is_closed && matches!(*state.borrow(), State::Suspected | State::Lost) {
             link.close(CloseCode::Silent);
             return DisconnectReason::gone(format!("no answer to probes, and nobody listens at {port}"));
         }
-        tokio::time::sleep(PORT_PROBE_EVERY).await;
+        tokio::time::sleep(PORT_PROBE_INTERVAL).await;
     }
 }
 
@@ -81,17 +81,17 @@ async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-        let (event, cost) = match link.conn.receive_message(MAX_FRAME, FRAME_TIME).await {
+        let (event, cost) = match link.conn.receive_message(MAX_FRAME_BYTES, FRAME_TIMEOUT).await {
             Ok(ReceivedFrame::Whole(bytes)) => {
                 link.traffic.gossip.received(bytes.len());
-                let event = beside_calls(bytes.len() >= LONG_FRAME, || parse_message(link.id, &bytes));
+                let event = beside_calls(bytes.len() >= LONG_FRAME_BYTES, || parse_message(link.id, &bytes));
                 let records = match &event {
                     Some(LinkEvent::Frame(_, frame)) => frame.sites.len() + frame.signed.len(),
                     _ => 0,
                 };
                 (event, cost_of_frame(bytes.len(), records))
             }
-            Ok(ReceivedFrame::TooLong) => (Some(LinkEvent::Refused(link.id, Bound::Frame)), MAX_FRAME),
+            Ok(ReceivedFrame::TooLong) => (Some(LinkEvent::Refused(link.id, Bound::Frame)), MAX_FRAME_BYTES),
             Ok(ReceivedFrame::Broken) => (None, 0),
             Err(closed) => return closed,
         };
@@ -151,10 +151,10 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
     }
 }
 
-/// Sends a message on a one-way stream; `heard`: waits for the acknowledgement.
-async fn send_message(link: Arc<Link>, bytes: Vec<u8>, heard: bool) {
+/// Sends a message on a one-way stream; `wait_for_ack`: waits for the acknowledgement.
+async fn send_message(link: Arc<Link>, bytes: Vec<u8>, wait_for_ack: bool) {
     link.traffic.gossip.sent(bytes.len());
-    let sent = tokio::time::timeout(FRAME_TIME, link.conn.send_message(bytes, heard)).await;
+    let sent = tokio::time::timeout(FRAME_TIMEOUT, link.conn.send_message(bytes, wait_for_ack)).await;
     if !matches!(sent, Ok(Ok(()))) {
         tracing::debug!(link = link.id, datacenter = link.datacenter, "cannot send gossip on a link");
     }
@@ -195,12 +195,13 @@ pub(crate) async fn send_drain(link: Arc<Link>) {
 }
 
 /// Asks the peer, which dialled this link, to replace it.
+// rename-later: request_renewal
 pub(crate) async fn ask_renewal(link: Arc<Link>) {
     send_message(link, vec![RENEW], false).await;
 }
 
 /// Asks the peer, which dialled this link, to dial a connection for flows too.
-pub(crate) async fn ask_flows(link: Arc<Link>) {
+pub(crate) async fn request_tunnel_connection(link: Arc<Link>) {
     send_message(link, vec![FLOWS], false).await;
 }
 

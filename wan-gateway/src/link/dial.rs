@@ -9,49 +9,49 @@ use rand::rngs::StdRng;
 use super::{Effect, End};
 use crate::transport::{DelayedTransport, TransportKind};
 
-/// Pause after the first failure; doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause in a recent outage, so that a healed link is up again within a second.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Backoff after the first failure; doubles up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Longest backoff in a recent outage, so that a healed link is up again within a second.
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// Age at which an outage counts as old.
-const OLD: Duration = Duration::from_secs(3600);
-/// Longest pause in an old outage.
-const PAUSE_OLD: Duration = Duration::from_secs(5);
-/// Pause after the peer closed the connection in favour of another.
-const PAUSE_SUPERSEDED: Duration = Duration::from_secs(5);
-/// Pause after a gateway of our own datacenter answered.
-const PAUSE_OWN_SITE: Duration = Duration::from_secs(60);
-/// Pause after the peer refused our datacenter as removed; longest pause while it closes each new connection.
-const PAUSE_REFUSED: Duration = Duration::from_secs(10);
-/// Longest pause after the peer rejected our certificate. A renewed certificate ends it.
-const PAUSE_DISTRUSTED: Duration = Duration::from_secs(60);
-/// First and longest pause after another gateway answered that shares the address.
-const PAUSE_SHARED: Duration = Duration::from_secs(5);
-const PAUSE_SHARED_MAX: Duration = Duration::from_secs(300);
-/// Shortest and longest pause for gateways known from gossip that never answered, and may be invented. Between these, the pause is a
+const OLD_OUTAGE_AGE: Duration = Duration::from_secs(3600);
+/// Longest backoff in an old outage.
+const MAX_OLD_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);
+/// Backoff after the peer closed the connection in favour of another.
+const SUPERSEDED_BACKOFF: Duration = Duration::from_secs(5);
+/// Backoff after a gateway of our own datacenter answered.
+const OWN_DATACENTER_BACKOFF: Duration = Duration::from_secs(60);
+/// Backoff after the peer refused our datacenter as removed; longest backoff while it closes each new connection.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
+/// Longest backoff after the peer rejected our certificate. A renewed certificate ends it.
+const MAX_DISTRUSTED_BACKOFF: Duration = Duration::from_secs(60);
+/// First and longest backoff after another gateway answered that shares the address.
+const MIN_SHARED_ADDRESS_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_SHARED_ADDRESS_BACKOFF: Duration = Duration::from_secs(300);
+/// Shortest and longest backoff for gateways known from gossip that never answered, and may be invented. Between these, the backoff is a
 /// quarter of the time without an answer.
-const PAUSE_NEW: Duration = Duration::from_secs(1);
-const PAUSE_NEVER: Duration = Duration::from_secs(300);
-/// Timeout for an attempt. Every fourth one has [`ATTEMPT_LONG`], for lossy links with a round trip of a second.
-const ATTEMPT: Duration = Duration::from_millis(1500);
-const ATTEMPT_LONG: Duration = Duration::from_secs(4);
+const MIN_UNPROVEN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_UNPROVEN_BACKOFF: Duration = Duration::from_secs(300);
+/// Timeout for an attempt. Every fourth one has [`LONG_DIAL_TIMEOUT`], for lossy links with a round trip of a second.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
+const LONG_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay of the first dial at the end with the greater name, so that two datacenters that learn of each other do not both dial.
-const POLITE: Duration = Duration::from_millis(300);
+const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_millis(300);
 /// Time after its deadline when an attempt without a result counts as failed.
-const SLACK: Duration = Duration::from_secs(2);
+const DIAL_RESULT_GRACE: Duration = Duration::from_secs(2);
 
 /// Addresses that are dialled at a time for the gateways of one datacenter that never answered, and may be invented.
-pub(super) const NEW_ADDRESSES: usize = 4;
+pub(super) const MAX_UNPROVEN_ADDRESSES: usize = 4;
 
 /// Head start of QUIC over TCP.
-const BEFORE_TCP: Duration = Duration::from_millis(300);
+const TCP_DIAL_DELAY: Duration = Duration::from_millis(300);
 /// Interval at which each transport is restarted within an attempt during an outage. QUIC resends its first packet only after 0.3, 0.9 and
 /// 2.1 s, TCP after 1 and 3 s; a link that heals in between would have to wait for the next.
-const AGAIN: Duration = Duration::from_millis(1200);
+const TRANSPORT_RESTART_INTERVAL: Duration = Duration::from_millis(1200);
 /// TCP's second start, between its first one and the kernel's first retransmission.
-const TCP_AGAIN: Duration = Duration::from_millis(500);
+const TCP_RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Head start of QUIC and TCP over a proxy, unless the last attempt failed.
-const BEFORE_PROXY: Duration = Duration::from_millis(500);
+const PROXY_DIAL_DELAY: Duration = Duration::from_millis(500);
 
 /// A target to dial while it is not linked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,14 +61,17 @@ pub struct Target {
     /// Addresses, `host:port`, dialled in parallel.
     pub addresses: Vec<String>,
     /// Datacenter and gateway, if known from gossip.
+    // rename-later: discovered
     pub learnt: Option<(String, String)>,
     /// Whether to delay the first dial, as the other end is to dial.
+    // rename-later: peer_dials_first
     pub patient: bool,
     /// Whether another gateway of its datacenter reports it alive.
     pub seen: bool,
 }
 
 /// [`Target::key`] of a gateway known from gossip.
+// rename-later: discovered_key
 pub fn learnt_key(datacenter: &str, gateway: &str) -> String {
     format!("{datacenter}/{gateway}")
 }
@@ -79,7 +82,7 @@ pub(super) enum DialState {
     /// Linked; nothing to do.
     Linked,
     /// Waiting until the next attempt.
-    Pause(Instant),
+    Backoff(Instant),
     /// An attempt is in flight.
     Attempt { number: u64, until: Instant },
 }
@@ -103,7 +106,7 @@ pub(super) struct Dialing {
     distrusted: bool,
     deadline: Duration,
     /// Transport that last connected.
-    won: Option<TransportKind>,
+    last_transport: Option<TransportKind>,
     /// Whether the target was ever linked.
     answered: bool,
     /// Whether a due attempt waits for others to end.
@@ -112,14 +115,14 @@ pub(super) struct Dialing {
     answered_by_others: u32,
 }
 
-fn jitter(rng: &mut StdRng, pause: Duration) -> Duration {
-    pause.mul_f64(rng.random_range(0.5..1.0))
+fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
+    delay.mul_f64(rng.random_range(0.5..1.0))
 }
 
 impl Dialing {
     pub(super) fn new(now: Instant, target: Target, answered: bool, rng: &mut StdRng) -> Self {
-        let first = if target.patient { POLITE } else { Duration::ZERO };
-        let state = DialState::Pause(now + first + jitter(rng, Duration::from_millis(20)));
+        let first = if target.patient { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
+        let state = DialState::Backoff(now + first + jitter(rng, Duration::from_millis(20)));
         Self {
             target,
             state,
@@ -130,8 +133,8 @@ impl Dialing {
             error: String::new(),
             explained: false,
             distrusted: false,
-            deadline: ATTEMPT,
-            won: None,
+            deadline: DIAL_TIMEOUT,
+            last_transport: None,
             answered,
             queued: false,
             answered_by_others: 0,
@@ -147,15 +150,15 @@ impl Dialing {
                 self.failures = 0;
                 self.outage = None;
             }
-            if let DialState::Pause(until) = &mut self.state {
-                *until = (*until).min(now + PAUSE_NEW);
+            if let DialState::Backoff(until) = &mut self.state {
+                *until = (*until).min(now + MIN_UNPROVEN_BACKOFF);
             }
         }
         self.target = target;
     }
 
     /// Datacenter of the attempt in flight, and whether the gateway ever answered; `None` without an attempt, and for configured targets.
-    pub(super) fn under_way(&self) -> Option<(&str, bool)> {
+    pub(super) fn attempt_in_flight(&self) -> Option<(&str, bool)> {
         let (datacenter, _) = self.target.learnt.as_ref()?;
         matches!(self.state, DialState::Attempt { .. }).then_some((datacenter.as_str(), self.answered))
     }
@@ -163,7 +166,7 @@ impl Dialing {
     /// If an attempt is due: whether the gateway ever answered, and since when it is due.
     pub(super) fn ready(&self, now: Instant) -> Option<(bool, Instant)> {
         match self.state {
-            DialState::Pause(until) if until <= now => Some((self.answered, until)),
+            DialState::Backoff(until) if until <= now => Some((self.answered, until)),
             _ => None,
         }
     }
@@ -196,8 +199,8 @@ impl Dialing {
     pub(super) fn due(&self) -> Option<Instant> {
         match self.state {
             DialState::Linked => None,
-            DialState::Pause(_) if self.queued => None,
-            DialState::Pause(until) | DialState::Attempt { until, .. } => Some(until),
+            DialState::Backoff(_) if self.queued => None,
+            DialState::Backoff(until) | DialState::Attempt { until, .. } => Some(until),
         }
     }
 
@@ -221,8 +224,8 @@ impl Dialing {
     pub(super) fn certificate_renewed(&mut self, now: Instant, rng: &mut StdRng) {
         if std::mem::take(&mut self.distrusted) {
             self.failures = 0;
-            if matches!(self.state, DialState::Pause(_)) {
-                self.pause(now, PAUSE_MIN, rng);
+            if matches!(self.state, DialState::Backoff(_)) {
+                self.back_off(now, MIN_BACKOFF, rng);
             }
         }
     }
@@ -231,11 +234,11 @@ impl Dialing {
     pub(super) fn advance(&mut self, now: Instant, rng: &mut StdRng) {
         match self.state {
             // The link was lost: dial at once, but not all datacenters in the same millisecond.
-            DialState::Linked => self.pause(now, PAUSE_MIN, rng),
+            DialState::Linked => self.back_off(now, MIN_BACKOFF, rng),
             DialState::Attempt { until, number } if now >= until => {
                 self.failed(now, number, "no answer from the dialler".to_owned(), rng);
             }
-            DialState::Attempt { .. } | DialState::Pause(_) => {}
+            DialState::Attempt { .. } | DialState::Backoff(_) => {}
         }
     }
 
@@ -243,8 +246,8 @@ impl Dialing {
     pub(super) fn start(&mut self, now: Instant, attempts: &mut u64) {
         *attempts += 1;
         self.queued = false;
-        self.deadline = if self.failures % 4 == 3 { ATTEMPT_LONG } else { ATTEMPT };
-        self.state = DialState::Attempt { number: *attempts, until: now + self.deadline + SLACK };
+        self.deadline = if self.failures % 4 == 3 { LONG_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
+        self.state = DialState::Attempt { number: *attempts, until: now + self.deadline + DIAL_RESULT_GRACE };
     }
 
     pub(super) fn effect(&self) -> Effect {
@@ -268,48 +271,49 @@ impl Dialing {
     /// The addresses of the next attempt, or of the one in flight. Those of an unproven target take turns.
     fn addresses(&self) -> Vec<String> {
         let all = &self.target.addresses;
-        if !self.is_unproven() || all.len() <= NEW_ADDRESSES {
+        if !self.is_unproven() || all.len() <= MAX_UNPROVEN_ADDRESSES {
             return all.clone();
         }
-        let first = (self.failures as usize % all.len()) * NEW_ADDRESSES % all.len();
-        all.iter().cycle().skip(first).take(NEW_ADDRESSES).cloned().collect()
+        let first = (self.failures as usize % all.len()) * MAX_UNPROVEN_ADDRESSES % all.len();
+        all.iter().cycle().skip(first).take(MAX_UNPROVEN_ADDRESSES).cloned().collect()
     }
 
-    /// The part of [`NEW_ADDRESSES`] that an attempt takes.
+    /// The part of [`MAX_UNPROVEN_ADDRESSES`] that an attempt takes.
     pub(super) fn new_addresses(&self) -> usize {
-        if self.is_unproven() { self.target.addresses.len().min(NEW_ADDRESSES) } else { 0 }
+        if self.is_unproven() { self.target.addresses.len().min(MAX_UNPROVEN_ADDRESSES) } else { 0 }
     }
 
     /// Transports to race. QUIC has a head start, unless another one connected last or the last attempt failed.
     fn transports(&self) -> Vec<DelayedTransport> {
-        let way = |kind, after| DelayedTransport { kind, after };
-        let (tcp, proxy) = match self.won {
+        let delayed = |kind, after| DelayedTransport { kind, after };
+        let (tcp, proxy) = match self.last_transport {
             _ if self.failures > 0 => (Duration::ZERO, Duration::ZERO),
-            Some(TransportKind::Tcp) => (Duration::ZERO, BEFORE_PROXY),
-            Some(TransportKind::Proxy) => (BEFORE_TCP, Duration::ZERO),
-            Some(TransportKind::Quic | TransportKind::Relay) | None => (BEFORE_TCP, BEFORE_PROXY),
+            Some(TransportKind::Tcp) => (Duration::ZERO, PROXY_DIAL_DELAY),
+            Some(TransportKind::Proxy) => (TCP_DIAL_DELAY, Duration::ZERO),
+            Some(TransportKind::Quic | TransportKind::Relay) | None => (TCP_DIAL_DELAY, PROXY_DIAL_DELAY),
         };
 
-        let mut ways = vec![
-            way(TransportKind::Quic, Duration::ZERO),
-            way(TransportKind::Tcp, tcp),
-            way(TransportKind::Proxy, proxy),
+        let mut transports = vec![
+            delayed(TransportKind::Quic, Duration::ZERO),
+            delayed(TransportKind::Tcp, tcp),
+            delayed(TransportKind::Proxy, proxy),
         ];
 
         if self.failures > 0 {
             let mut again = |kind, first: Duration| {
-                let times = (0..).map(|n| first + AGAIN * n).take_while(|after| *after < self.deadline);
-                ways.extend(times.map(|after| way(kind, after)));
+                let times =
+                    (0..).map(|n| first + TRANSPORT_RESTART_INTERVAL * n).take_while(|after| *after < self.deadline);
+                transports.extend(times.map(|after| delayed(kind, after)));
             };
-            again(TransportKind::Quic, AGAIN);
-            again(TransportKind::Tcp, TCP_AGAIN);
+            again(TransportKind::Quic, TRANSPORT_RESTART_INTERVAL);
+            again(TransportKind::Tcp, TCP_RESTART_DELAY);
         }
-        ways
+        transports
     }
 
-    fn pause(&mut self, now: Instant, pause: Duration, rng: &mut StdRng) {
+    fn back_off(&mut self, now: Instant, delay: Duration, rng: &mut StdRng) {
         self.queued = false;
-        self.state = DialState::Pause(now + jitter(rng, pause));
+        self.state = DialState::Backoff(now + jitter(rng, delay));
     }
 
     pub(super) fn failed(&mut self, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
@@ -320,9 +324,9 @@ impl Dialing {
         let outage = *self.outage.get_or_insert(now);
         let silent = now.saturating_duration_since(outage);
         let max = match silent {
-            _ if self.is_unproven() => (silent / 4).clamp(PAUSE_NEW, PAUSE_NEVER),
-            _ if silent < OLD => PAUSE_MAX,
-            _ => PAUSE_OLD,
+            _ if self.is_unproven() => (silent / 4).clamp(MIN_UNPROVEN_BACKOFF, MAX_UNPROVEN_BACKOFF),
+            _ if silent < OLD_OUTAGE_AGE => MAX_BACKOFF,
+            _ => MAX_OLD_OUTAGE_BACKOFF,
         };
         self.set_error(reason);
         self.retry_later(now, max, rng);
@@ -333,19 +337,19 @@ impl Dialing {
         self.explained = false;
     }
 
-    /// Retries after a growing pause.
+    /// Retries after a growing backoff.
     fn retry_later(&mut self, now: Instant, max: Duration, rng: &mut StdRng) {
         self.failures = self.failures.saturating_add(1);
-        self.pause(now, backoff::doubled(PAUSE_MIN, max, self.failures), rng);
+        self.back_off(now, backoff::doubled(MIN_BACKOFF, max, self.failures), rng);
     }
 
     /// Notes that the handshake is done; the peer's greeting must follow.
     pub(super) fn connected(&mut self, now: Instant, attempt: u64, kind: TransportKind) {
-        self.won = Some(kind);
+        self.last_transport = Some(kind);
         if let DialState::Attempt { number, until } = &mut self.state
             && *number == attempt
         {
-            *until = now + super::HELLO + SLACK;
+            *until = now + super::GREETING_TIMEOUT + DIAL_RESULT_GRACE;
         }
     }
 
@@ -357,12 +361,16 @@ impl Dialing {
     pub(super) fn other_gateway_answered(&mut self, now: Instant, gateway: &str, rng: &mut StdRng) {
         self.set_error(format!("{gateway} answered, which shares the address"));
         self.answered_by_others = self.answered_by_others.saturating_add(1);
-        self.pause(now, backoff::doubled(PAUSE_SHARED, PAUSE_SHARED_MAX, self.answered_by_others), rng);
+        self.back_off(
+            now,
+            backoff::doubled(MIN_SHARED_ADDRESS_BACKOFF, MAX_SHARED_ADDRESS_BACKOFF, self.answered_by_others),
+            rng,
+        );
     }
 
     pub(super) fn reached_own_datacenter(&mut self, now: Instant, rng: &mut StdRng) {
         self.set_error("answered by a gateway of our own datacenter".to_owned());
-        self.pause(now, PAUSE_OWN_SITE, rng);
+        self.back_off(now, OWN_DATACENTER_BACKOFF, rng);
     }
 
     pub(super) fn ended(&mut self, now: Instant, end: End, reason: String, rng: &mut StdRng) {
@@ -373,7 +381,7 @@ impl Dialing {
 
         // TLS over TCP reports only that a certificate was refused. QUIC reports the reason, which is kept.
         let is_refused = matches!(end, End::Gone | End::Distrusted | End::Untimely) && self.greeting;
-        let explains = is_refused && self.won.is_some_and(TransportKind::is_quic);
+        let explains = is_refused && self.last_transport.is_some_and(TransportKind::is_quic);
         if explains || !(is_refused && self.explained) {
             self.error = reason;
             self.explained = explains;
@@ -382,13 +390,13 @@ impl Dialing {
         match end {
             // The peer refused us after the handshake: in TLS 1.3 the client finishes before the server has checked its certificate. Over
             // TCP this may look like a broken connection.
-            End::Distrusted | End::Untimely => self.retry_later(now, PAUSE_DISTRUSTED, rng),
-            End::Gone if self.greeting && self.distrusted => self.retry_later(now, PAUSE_DISTRUSTED, rng),
-            End::Gone | End::Silent if self.greeting => self.retry_later(now, PAUSE_REFUSED, rng),
-            End::Gone | End::Silent => self.pause(now, PAUSE_MIN, rng),
-            End::Superseded => self.pause(now, PAUSE_SUPERSEDED, rng),
-            End::OwnSite => self.pause(now, PAUSE_OWN_SITE, rng),
-            End::Refused | End::NameTaken => self.pause(now, PAUSE_REFUSED, rng),
+            End::Distrusted | End::Untimely => self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng),
+            End::Gone if self.greeting && self.distrusted => self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng),
+            End::Gone | End::Silent if self.greeting => self.retry_later(now, REFUSED_BACKOFF, rng),
+            End::Gone | End::Silent => self.back_off(now, MIN_BACKOFF, rng),
+            End::Superseded => self.back_off(now, SUPERSEDED_BACKOFF, rng),
+            End::OwnSite => self.back_off(now, OWN_DATACENTER_BACKOFF, rng),
+            End::Refused | End::NameTaken => self.back_off(now, REFUSED_BACKOFF, rng),
         }
     }
 }

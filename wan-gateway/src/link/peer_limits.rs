@@ -11,61 +11,65 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 /// Shortest interval between connectivity checks that one datacenter may request.
+// rename-later: CONNECTIVITY_CHECK_INTERVAL
 pub(crate) const EXAMINE_EVERY: Duration = Duration::from_secs(60);
 /// Addresses remembered for the gateways of one datacenter.
+// rename-later: MAX_PEER_ADDRESSES
 pub(crate) const MAX_MET: usize = 64;
 
 /// Links of one datacenter to this gateway: a few for each of its gateways, and those that are being replaced.
+// rename-later: MAX_LINKS_PER_DATACENTER
 pub(crate) const LINKS_EACH: usize = 64;
 /// Links of one datacenter with a large flow control window: those of its first gateways. The others have the window of a single stream.
-const WIDE_LINKS: usize = 8;
+const MAX_WIDE_LINKS: usize = 8;
 /// Bytes of gossip that one datacenter may send in a second, over all its links.
 const GOSSIP_RATE: f64 = 262_144.0;
 /// Burst of gossip in bytes; the largest directory has 18 MiB with signatures and certificates.
 const GOSSIP_BURST: f64 = 25_165_824.0;
 /// Rate and burst, in bytes, at which it is read: a frame delays calls while it is processed.
-const GOSSIP_PACE: f64 = 4_194_304.0;
-const GOSSIP_PIECE: f64 = 1_048_576.0;
+const GOSSIP_READ_RATE: f64 = 4_194_304.0;
+const GOSSIP_READ_BURST: f64 = 1_048_576.0;
 /// Least cost of a gossip frame, in bytes.
-const MIN_FRAME: usize = 1 << 10;
+const MIN_FRAME_COST: usize = 1 << 10;
 /// Least cost of a record in it; a signed record has about as many bytes.
-const MIN_RECORD: usize = 512;
+const MIN_RECORD_COST: usize = 512;
 /// Cost of an invalid signature: checking it takes longer than reading it.
-const MIN_FORGED: usize = 16 << 10;
+const INVALID_SIGNATURE_COST: usize = 16 << 10;
 /// Cost of a refused connectivity check: the refusal is a message of our own.
-const REFUSED_CHECK: usize = 16 << 10;
+const REFUSED_CHECK_COST: usize = 16 << 10;
 /// Longest wait before the next frame, so that a datacenter that sent too much is heard again.
-const MAX_WAIT: Duration = Duration::from_secs(16);
+const MAX_GOSSIP_DELAY: Duration = Duration::from_secs(16);
 /// Size of a greeting, which holds one record and its certificate. It is read regardless of the rate limit, since a link without one ends.
+// rename-later: MAX_GREETING_BYTES
 pub(crate) const MAX_GREETING: usize = 32 << 10;
 
 /// View updates sent singly to one datacenter in a second, for each view that it may have: twice its heartbeats. Updates beyond that are
 /// merged.
-const VIEW_WRITES: f64 = 2.0;
+const VIEW_UPDATE_RATE: f64 = 2.0;
 /// Refusals sent to one datacenter in a second, and the burst. Beyond that, its next requests are delayed.
-const REFUSALS: f64 = 1000.0;
+const REFUSAL_RATE: f64 = 1000.0;
 /// Longest such delay.
-const MAX_REST: Duration = Duration::from_secs(1);
+const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Interval between handshakes with an address that exceeded the limit of links, and how long that lasts after the last excess.
-const HANDSHAKE_EVERY: Duration = Duration::from_millis(250);
-const SLOWED_FOR: Duration = Duration::from_secs(60);
+const SLOWED_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(250);
+const SLOWDOWN_DURATION: Duration = Duration::from_secs(60);
 /// Longest wait for such a handshake: others may share the address, and most dials time out after one and a half seconds.
-const MAX_TURN: Duration = Duration::from_secs(1);
+const MAX_HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
 /// Addresses remembered for that.
-const MAX_SLOWED: usize = 1024;
+const MAX_SLOWED_ADDRESSES: usize = 1024;
 
 /// Links that one datacenter may ask us to replace in a second, after its certificates changed, and the burst: all links of all its
 /// gateways a few times.
-const RENEWALS: f64 = 1.0;
-const RENEWALS_BURST: f64 = 256.0;
+const RENEWAL_RATE: f64 = 1.0;
+const RENEWAL_BURST: f64 = 256.0;
 
 /// Shortest interval between log lines about one limit and datacenter.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Cost of a gossip frame, in bytes: many small records cost more than their bytes.
 pub(crate) fn cost_of_frame(bytes: usize, records: usize) -> usize {
-    bytes.max(MIN_RECORD * records)
+    bytes.max(MIN_RECORD_COST * records)
 }
 
 /// A token bucket of bytes. Unlike [`causeway_util::rate::Bucket`], it takes many tokens at once, and may go into debt, which its
@@ -129,12 +133,12 @@ struct PacedBucket {
 #[allow(clippy::cast_precision_loss, reason = "bytes in a second")]
 impl PacedBucket {
     fn gossip(now: Instant) -> Self {
-        Self { all: TokenBucket::gossip(now), pace: TokenBucket::of(now, GOSSIP_PACE, GOSSIP_PIECE) }
+        Self { all: TokenBucket::gossip(now), pace: TokenBucket::of(now, GOSSIP_READ_RATE, GOSSIP_READ_BURST) }
     }
 
     /// Allows the updates of so many views, and those of four seconds at twice the rate after a rest.
     fn view_writes(now: Instant, views: usize) -> Self {
-        let rate = VIEW_WRITES * views as f64;
+        let rate = VIEW_UPDATE_RATE * views as f64;
         Self { all: TokenBucket::of(now, rate, rate * 4.0), pace: TokenBucket::of(now, rate * 2.0, rate / 128.0) }
     }
 
@@ -171,7 +175,7 @@ pub(crate) struct LimitSettings {
 #[derive(Debug)]
 pub(crate) struct PeerBudget {
     datacenter: String,
-    parts: LimitSettings,
+    limits: LimitSettings,
     streams: Arc<Semaphore>,
     calls: Arc<Semaphore>,
     views: Arc<Semaphore>,
@@ -187,21 +191,21 @@ pub(crate) struct PeerBudget {
 }
 
 impl PeerBudget {
-    pub(crate) fn new(now: Instant, datacenter: &str, parts: LimitSettings) -> Self {
-        let room = |size| Arc::new(Semaphore::new(size));
+    pub(crate) fn new(now: Instant, datacenter: &str, limits: LimitSettings) -> Self {
+        let semaphore = |size| Arc::new(Semaphore::new(size));
         Self {
             datacenter: datacenter.to_owned(),
-            parts,
-            streams: room(parts.streams),
-            calls: room(parts.calls),
-            views: room(parts.views),
-            relays: room(parts.relays),
-            wide_links: room(WIDE_LINKS),
-            relayed: Mutex::new(PacedBucket::relayed(now, parts.relayed_rate)),
+            limits,
+            streams: semaphore(limits.streams),
+            calls: semaphore(limits.calls),
+            views: semaphore(limits.views),
+            relays: semaphore(limits.relays),
+            wide_links: semaphore(MAX_WIDE_LINKS),
+            relayed: Mutex::new(PacedBucket::relayed(now, limits.relayed_rate)),
             gossip: Mutex::new(PacedBucket::gossip(now)),
-            view_writes: Mutex::new(PacedBucket::view_writes(now, parts.views)),
-            refusals: Mutex::new(TokenBucket::of(now, REFUSALS, REFUSALS)),
-            renewals: Mutex::new(TokenBucket::of(now, RENEWALS, RENEWALS_BURST)),
+            view_writes: Mutex::new(PacedBucket::view_writes(now, limits.views)),
+            refusals: Mutex::new(TokenBucket::of(now, REFUSAL_RATE, REFUSAL_RATE)),
+            renewals: Mutex::new(TokenBucket::of(now, RENEWAL_RATE, RENEWAL_BURST)),
             logged: Mutex::default(),
         }
     }
@@ -213,8 +217,8 @@ impl PeerBudget {
 
     /// Takes a permit for a call or a view.
     pub(crate) fn call(&self, now: Instant, is_view: bool) -> Result<OwnedSemaphorePermit, Status> {
-        let (room, bound) = if is_view { (&self.views, Bound::Views) } else { (&self.calls, Bound::Calls) };
-        self.acquire(now, room, bound)
+        let (semaphore, bound) = if is_view { (&self.views, Bound::Views) } else { (&self.calls, Bound::Calls) };
+        self.acquire(now, semaphore, bound)
     }
 
     /// Takes a permit for a relayed link.
@@ -227,8 +231,8 @@ impl PeerBudget {
         Arc::clone(&self.wide_links).try_acquire_owned().ok()
     }
 
-    fn acquire(&self, now: Instant, room: &Arc<Semaphore>, bound: Bound) -> Result<OwnedSemaphorePermit, Status> {
-        Arc::clone(room).try_acquire_owned().map_err(|_| {
+    fn acquire(&self, now: Instant, semaphore: &Arc<Semaphore>, bound: Bound) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(semaphore).try_acquire_owned().map_err(|_| {
             self.refusals.lock().debit(now, 1);
             self.count_and_log(now, bound);
             limit_reached(&self.datacenter, bound.as_str(), "gateway")
@@ -240,7 +244,7 @@ impl PeerBudget {
     pub(crate) fn refusal_delay(&self, now: Instant) -> Duration {
         let mut refusals = self.refusals.lock();
         refusals.fill(now);
-        refusals.debt().min(MAX_REST)
+        refusals.debt().min(MAX_REFUSAL_DELAY)
     }
 
     /// How long to delay bytes of a relayed link.
@@ -263,17 +267,17 @@ impl PeerBudget {
 
     /// How long to wait before reading the next gossip frame, after one with this cost.
     pub(crate) fn gossip(&self, now: Instant, cost: usize) -> Duration {
-        self.gossip.lock().debit(now, cost.max(MIN_FRAME)).0.min(MAX_WAIT)
+        self.gossip.lock().debit(now, cost.max(MIN_FRAME_COST)).0.min(MAX_GOSSIP_DELAY)
     }
 
     /// Charges for invalid signatures that this datacenter sent.
     pub(crate) fn charge_invalid_signatures(&self, now: Instant, signatures: usize) {
-        self.gossip.lock().debit(now, signatures.saturating_mul(MIN_FORGED));
+        self.gossip.lock().debit(now, signatures.saturating_mul(INVALID_SIGNATURE_COST));
     }
 
     /// Charges for a connectivity check that was refused: the next message of this datacenter is read later.
     pub(crate) fn charge_refused_check(&self, now: Instant) {
-        self.gossip.lock().debit(now, REFUSED_CHECK);
+        self.gossip.lock().debit(now, REFUSED_CHECK_COST);
     }
 
     /// Whether the datacenter may ask for another replacement of a link.
@@ -287,7 +291,7 @@ impl PeerBudget {
 
     /// Whether no call or view is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.calls.available_permits() >= self.parts.calls && self.views.available_permits() >= self.parts.views
+        self.calls.available_permits() >= self.limits.calls && self.views.available_permits() >= self.limits.views
     }
 
     /// Counts a limit that was reached, and logs it once a minute.
@@ -295,7 +299,7 @@ impl PeerBudget {
         let datacenter = &self.datacenter;
         count(datacenter, bound);
         let mut logged = self.logged.lock();
-        if logged.get(&bound).is_none_or(|at| now.saturating_duration_since(*at) >= LOG_EVERY) {
+        if logged.get(&bound).is_none_or(|at| now.saturating_duration_since(*at) >= LOG_INTERVAL) {
             logged.insert(bound, now);
             tracing::warn!(
                 datacenter,
@@ -323,21 +327,21 @@ impl SlowedAddresses {
     /// Notes that a link from this address was refused.
     pub(crate) fn refused(&self, now: Instant, from: IpAddr) {
         let mut slowed = self.0.lock();
-        slowed.retain(|_, slowed| now < slowed.refused + SLOWED_FOR);
+        slowed.retain(|_, slowed| now < slowed.refused + SLOWDOWN_DURATION);
         if let Some(known) = slowed.get_mut(&from.to_canonical()) {
             known.refused = now;
-        } else if slowed.len() < MAX_SLOWED {
-            slowed.insert(from.to_canonical(), SlowedAddress { refused: now, next: now + HANDSHAKE_EVERY });
+        } else if slowed.len() < MAX_SLOWED_ADDRESSES {
+            slowed.insert(from.to_canonical(), SlowedAddress { refused: now, next: now + SLOWED_HANDSHAKE_INTERVAL });
         }
     }
 
     /// Reserves the next handshake with this address, and returns how long to wait for it.
     pub(crate) fn delay(&self, now: Instant, from: IpAddr) -> Duration {
         let mut slowed = self.0.lock();
-        let known = slowed.get_mut(&from.to_canonical()).filter(|slowed| now < slowed.refused + SLOWED_FOR);
+        let known = slowed.get_mut(&from.to_canonical()).filter(|slowed| now < slowed.refused + SLOWDOWN_DURATION);
         let Some(known) = known else { return Duration::ZERO };
-        let turn = known.next.clamp(now, now + MAX_TURN);
-        known.next = turn + HANDSHAKE_EVERY;
+        let turn = known.next.clamp(now, now + MAX_HANDSHAKE_DELAY);
+        known.next = turn + SLOWED_HANDSHAKE_INTERVAL;
         turn - now
     }
 }
@@ -460,10 +464,10 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn each_limit_has_a_room_of_its_own_and_a_name() {
         let start = Instant::now();
-        let parts = LimitSettings { streams: 3, calls: 1, views: 1, relays: 1, relayed_rate: 64_000 };
-        let budget = PeerBudget::new(start, "dc3", parts);
-        let held = [budget.call(start, false), budget.call(start, true), budget.relay(start), budget.stream(start)];
-        assert!(held.iter().all(Result::is_ok) && !budget.is_idle());
+        let limits = LimitSettings { streams: 3, calls: 1, views: 1, relays: 1, relayed_rate: 64_000 };
+        let budget = PeerBudget::new(start, "dc3", limits);
+        let permits = [budget.call(start, false), budget.call(start, true), budget.relay(start), budget.stream(start)];
+        assert!(permits.iter().all(Result::is_ok) && !budget.is_idle());
 
         let refused = [budget.call(start, false), budget.call(start, true), budget.relay(start)];
         for (refused, name) in refused.iter().zip(["calls", "views", "relayed_links"]) {
@@ -474,10 +478,10 @@ mod tests {
         let subjects = [Bound::Links, Bound::Examine, Bound::Gossip].map(Bound::subject);
         assert_eq!(subjects, ["links", "connectivity checks", "gossip"], "not all of these are records");
 
-        drop(held);
+        drop(permits);
         assert!(budget.is_idle() && budget.call(start, false).is_ok());
         let wide: Vec<_> = (0..LINKS_EACH).filter_map(|_| budget.wide_link()).collect();
-        assert_eq!(wide.len(), WIDE_LINKS);
+        assert_eq!(wide.len(), MAX_WIDE_LINKS);
 
         drop(wide);
         assert!(budget.wide_link().is_some());
@@ -500,17 +504,17 @@ mod tests {
     fn whoever_asks_again_at_once_is_answered_ever_later() {
         let start = Instant::now();
         let after = |ms: u64| start + Duration::from_millis(ms);
-        let parts = LimitSettings { streams: 1, calls: 1, views: 4096, relays: 1, relayed_rate: 1000 };
-        let budget = PeerBudget::new(start, "dc3", parts);
-        let held = budget.call(start, false);
+        let limits = LimitSettings { streams: 1, calls: 1, views: 4096, relays: 1, relayed_rate: 1000 };
+        let budget = PeerBudget::new(start, "dc3", limits);
+        let permits = budget.call(start, false);
         let refused = |times: usize| (0..times).filter(|_| budget.call(start, false).is_err()).count();
         let busy = (refused(1000), budget.refusal_delay(start));
         assert_eq!(busy, (1000, Duration::ZERO), "a datacenter that is busy is told so");
         assert_eq!((refused(100), budget.refusal_delay(start)), (100, Duration::from_millis(100)));
         assert_eq!(budget.refusal_delay(after(100)), Duration::ZERO);
-        assert_eq!((refused(9000), budget.refusal_delay(after(100))), (9000, MAX_REST), "it is heard again");
+        assert_eq!((refused(9000), budget.refusal_delay(after(100))), (9000, MAX_REFUSAL_DELAY), "it is heard again");
 
-        drop(held);
+        drop(permits);
         // Views that change all the time are delayed.
         assert_eq!((0..40_000).take_while(|_| budget.view_delay(start).is_zero()).count(), 64);
 
@@ -526,14 +530,14 @@ mod tests {
         assert!((200..300).contains(&frame().as_millis()));
 
         (0..800).for_each(|_| budget.charge_invalid_signatures(start, 16));
-        assert_eq!(frame(), MAX_WAIT);
+        assert_eq!(frame(), MAX_GOSSIP_DELAY);
         // So are further requests after connectivity checks that were refused: 64 of them cost a megabyte.
-        let asking = PeerBudget::new(start, "dc4", parts);
-        (0..128).for_each(|_| asking.charge_refused_check(start));
-        assert!((250..260).contains(&asking.gossip(start, 20).as_millis()));
+        let requester = PeerBudget::new(start, "dc4", limits);
+        (0..128).for_each(|_| requester.charge_refused_check(start));
+        assert!((250..260).contains(&requester.gossip(start, 20).as_millis()));
 
         // A datacenter that may have few views may change them as seldom.
-        let few = PeerBudget::new(start, "dc5", LimitSettings { views: 4, ..parts });
+        let few = PeerBudget::new(start, "dc5", LimitSettings { views: 4, ..limits });
         assert_eq!((0..100).map(|_| few.view_delay(start)).max(), Some(Duration::from_millis(8500)));
 
         // Links are replaced only as often as certificates may change.
@@ -545,8 +549,8 @@ mod tests {
         assert_eq!(slowed.delay(start, greedy), Duration::ZERO);
         slowed.refused(start, greedy);
         assert_eq!([0, 0, 600].map(|ms| slowed.delay(after(ms), greedy).as_millis()), [250, 500, 150]);
-        assert!((0..100).all(|_| slowed.delay(start, greedy) <= MAX_TURN));
+        assert!((0..100).all(|_| slowed.delay(start, greedy) <= MAX_HANDSHAKE_DELAY));
         assert_eq!(slowed.delay(start, other), Duration::ZERO);
-        assert_eq!(slowed.delay(start + SLOWED_FOR, greedy), Duration::ZERO);
+        assert_eq!(slowed.delay(start + SLOWDOWN_DURATION, greedy), Duration::ZERO);
     }
 }

@@ -10,22 +10,22 @@ use super::Effect;
 use crate::transport::{DelayedTransport, TransportKind};
 
 /// Time from QUIC being up to the dial of TCP.
-const STANDBY_AFTER: Duration = Duration::from_secs(1);
+const TCP_STANDBY_DELAY: Duration = Duration::from_secs(1);
 /// Extra delay at the end with the greater name, so that not both dial.
-const PATIENT: Duration = Duration::from_secs(2);
-/// First and longest pause between dials in a recent outage; QUIC is back within 30 s of recovery.
-const PAUSE_MIN: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(25);
+const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_secs(2);
+/// First and longest backoff between dials in a recent outage; QUIC is back within 30 s of recovery.
+const MIN_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(25);
 /// Age at which an outage counts as old.
-const OLD: Duration = Duration::from_secs(3600);
-/// Longest pause in an old outage.
-const PAUSE_OLD: Duration = Duration::from_secs(600);
+const OLD_OUTAGE_AGE: Duration = Duration::from_secs(3600);
+/// Longest backoff in an old outage.
+const MAX_OLD_OUTAGE_BACKOFF: Duration = Duration::from_secs(600);
 /// Timeout for a dial.
-const ATTEMPT: Duration = Duration::from_secs(4);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after its deadline when a dial without a result counts as failed.
-const SLACK: Duration = Duration::from_secs(2);
+const DIAL_RESULT_GRACE: Duration = Duration::from_secs(2);
 /// Head start of TCP over a proxy.
-const BEFORE_PROXY: Duration = Duration::from_millis(300);
+const PROXY_DIAL_DELAY: Duration = Duration::from_millis(300);
 
 /// A standby connection to be established.
 #[derive(Debug)]
@@ -41,9 +41,9 @@ pub(super) struct Standby {
 }
 
 impl Standby {
-    pub(super) fn new(now: Instant, quic: bool, patient: bool, rng: &mut StdRng) -> Self {
-        let wait = if quic { PAUSE_MIN } else { STANDBY_AFTER };
-        let wait = wait + if patient { PATIENT } else { Duration::ZERO };
+    pub(super) fn new(now: Instant, quic: bool, peer_dials_first: bool, rng: &mut StdRng) -> Self {
+        let wait = if quic { MIN_BACKOFF } else { TCP_STANDBY_DELAY };
+        let wait = wait + if peer_dials_first { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
         let next = now + wait.mul_f64(rng.random_range(0.8..1.0));
         Self { quic, since: now, next, failures: 0, attempt: None, error: String::new() }
     }
@@ -76,13 +76,13 @@ impl Standby {
         }
         *attempts += 1;
         self.attempt = Some(*attempts);
-        self.next = now + ATTEMPT + SLACK;
+        self.next = now + DIAL_TIMEOUT + DIAL_RESULT_GRACE;
 
-        let way = |kind, after| DelayedTransport { kind, after };
-        let ways = if self.quic {
-            vec![way(TransportKind::Quic, Duration::ZERO)]
+        let delayed = |kind, after| DelayedTransport { kind, after };
+        let transports = if self.quic {
+            vec![delayed(TransportKind::Quic, Duration::ZERO)]
         } else {
-            vec![way(TransportKind::Tcp, Duration::ZERO), way(TransportKind::Proxy, BEFORE_PROXY)]
+            vec![delayed(TransportKind::Tcp, Duration::ZERO), delayed(TransportKind::Proxy, PROXY_DIAL_DELAY)]
         };
 
         let (datacenter, gateway) = identity;
@@ -92,8 +92,8 @@ impl Standby {
             addresses,
             expect: Some(datacenter.clone()),
             gateway: Some(gateway.clone()),
-            ways,
-            deadline: ATTEMPT,
+            ways: transports,
+            deadline: DIAL_TIMEOUT,
         })
     }
 
@@ -105,7 +105,11 @@ impl Standby {
         self.attempt = None;
         reason.clone_into(&mut self.error);
         self.failures = self.failures.saturating_add(1);
-        let longest = if now.saturating_duration_since(self.since) < OLD { PAUSE_MAX } else { PAUSE_OLD };
-        self.next = now + backoff::doubled(PAUSE_MIN, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));
+        let longest = if now.saturating_duration_since(self.since) < OLD_OUTAGE_AGE {
+            MAX_BACKOFF
+        } else {
+            MAX_OLD_OUTAGE_BACKOFF
+        };
+        self.next = now + backoff::doubled(MIN_BACKOFF, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));
     }
 }

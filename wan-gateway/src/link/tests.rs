@@ -46,7 +46,7 @@ fn silence_is_suspected_then_lost_and_life_brings_it_back() {
     assert_eq!(changes, [(State::Suspected, ms(1300)), (State::Lost, ms(4300))]);
     // After a blackout of three seconds there is time for a probe, a round trip of 300 ms, and retransmissions. A call with a deadline of
     // five seconds still learns that the link is lost.
-    let blackout = ms(3000) + SUSPECT_EVERY + ms(300) * 2;
+    let blackout = ms(3000) + SUSPECT_PROBE_INTERVAL + ms(300) * 2;
     assert!(blackout < changes[1].1 && changes[1].1 < ms(5000));
     links.handle(t0 + ms(5000), Event::Heard { conn: 1, rtt: ms(10) });
     assert_eq!(links.state(1), State::Up);
@@ -62,10 +62,10 @@ fn a_pause_of_this_process_is_no_silence_of_the_peers() {
     assert_eq!(links.state(1), State::Suspected);
     let greeting = Event::Connected { conn: 2, dialled: None, datacenter: "c".into(), kind: TransportKind::Quic };
     links.handle(t0 + ms(1500), greeting);
-    let back = t0 + ms(1500) + HELLO + PATIENCE;
+    let back = t0 + ms(1500) + GREETING_TIMEOUT + SUSPECT_TIMEOUT;
     links.handle(back, Event::Tick);
     assert_eq!((links.state(1), links.state(2)), (State::Suspected, State::Greeting));
-    run(&mut links, back, back + HELLO, |_, _, _| {});
+    run(&mut links, back, back + GREETING_TIMEOUT, |_, _, _| {});
     assert_eq!((links.state(1), links.state(2)), (State::Lost, State::Closed), "now they are silent");
 }
 
@@ -88,7 +88,7 @@ fn tcp_up(links: &mut Links, now: Instant, conn: ConnId, gateway: &str) {
 
 #[test]
 fn what_stands_by_is_lost_together_with_what_it_stands_by_for() {
-    // A standby is probed every two seconds: whenever it was last heard, it gets no extra patience.
+    // A standby is probed every two seconds: whenever it was last heard, it gets no extra time.
     for before in [0, 500, 1100, 1900] {
         let (mut links, t0) = start();
         up(&mut links, t0, 1, "g", None);
@@ -101,12 +101,12 @@ fn what_stands_by_is_lost_together_with_what_it_stands_by_for() {
             Effect::State(_, State::Lost) => lost.push(now - dark),
             _ => {}
         });
-        assert!(lost.len() == 2 && lost.iter().all(|at| *at <= ms(1300) + PATIENCE), "{before} ms: {lost:?}");
+        assert!(lost.len() == 2 && lost.iter().all(|at| *at <= ms(1300) + SUSPECT_TIMEOUT), "{before} ms: {lost:?}");
     }
 }
 
 #[test]
-fn a_link_that_was_heard_after_the_other_fell_silent_has_its_own_patience() {
+fn a_link_that_was_heard_after_the_other_fell_silent_has_its_own_timeout() {
     let (mut links, t0) = start();
     up(&mut links, t0, 1, "g", None);
     tcp_up(&mut links, t0, 2, "g");
@@ -121,7 +121,7 @@ fn a_link_that_was_heard_after_the_other_fell_silent_has_its_own_patience() {
         Effect::State(2, State::Lost) => lost.push(now - known.unwrap()),
         _ => {}
     });
-    assert!(lost.len() == 1 && lost[0] > ms(2000) + PATIENCE, "{lost:?}");
+    assert!(lost.len() == 1 && lost[0] > ms(2000) + SUSPECT_TIMEOUT, "{lost:?}");
 }
 
 #[test]
@@ -173,7 +173,9 @@ fn a_connection_that_came_back_while_we_dialled_may_finish_its_calls() {
 #[test]
 fn a_replaced_connection_finishes_its_transfers() {
     let secs = Duration::from_secs;
-    for (lasts, closed) in [(secs(0), DRAIN), (secs(45), secs(45) + DRAIN), (secs(3600), DRAIN_MAX)] {
+    for (lasts, closed) in
+        [(secs(0), DRAIN_IDLE_TIMEOUT), (secs(45), secs(45) + DRAIN_IDLE_TIMEOUT), (secs(3600), MAX_DRAIN_TIME)]
+    {
         let (mut links, t0) = start();
         up(&mut links, t0, 1, "g", None);
         links.handle(t0, Event::Drain { conn: 1 });
@@ -220,7 +222,7 @@ fn of_two_connections_that_were_dialled_at_once_both_ends_keep_the_same() {
     }
 
     // Later, a new connection means that the old one is broken at the other end.
-    let later = t0 + CROSSING;
+    let later = t0 + SIMULTANEOUS_DIAL_WINDOW;
     let datacenter = "b".to_owned();
     other.handle(later, Event::Connected { conn: 3, dialled: None, datacenter, kind: TransportKind::Quic });
     other.handle(later, Event::Hello { conn: 3, gateway: "g".into(), life: 7 });
@@ -355,7 +357,7 @@ fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
     });
     assert_eq!(links.state(1), State::Suspected, "calls wait");
     links.handle(t0 + ms(1800), Event::DialFailed { key, attempt: dial.unwrap(), reason: "refused".into() });
-    run(&mut links, t0 + ms(1800), t0 + ms(1800) + SUSPECT_EVERY, |_, _, _| {});
+    run(&mut links, t0 + ms(1800), t0 + ms(1800) + SUSPECT_PROBE_INTERVAL, |_, _, _| {});
     assert_eq!(links.state(1), State::Lost);
 }
 
@@ -365,7 +367,7 @@ fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
 fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
     let shared = |gateway| Target { addresses: vec!["shared:443".into()], ..learnt("b", gateway) };
     let alone = |gateway: &str| Target { addresses: vec![format!("{gateway}:443")], ..learnt("b", gateway) };
-    for (ours, theirs, keeps_patience) in [(false, false, false), (true, false, true), (false, true, true)] {
+    for (ours, theirs, keeps_timeout) in [(false, false, false), (true, false, true), (false, true, true)] {
         let (mut links, t0) = start();
         links.set_shares_address(ours);
         let targets = ["g", "h"].map(|gateway| if theirs { shared(gateway) } else { alone(gateway) });
@@ -378,14 +380,14 @@ fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
         links.handle(t0, Event::Hello { conn: 2, gateway: "g".into(), life: 0 });
         links.handle(t0, Event::Heard { conn: 1, rtt: ms(1) });
         links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
-        assert_eq!(links.redialled(t0).get("b"), keeps_patience.then_some(&(t0 + REDIAL)));
+        assert_eq!(links.redialled(t0).get("b"), keeps_timeout.then_some(&(t0 + REDIAL_TIMEOUT)));
         run(&mut links, t0, t0 + ms(3000), |links, now, effect| {
             if let Effect::Dial { key, attempt, .. } = effect {
                 links.handle(now, Event::DialFailed { key, attempt, reason: "refused".into() });
             }
         });
-        assert!(links.redialled(t0 + REDIAL).is_empty());
-        assert_eq!(links.state(1) == State::Suspected, keeps_patience, "{ours} {theirs}: {:?}", links.state(1));
+        assert!(links.redialled(t0 + REDIAL_TIMEOUT).is_empty());
+        assert_eq!(links.state(1) == State::Suspected, keeps_timeout, "{ours} {theirs}: {:?}", links.state(1));
     }
 }
 
@@ -439,7 +441,7 @@ fn no_state_is_without_a_timer() {
 }
 
 #[test]
-fn our_own_site_is_not_linked() {
+fn our_own_datacenter_is_not_linked() {
     let (mut links, t0) = start();
     links.handle(t0, Event::Connected { conn: 1, dialled: None, datacenter: "a".into(), kind: TransportKind::Quic });
     assert_eq!(links.effects(), [Effect::Close(1, CloseCode::OwnSite)]);
@@ -464,7 +466,7 @@ fn who_is_doubted_is_asked_at_once_and_silent_once_that_is_overdue() {
     assert_eq!(links.effects(), []);
     assert!(!links.silent(1));
 
-    let overdue = doubted + PROBE_WINDOW;
+    let overdue = doubted + PROBE_TIMEOUT;
     links.handle(overdue, Event::Tick);
     assert!(links.silent(1) && links.state(1) == State::Up);
     links.handle(overdue + ms(10), Event::Heard { conn: 1, rtt: ms(10) });
@@ -537,7 +539,7 @@ fn suspected(rtt: Duration, time: Duration, mut passes: impl FnMut(Duration) -> 
 
 /// A day over a satellite link. No other packets help.
 #[test]
-fn s6_a_day_by_satellite_loses_no_link() {
+fn a_day_by_satellite_loses_no_link() {
     for seed in 0..3 {
         let mut rng = StdRng::seed_from_u64(seed);
         println!("seed {seed}");
@@ -547,7 +549,7 @@ fn s6_a_day_by_satellite_loses_no_link() {
 
 /// Bursts of 20 lost packets, 10 % in all, at 100 packets a second each way, for ten minutes.
 #[test]
-fn s5_ten_minutes_of_bursts_lose_no_link() {
+fn ten_minutes_of_bursts_lose_no_link() {
     for seed in 0..10 {
         let mut rng = StdRng::seed_from_u64(seed);
         println!("seed {seed}");
@@ -637,8 +639,8 @@ fn what_stands_by_is_found_silent_with_what_it_stands_by_for() {
             }
         });
         let silent = silent.unwrap();
-        let (least, most) = if standby { (ms(500), ms(1400)) } else { (ms(1000), ms(1400)) };
-        assert!(least <= silent && silent <= most, "{standby} {silent:?}");
+        let (least, max) = if standby { (ms(500), ms(1400)) } else { (ms(1000), ms(1400)) };
+        assert!(least <= silent && silent <= max, "{standby} {silent:?}");
     }
 }
 
@@ -687,10 +689,10 @@ fn gateways_that_never_answer_are_dialled_a_few_at_a_time_and_ever_less_often() 
     // One datacenter with a hundred gateways; hundreds of datacenters with one.
     let one: Vec<Target> = (0..100).map(|n| learnt("b", &format!("g{n}"))).collect();
     let (all, each, began) = dials(one, hour);
-    assert_eq!((all, each), (DIALS_EACH, DIALS_EACH));
+    assert_eq!((all, each), (MAX_DIALS_PER_DATACENTER, MAX_DIALS_PER_DATACENTER));
     assert!(began.len() > 100, "each has its turn");
     let many: Vec<Target> = (0..300).map(|n| learnt(&format!("b{n}"), "g")).collect();
-    assert_eq!(dials(many, ms(60_000)).0, DIALS_NEW);
+    assert_eq!(dials(many, ms(60_000)).0, MAX_UNPROVEN_DIALS);
     // A single one: soon at first, every few minutes in the end. A configured one is dialled on and on.
     let (.., began) = dials(vec![learnt("b", "g")], hour);
     let pauses: Vec<Duration> = began.windows(2).map(|pair| pair[1] - pair[0]).collect();
@@ -713,7 +715,7 @@ fn addresses_of_gateways_that_never_answered_are_dialled_in_turns() {
     let mut dialled = std::collections::BTreeSet::new();
     run(&mut links, t0, t0 + ms(10_000), |links, now, effect| {
         if let Effect::Dial { key, attempt, addresses, .. } = effect {
-            assert_eq!(addresses.len(), dial::NEW_ADDRESSES);
+            assert_eq!(addresses.len(), dial::MAX_UNPROVEN_ADDRESSES);
             dialled.extend(addresses);
             links.handle(now, Event::DialFailed { key, attempt, reason: "no answer".into() });
         }
@@ -795,10 +797,10 @@ fn who_rejects_our_certificate_is_dialled_once_a_minute_and_soon_when_it_is_rene
 fn the_reason_of_a_refusal_outlives_refusals_without_one() {
     let (mut links, t0) = start();
     let key = learnt_key("b", "g");
-    let mut wanted = target("b:1");
-    wanted.key.clone_from(&key);
-    wanted.learnt = Some(("b".into(), "g".into()));
-    links.handle(t0, Event::Targets(vec![wanted]));
+    let mut expected = target("b:1");
+    expected.key.clone_from(&key);
+    expected.learnt = Some(("b".into(), "g".into()));
+    links.handle(t0, Event::Targets(vec![expected]));
     let mut dials = 0;
     run(&mut links, t0, t0 + ms(60_000), |links, now, e| {
         if let Effect::Dial { key, attempt, .. } = e {
@@ -834,7 +836,7 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
     let back = t0 + ms(600_000);
     let mut next = 1;
     let mut dials = 0;
-    let mut given_up = 0;
+    let mut peer_is_draining = 0;
     run(&mut links, t0, back + ms(400_000), |links, now, effect| match effect {
         Effect::Dial { key, attempt, gateway, ways, .. } => {
             dials += u32::from(now < back);
@@ -846,11 +848,11 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
             links.handle(now, Event::Hello { conn, gateway, life: 7 });
         }
         Effect::Probe(conn) => links.handle(now, Event::Heard { conn, rtt: ms(10) }),
-        Effect::State(_, State::Draining) => given_up += 1,
+        Effect::State(_, State::Draining) => peer_is_draining += 1,
         _ => {}
     });
     assert!((3..=30).contains(&dials), "{dials} dials in ten minutes");
-    assert_eq!(given_up, 0, "no link was given up for another to the same gateway");
+    assert_eq!(peer_is_draining, 0, "no link was given up for another to the same gateway");
 
     let mut up: Vec<&str> = links.up().map(|(_, _, gateway, _)| gateway).collect();
     up.sort_unstable();
@@ -887,7 +889,7 @@ fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it(
 
 #[test]
 fn gateways_that_answered_before_a_restart_are_dialled_often() {
-    let longest_pause = |answered: bool| {
+    let longest_backoff = |answered: bool| {
         let (mut links, t0) = start();
         if answered {
             links.remember(BTreeSet::from([learnt_key("b", "g")]));
@@ -906,5 +908,5 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
         });
         longest
     };
-    assert!(longest_pause(false) > ms(60_000) && longest_pause(true) < ms(10_000));
+    assert!(longest_backoff(false) > ms(60_000) && longest_backoff(true) < ms(10_000));
 }

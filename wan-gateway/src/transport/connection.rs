@@ -16,7 +16,7 @@ use super::{CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendEr
 /// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee cannot continue.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Most bytes read from a QUIC stream at once.
-const CHUNK: usize = 256 << 10;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// The connection under a link.
 #[derive(Debug)]
@@ -42,8 +42,8 @@ pub(crate) struct Counts {
 
 /// Certificate chain of a QUIC peer.
 pub(crate) fn chain(conn: &Connection) -> Vec<CertificateDer<'static>> {
-    let shown = conn.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    shown.map_or_else(Vec::new, |chain| *chain)
+    let identity = conn.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    identity.map_or_else(Vec::new, |chain| *chain)
 }
 
 impl From<ConnectionError> for DisconnectReason {
@@ -236,8 +236,8 @@ impl Transport {
         }
     }
 
-    /// Sends a message on a stream of its own; `heard`: waits until the peer has received it.
-    pub(crate) async fn send_message(&self, bytes: Vec<u8>, heard: bool) -> Result<(), SendError> {
+    /// Sends a message on a stream of its own; `wait_for_ack`: waits until the peer has received it.
+    pub(crate) async fn send_message(&self, bytes: Vec<u8>, wait_for_ack: bool) -> Result<(), SendError> {
         match self {
             Self::Quic(conn) => {
                 let mut stream = conn.open_uni().await?;
@@ -245,7 +245,7 @@ impl Transport {
                 stream.write_all(&bytes).await?;
                 // Dropping a finished stream does not cancel what was written.
                 let _ = stream.finish();
-                if heard {
+                if wait_for_ack {
                     let _ = stream.stopped().await;
                 }
                 Ok(())
@@ -332,10 +332,10 @@ impl SendHalf {
     }
 
     /// Writes all pieces; waits while the peer's flow control blocks.
-    pub(crate) async fn write(&mut self, pieces: &mut [Bytes]) -> io::Result<()> {
+    pub(crate) async fn write(&mut self, chunks: &mut [Bytes]) -> io::Result<()> {
         match self {
-            Self::Quic(stream) => stream.write_all_chunks(pieces).await.map_err(io::Error::other),
-            Self::Tcp(stream) => stream.write(pieces).await,
+            Self::Quic(stream) => stream.write_all_chunks(chunks).await.map_err(io::Error::other),
+            Self::Tcp(stream) => stream.write(chunks).await,
         }
     }
 
@@ -381,7 +381,7 @@ impl RecvHalf {
     /// Reads the next bytes; `None`: the end. Cancel-safe.
     pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, ReadError> {
         match self {
-            Self::Quic(stream) => match stream.read_chunk(CHUNK, true).await {
+            Self::Quic(stream) => match stream.read_chunk(MAX_CHUNK_BYTES, true).await {
                 Ok(chunk) => Ok(chunk.map(|c| c.bytes)),
                 Err(quinn::ReadError::Reset(_)) => Err(ReadError::Reset),
                 Err(error) => Err(ReadError::Lost(error.to_string())),

@@ -244,9 +244,12 @@ mod tests {
 
         let old = BeforeReadmission { datacenter: "dc3".into(), issued: "then".into(), readmitted: "later".into() };
         let old = rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(old))));
-        let told = DialError::from(io::Error::other(old.clone()));
-        assert_eq!(told.fault, Fault::Readmitted);
-        assert!(told.text.starts_with("we reject the peer's certificate: the certificate was issued then"), "{told}");
+        let reported = DialError::from(io::Error::other(old.clone()));
+        assert_eq!(reported.fault, Fault::Readmitted);
+        assert!(
+            reported.text.starts_with("we reject the peer's certificate: the certificate was issued then"),
+            "{reported}"
+        );
         assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::UnknownCA)), Fault::Distrusted);
         assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)), Fault::Untimely);
         assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)), Fault::Protocol);

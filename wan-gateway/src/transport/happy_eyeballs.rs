@@ -74,13 +74,14 @@ pub(crate) fn summary(failed: &BTreeMap<&'static str, DialError>) -> DialError {
     // If QUIC reports another authority as well, TLS is not inspected on the way.
     let is_clear = failed.values().any(|error| error.fault == Fault::TwoAuthorities);
     let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
-    for (way, error) in failed.iter().filter(|(_, error)| !is_clear || error.fault != Fault::Authority) {
+    for (transport, error) in failed.iter().filter(|(_, error)| !is_clear || error.fault != Fault::Authority) {
         match reasons.iter_mut().find(|(text, _)| *text == error.text) {
-            Some((_, ways)) => ways.push(way),
-            None => reasons.push((&error.text, vec![way])),
+            Some((_, transports)) => transports.push(transport),
+            None => reasons.push((&error.text, vec![transport])),
         }
     }
-    let all: Vec<String> = reasons.iter().map(|(text, ways)| format!("{}: {text}", ways.join(" and "))).collect();
+    let all: Vec<String> =
+        reasons.iter().map(|(text, transports)| format!("{}: {text}", transports.join(" and "))).collect();
     DialError::new(fault, all.join("; "))
 }
 
@@ -95,26 +96,32 @@ fn format_time(time: Duration) -> String {
 /// Describes why this transport won. `errors`: those of the others; `before`: the error of the previous dial.
 pub(crate) fn origin(
     won: TransportKind,
-    ways: &[DelayedTransport],
+    transports: &[DelayedTransport],
     took: Duration,
     errors: &BTreeMap<TransportKind, String>,
     before: &str,
 ) -> String {
     let name = if won == TransportKind::Quic { "UDP" } else { won.as_str() };
-    let after = |kind| ways.iter().find(|w| w.kind == kind).map(|w| w.after);
+    let after = |kind| transports.iter().find(|w| w.kind == kind).map(|w| w.after);
     let text = match (won, after(TransportKind::Quic), after(TransportKind::Tcp)) {
         (TransportKind::Quic, _, None) => format!("UDP answers again, in {}", format_time(took)),
         (TransportKind::Quic, ..) => format!("UDP answered first, in {}", format_time(took)),
         (_, None, _) => format!("stands by for QUIC; {name} answered in {}", format_time(took)),
         _ => {
             // During an outage there are several starts of each transport.
-            let first =
-                |(i, way): &(usize, &DelayedTransport)| ways.iter().position(|w| w.kind == way.kind) == Some(*i);
-            let better = ways.iter().enumerate().filter(first).map(|(_, way)| way).filter(|w| w.kind < won);
-            let reason = better.map(|way| match errors.get(&way.kind) {
-                Some(error) => format!("{}: {error}", way.kind.as_str()),
+            let first = |(i, transport): &(usize, &DelayedTransport)| {
+                transports.iter().position(|w| w.kind == transport.kind) == Some(*i)
+            };
+            let better =
+                transports.iter().enumerate().filter(first).map(|(_, transport)| transport).filter(|w| w.kind < won);
+            let reason = better.map(|transport| match errors.get(&transport.kind) {
+                Some(error) => format!("{}: {error}", transport.kind.as_str()),
                 None => {
-                    format!("{}: no answer within {}", way.kind.as_str(), format_time(took.saturating_sub(way.after)))
+                    format!(
+                        "{}: no answer within {}",
+                        transport.kind.as_str(),
+                        format_time(took.saturating_sub(transport.after))
+                    )
                 }
             });
             format!("{}; {name} answered", reason.collect::<Vec<_>>().join("; "))
@@ -142,8 +149,8 @@ mod tests {
 
     #[test]
     fn a_reason_is_told_once() {
-        let failed = |ways: [(&'static str, Fault, &str); 2]| {
-            summary(&ways.map(|(way, fault, text)| (way, DialError::new(fault, text))).into())
+        let failed = |transports: [(&'static str, Fault, &str); 2]| {
+            summary(&transports.map(|(transport, fault, text)| (transport, DialError::new(fault, text))).into())
         };
         let revoked = failed([("quic", Fault::Certificate, "revoked"), ("tcp", Fault::Certificate, "revoked")]);
         assert_eq!(revoked, DialError::new(Fault::Certificate, "quic and tcp: revoked"));
@@ -156,13 +163,17 @@ mod tests {
 
     #[test]
     fn who_won_and_why() {
-        let way = |kind, after| DelayedTransport { kind, after: Duration::from_millis(after) };
-        let race = [way(TransportKind::Quic, 0), way(TransportKind::Tcp, 300), way(TransportKind::Proxy, 500)];
+        let transport = |kind, after| DelayedTransport { kind, after: Duration::from_millis(after) };
+        let race = [
+            transport(TransportKind::Quic, 0),
+            transport(TransportKind::Tcp, 300),
+            transport(TransportKind::Proxy, 500),
+        ];
         let none = BTreeMap::new();
         let refused = BTreeMap::from([(TransportKind::Tcp, "10.0.0.1:443: refused".to_owned())]);
         let ms = Duration::from_millis;
 
-        for (won, ways, took, errors, before, wanted) in [
+        for (won, transports, took, errors, before, expected) in [
             (TransportKind::Quic, &race[..], ms(3), &none, "", "UDP answered first, in 3.0 ms"),
             (TransportKind::Quic, &race[..1], ms(3), &none, "", "UDP answers again, in 3.0 ms"),
             (TransportKind::Tcp, &race[1..], ms(9), &none, "", "stands by for QUIC; tcp answered in 9.0 ms"),
@@ -176,7 +187,7 @@ mod tests {
                 "quic: no answer within 700.0 ms; tcp: 10.0.0.1:443: refused; proxy answered; the dial before: quic: timed out",
             ),
         ] {
-            assert_eq!(origin(won, ways, took, errors, before), wanted);
+            assert_eq!(origin(won, transports, took, errors, before), expected);
         }
     }
 
@@ -210,14 +221,14 @@ mod tests {
             assert!(!allowed(&usual, addr), "{addr}");
         }
 
-        for (address, wanted) in [
+        for (address, expected) in [
             ("gw.example:443", true),
             ("198.51.100.7:443", true),
             ("169.254.169.254:80", false),
             ("LocalHost:80", false),
             ("db.localhost.:80", false),
         ] {
-            assert_eq!(usual.allows_by_proxy(address), wanted, "{address}");
+            assert_eq!(usual.allows_by_proxy(address), expected, "{address}");
         }
 
         // Several datacenters on one machine.

@@ -10,7 +10,7 @@ use causeway_util::{network, percent};
 use super::fault::{DialError, Fault};
 
 /// Longest response to a CONNECT request, in bytes.
-pub(crate) const MAX_RESPONSE: usize = 8 << 10;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 10;
 
 /// An HTTP CONNECT proxy. `Debug` hides the password.
 #[derive(Clone, PartialEq, Eq)]

@@ -40,13 +40,13 @@ struct Records {
 
 impl Records {
     /// Adds a part; returns the record that it completes.
-    fn push(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
+    fn push(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         if self.taken > MAX_BYTES {
             return None;
         }
-        self.unfinished.extend_from_slice(piece);
+        self.unfinished.extend_from_slice(chunk);
         // A line feed always ends a record, since JSON escapes it.
-        if !piece.ends_with(b"\n") {
+        if !chunk.ends_with(b"\n") {
             return None;
         }
         let record = std::mem::take(&mut self.unfinished);

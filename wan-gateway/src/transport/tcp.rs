@@ -17,8 +17,10 @@ pub(crate) const CLOSE: u8 = 3;
 /// Length of the prefix, in bytes.
 pub(crate) const PREFIX: usize = 4;
 /// Largest payload sent, in bytes; fits into a TLS record with its prefix.
+// rename-later: MAX_CHUNK_BYTES
 pub(crate) const PIECE: usize = 16_000;
 /// Largest payload accepted, in bytes.
+// rename-later: MAX_PAYLOAD_BYTES
 pub(crate) const MAX_PAYLOAD: usize = 64 << 10;
 
 /// Encodes the prefix of a frame.

@@ -41,7 +41,7 @@ impl Tls {
         }
     }
 
-    /// Client configuration for a tunnel to another gateway of our datacenter.
+    /// Client configuration for packet forwarding to another gateway of our datacenter.
     pub(crate) fn lan_client(&self, datacenter: &str) -> Arc<rustls::ClientConfig> {
         let mut config = self.client(Some(datacenter)).as_ref().clone();
         config.alpn_protocols = vec![LAN_ALPN.to_vec()];
@@ -53,7 +53,7 @@ impl Tls {
         tls_config::wan_client(&self.material, expect)
     }
 
-    /// Server configuration for QUIC: links, connections for flows, and tunnels of our own datacenter.
+    /// Server configuration for QUIC: links, connections for flows, and packet forwarding within our own datacenter.
     pub(crate) fn quic_server(&self) -> Arc<rustls::ServerConfig> {
         let mut config = self.server().as_ref().clone();
         config.alpn_protocols.push(FLOWS_ALPN.to_vec());

@@ -9,8 +9,8 @@ use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
 use http_body_util::BodyExt;
 
-async fn on(site: &Site, datacenter: &str, wanted: &str) {
-    until(&format!("{datacenter} by {wanted}"), || site.path(datacenter) == wanted).await;
+async fn on(site: &Site, datacenter: &str, expected: &str) {
+    until(&format!("{datacenter} by {expected}"), || site.path(datacenter) == expected).await;
 }
 
 async fn both_ways(one: &Site, two: &Site) {
@@ -138,8 +138,8 @@ async fn a_tcp_link_that_breaks_is_made_anew() {
 async fn through_a_proxy_with_and_without_a_password() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
-    for (wanted, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
-        let proxy = ConnectProxy::start(wanted, two.addr()).await;
+    for (expected, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
+        let proxy = ConnectProxy::start(expected, two.addr()).await;
         let url = format!("http://{user}{}", proxy.addr);
         let one = federation
             .site("dc1")
@@ -162,7 +162,7 @@ async fn through_a_proxy_with_and_without_a_password() {
 /// Gateways wait for a proxy that takes a second to open a tunnel. Their tunnels also survive a proxy with an idle timeout of five seconds,
 /// less than real proxies have, while there are no calls.
 #[tokio::test(flavor = "multi_thread")]
-async fn r5_a_slow_proxy_and_one_that_ends_idle_tunnels() {
+async fn a_slow_proxy_and_one_that_ends_idle_tunnels() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
     let manners = ProxyBehaviour { slow: Duration::from_secs(1), idle: Some(Duration::from_secs(5)) };
@@ -198,12 +198,12 @@ async fn a_wrong_password_is_named_and_not_shown() {
         .start()
         .await;
     let mut sites = site.gateway().sites();
-    let told = tokio::time::timeout(
+    let reported = tokio::time::timeout(
         SOON,
         sites.wait_for(|sites| sites.iter().any(|s| s.local && s.last_error.contains("refuses the user or password"))),
     )
     .await;
-    let shown = format!("{:?}", told.expect("no word of the password").unwrap());
-    assert!(!shown.contains("wrongone"), "{shown}");
+    let listed = format!("{:?}", reported.expect("no word of the password").unwrap());
+    assert!(!listed.contains("wrongone"), "{listed}");
     assert_eq!(proxy.opened.load(Ordering::SeqCst), 0);
 }

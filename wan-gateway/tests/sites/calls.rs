@@ -56,8 +56,8 @@ async fn large_bodies_both_ways() {
 }
 
 /// Pieces of a slow response: together they take longer than an idle link is kept once it is replaced.
-const PIECES: usize = 120;
-static PIECE: [u8; 32 << 10] = [7; 32 << 10];
+const CHUNK_COUNT: usize = 120;
+static CHUNK: [u8; 32 << 10] = [7; 32 << 10];
 
 /// Servers that send their answers to reads slowly, as a thin line does.
 fn slowly(servers: Channel, _: &str) -> Channel {
@@ -67,11 +67,11 @@ fn slowly(servers: Channel, _: &str) -> Channel {
             let is_read = request.uri().path() == GET;
             let (head, mut body) = servers.call(request).await?.into_parts();
             if is_read {
-                let pieces = futures::stream::iter(0..PIECES).then(|_| async {
-                    tokio::time::sleep(DRAIN * 12 / 10 / PIECES as u32).await;
-                    Ok(Frame::data(Bytes::from_static(&PIECE)))
+                let chunks = futures::stream::iter(0..CHUNK_COUNT).then(|_| async {
+                    tokio::time::sleep(DRAIN * 12 / 10 / CHUNK_COUNT as u32).await;
+                    Ok(Frame::data(Bytes::from_static(&CHUNK)))
                 });
-                body = Body::new(StreamBody::new(pieces.chain(BodyStream::new(body))));
+                body = Body::new(StreamBody::new(chunks.chain(BodyStream::new(body))));
             }
             Ok(http::Response::from_parts(head, body))
         }
@@ -88,7 +88,7 @@ async fn a_long_response_outlives_the_replacement_of_its_link() {
     // Links are replaced to be traced.
     one.gateway().set_qlog(Some(federation.dir.0.join("traces")));
     let (_, body) = read(response).await.unwrap();
-    assert_eq!(body.len(), PIECES * PIECE.len());
+    assert_eq!(body.len(), CHUNK_COUNT * CHUNK.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,22 +133,22 @@ async fn a_call_that_is_dropped_before_its_answer_is_dropped_at_the_far_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deadline_ends_a_call_at_both_ends() {
     let (_federation, _wan, one, two) = one_link().await;
-    let begun = || two.toy.begun.load(Ordering::SeqCst);
+    let started = || two.toy.begun.load(Ordering::SeqCst);
     let dropped = || two.toy.dropped.load(Ordering::SeqCst);
     // A call may time out before it arrives.
     let end = Instant::now() + SOON;
-    while begun() == 0 {
+    while started() == 0 {
         assert!(Instant::now() < end, "no call gets there");
         let mut call = request(NEVER, "dc2", "");
         call.headers_mut().insert("grpc-timeout", HeaderValue::from_static("100m"));
         let refusal = read(one.channel().call(call).await.unwrap()).await.unwrap_err();
         assert!(matches!(refusal.0, Reason::Deadline), "{refusal:?}");
     }
-    until("dropped at the far end", || begun() == dropped()).await;
+    until("dropped at the far end", || started() == dropped()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_cross_and_where_there_is_no_way() {
+async fn what_does_not_cross_and_where_there_is_no_path() {
     let (_federation, one, two) = linked_pair().await;
     let channel = one.channel();
     let refusal = |path: &'static str, dc: &'static str| {
@@ -159,12 +159,12 @@ async fn what_does_not_cross_and_where_there_is_no_way() {
     assert_eq!(refusal("/causeway.raft.v1.Raft/Vote", "dc2").await.0, Reason::Refused);
     assert_eq!(refusal("/causeway.federation.v1.Gossip/Exchange", "dc2").await.0, Reason::Refused);
     assert_eq!(refusal(GET, "dc1").await.0, Reason::Invalid);
-    let begun = two.toy.begun.load(Ordering::SeqCst);
-    assert_eq!(begun, 0, "nothing of that may reach the other site");
+    let started = two.toy.begun.load(Ordering::SeqCst);
+    assert_eq!(started, 0, "nothing of that may reach the other site");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_calls_to_one_site_are_refused_and_others_are_not_harmed() {
+async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.hub().await;
     let three = federation.site("dc3").start().await;

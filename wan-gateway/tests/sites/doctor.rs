@@ -89,8 +89,8 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     until("b to know where a says it is", || {
         let sites = b.gateway().sites();
         let sites = sites.borrow();
-        let mut told = sites.iter().filter_map(|site| site.site.as_ref()).flat_map(|site| &site.gateways);
-        told.any(|gateway| gateway.addresses == [nowhere.to_string()])
+        let mut reported = sites.iter().filter_map(|site| site.site.as_ref()).flat_map(|site| &site.gateways);
+        reported.any(|gateway| gateway.addresses == [nowhere.to_string()])
     })
     .await;
     wan.blackout(true);

@@ -124,7 +124,7 @@ async fn a_polite_stop_is_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_leaves_is_no_path() {
+async fn a_datacenter_that_leaves_is_no_path() {
     let (_federation, one, mut two) = linked_pair().await;
     two.gateway.take().unwrap().leave().await;
     one.state("dc2", Some(SiteState::Left), SOON).await;
@@ -266,13 +266,13 @@ async fn handshakes_that_never_end_keep_no_other_address_out() {
     let mut refused = 0;
     let shaken = async {
         while done < 10 {
-            let begun = Instant::now();
+            let started = Instant::now();
             let stream = tokio::net::TcpStream::connect(to).await.unwrap();
             let name = "gateway.dc2.consul".try_into().unwrap();
             match tls.connect(name, stream).await {
                 Ok(_) => done += 1,
                 // The time limit of a handshake is 5 s, which a busy machine may exceed. An earlier failure means that there was no slot.
-                Err(_) if begun.elapsed() < Duration::from_secs(5) => refused += 1,
+                Err(_) if started.elapsed() < Duration::from_secs(5) => refused += 1,
                 Err(_) => {}
             }
             assert!(refused < 10, "{refused} handshakes were refused, {done} were done");

@@ -83,8 +83,8 @@ async fn datacenters_and_gateways_that_others_make_up_are_shown_nowhere() {
     rogue.tell(vec![linked(record("made-up", "g", 1)), linked(gateway)]).await;
     eventually("dc2 asks dc3 for a link to the made-up one", || rogue.has_heard(b"made-up")).await;
     for site in [&one, &two] {
-        let shown = format!("{:?}", site.gateway().sites().borrow());
-        assert!(!knows(site, "made-up") && !shown.contains("name: \"made-up\""), "{shown}");
+        let listed = format!("{:?}", site.gateway().sites().borrow());
+        assert!(!knows(site, "made-up") && !listed.contains("name: \"made-up\""), "{listed}");
         assert!(ask(&site.channel(), GET, "made-up", "x").await.is_err());
     }
     answered(&one, "dc2").await;
@@ -141,14 +141,14 @@ async fn made_up_gateways_are_dialled_a_few_at_a_time() {
     });
     rogue.tell(records.collect()).await;
     eventually("it is dialled", || silent.dials().0 > 0 && silent.dials().1 > 0).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     tokio::time::sleep(Duration::from_secs(5)).await;
 
     // Upper bound: two gateways with two dials at a time to eight addresses each, twice in 1.5 s.
-    let ((quic, tcp), time) = (silent.dials(), begun.elapsed());
+    let ((quic, tcp), time) = (silent.dials(), started.elapsed());
     println!("{quic} handshakes over QUIC and {tcp} connections over TCP in {time:?}");
-    let most = 120 * usize::try_from(time.as_secs()).unwrap();
-    assert!(quic < most && tcp < most, "{quic} {tcp}");
+    let max = 120 * usize::try_from(time.as_secs()).unwrap();
+    assert!(quic < max && tcp < max, "{quic} {tcp}");
     assert!(ask(&one.channel(), GET, "dc2", "x").await.is_ok());
 }
 
@@ -164,11 +164,11 @@ async fn nobody_has_us_look_through_our_own_network() {
     let addresses = ["127.0.0.1", "127.77.0.1"].map(|ip| format!("{ip}:{}", silent.port)).to_vec();
     let gateways = vec![Gateway { name: rogue.gateway.clone(), addresses: addresses.clone() }];
     rogue.tell(vec![GatewayRecord { gateways, version: 2, ..rogue.record() }]).await;
-    let told = || {
+    let reported = || {
         let sites = two.gateway().sites().borrow().clone();
         sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.gateways.iter().any(|g| g.addresses == addresses)))
     };
-    eventually("the addresses are known", told).await;
+    eventually("the addresses are known", reported).await;
 
     let question = |nonce: u64| [&[9][..], &nonce.to_le_bytes()].concat();
     rogue.say(EXAMINE, &question(1)).await;
@@ -290,9 +290,9 @@ async fn calls_are_answered_beside_a_made_up_graph() {
     let mut took = Vec::new();
 
     for version in 1..=8 {
-        let told = graph(version)
+        let reported = graph(version)
             .map(|(name, version)| GatewayRecord { neighbours: names.clone(), ..record(name, "g", version) });
-        rogue.tell(told.collect()).await;
+        rogue.tell(reported.collect()).await;
         for _ in 0..5 {
             took.push(answered(&one, "dc2").await);
         }

@@ -31,11 +31,11 @@ fn identity(site: &Site) -> String {
 
 /// Waits until a gateway reports this about the name dc2, also among its warnings.
 async fn says(site: &Site, words: &str) {
-    let said = || {
+    let text = || {
         let status = status(site, "dc2");
         status.name_taken.contains(words) && status.warnings.contains(&status.name_taken)
     };
-    eventually(&format!("{} says {words:?}", site.plan.config.node_name), said).await;
+    eventually(&format!("{} says {words:?}", site.plan.config.node_name), text).await;
 }
 
 /// Two clusters with certificates for one name: the second is refused, and all gateways say why.
@@ -229,9 +229,9 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
         Vec::from_iter(proofs.map(|proof| GatewayRecord::decode(proof.site.as_slice()).unwrap().datacenter))
     };
     let claimed = || {
-        let mut told: Vec<GatewayRecord> = records(&liar, "dc1").collect();
-        told.sort_by_key(|record| record.version);
-        let mut claimed: Vec<Vec<String>> = told.iter().map(names).collect();
+        let mut reported: Vec<GatewayRecord> = records(&liar, "dc1").collect();
+        reported.sort_by_key(|record| record.version);
+        let mut claimed: Vec<Vec<String>> = reported.iter().map(names).collect();
         claimed.dedup();
         claimed
     };

@@ -24,7 +24,7 @@ use quinn::{ConnectionError, Endpoint};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const LIFE: Duration = Duration::from_secs(600);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 
 struct Issuer {
     gateway: Gateway,
@@ -72,12 +72,18 @@ async fn issuer_before(
 impl Issuer {
     /// Token with another gateway address.
     async fn token_at(&self, datacenter: &str, address: impl ToString) -> Token {
-        let made = self
+        let created = self
             .gateway
-            .create_token(datacenter.to_owned(), Purpose::Datacenter, LIFE, vec![address.to_string()], Vec::new())
+            .create_token(
+                datacenter.to_owned(),
+                Purpose::Datacenter,
+                TOKEN_LIFETIME,
+                vec![address.to_string()],
+                Vec::new(),
+            )
             .await
             .unwrap();
-        Token::parse(&made.text.0).unwrap()
+        Token::parse(&created.text.0).unwrap()
     }
 
     async fn token(&self, datacenter: &str) -> Token {
@@ -85,9 +91,10 @@ impl Issuer {
     }
 
     async fn token_for(&self, datacenter: &str, purpose: Purpose) -> Result<Token, CreateError> {
-        let made = self.gateway.create_token(datacenter.to_owned(), purpose, LIFE, Vec::new(), Vec::new()).await?;
-        assert!(!format!("{made:?}").contains("causeway1."), "a token is not for logs");
-        Ok(Token::parse(&made.text.0).unwrap())
+        let created =
+            self.gateway.create_token(datacenter.to_owned(), purpose, TOKEN_LIFETIME, Vec::new(), Vec::new()).await?;
+        assert!(!format!("{created:?}").contains("causeway1."), "a token is not for logs");
+        Ok(Token::parse(&created.text.0).unwrap())
     }
 }
 
@@ -109,11 +116,11 @@ async fn who_joins_is_told_the_primary_of_now_and_not_the_configured_one() {
     let issuer = issuer_before(&federation, |c| c.access = Some(access.clone()), servers, SharedState::memory()).await;
     let token = issuer.token("b").await;
     let keys = Keys::new(None).unwrap();
-    let told = redeem(&token, "b", &keys).await.unwrap().access;
-    assert_eq!(told, Some(access.clone()), "the servers do not tell");
+    let reported = redeem(&token, "b", &keys).await.unwrap().access;
+    assert_eq!(reported, Some(access.clone()), "the servers do not tell");
     moved.store(true, Ordering::SeqCst);
-    let told = redeem(&token, "b", &keys).await.unwrap().access;
-    assert_eq!(told, Some(Access { primary: "c".into(), ..access }));
+    let reported = redeem(&token, "b", &keys).await.unwrap().access;
+    assert_eq!(reported, Some(Access { primary: "c".into(), ..access }));
 }
 
 /// Servers of 0.1.0 delete tokens of logins only, and answer for others as if these did not exist.
@@ -121,9 +128,9 @@ async fn who_joins_is_told_the_primary_of_now_and_not_the_configured_one() {
 async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
     let federation = Federation::new(&["a"]);
     let is_upgraded = Arc::new(AtomicBool::new(false));
-    let [kept, deleted] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+    let [saved, deleted] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
     let knows = Arc::clone(&is_upgraded);
-    let told = Arc::clone(&kept);
+    let reported = Arc::clone(&saved);
     let gone = Arc::clone(&deleted);
     let servers = Channel::from_fn(move |request| {
         let answer = match request.uri().path() {
@@ -133,7 +140,7 @@ async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
             }
             "/causeway.acl.v1.Acl/Logout" => Ok(Reason::Denied.status("Permission denied").into_http()),
             "/causeway.acl.v1.Acl/Own" => {
-                told.fetch_add(1, Ordering::SeqCst);
+                reported.fetch_add(1, Ordering::SeqCst);
                 Ok(unary(&ItemReply::default()))
             }
             _ => Err(TransportError::in_flight("not now")),
@@ -145,7 +152,7 @@ async fn acl_tokens_of_an_unused_join_token_are_deleted_once_the_servers_can() {
     let life = Duration::from_secs(1);
     let to = Vec::new();
     issuer.gateway.create_token("b".into(), Purpose::Datacenter, life, to, tokens).await.unwrap();
-    until("the servers to keep it", || kept.load(Ordering::SeqCst) > 0).await;
+    until("the servers to keep it", || saved.load(Ordering::SeqCst) > 0).await;
     is_upgraded.store(true, Ordering::SeqCst);
     until("it to be deleted", || deleted.load(Ordering::SeqCst) > 0).await;
 }
@@ -162,7 +169,7 @@ async fn another_gateway_of_the_issuers_datacenter_dials_the_others() {
         let sites = issuer.gateway.sites();
         let sites = sites.borrow();
         let gateways = sites.iter().filter_map(|s| s.site.as_ref()).flat_map(|s| &s.gateways);
-        gateways.flat_map(|g| &g.addresses).any(|told| *told == address)
+        gateways.flat_map(|g| &g.addresses).any(|reported| *reported == address)
     })
     .await;
     let token = issuer.token_for("a", Purpose::Gateway).await.unwrap();
@@ -195,8 +202,8 @@ async fn a_lost_answer_is_given_again_to_the_same_keys_only() {
     let first = redeem(&token, "b", &keys).await.unwrap();
     assert!(!first.peers.is_empty() && first.certificates.len() == 3);
     // As after a crash of the client, which kept its keys and repeats its requests.
-    let kept: Vec<String> = keys.0.iter().map(|k| k.key_pem.clone()).collect();
-    let again = redeem(&token, "b", &Keys::new(Some(&kept)).unwrap()).await.unwrap();
+    let saved: Vec<String> = keys.0.iter().map(|k| k.key_pem.clone()).collect();
+    let again = redeem(&token, "b", &Keys::new(Some(&saved)).unwrap()).await.unwrap();
     assert_eq!(again.certificates, first.certificates);
     let other = redeem(&token, "b", &Keys::new(None).unwrap()).await.unwrap_err();
     assert_eq!(refusal(&other), Some(Refusal::Used));
@@ -305,13 +312,13 @@ async fn joining_through_a_proxy_and_what_a_proxy_says() {
     let nowhere = "127.0.0.1:9";
     let keys = Keys::new(None).unwrap();
 
-    for (wanted, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
-        let proxy = causeway_gateway_testkit::wan::ConnectProxy::start(wanted, issuer.gateway.local_addr()).await;
+    for (expected, user) in [(None, ""), (Some("am9lOnNAY3JldA=="), "joe:s%40cret@")] {
+        let proxy = causeway_gateway_testkit::wan::ConnectProxy::start(expected, issuer.gateway.local_addr()).await;
         let token = issuer.token_at("b", nowhere).await;
         let through = Proxy::parse(&format!("http://{user}{}", proxy.addr), "").unwrap();
         let granted = redeem_through(&token, "b", &keys, Some(&through)).await.unwrap();
         assert!(granted.path == "proxy" && granted.peers[0] == nowhere, "{granted:?}");
-        if wanted.is_some() {
+        if expected.is_some() {
             let token = issuer.token_at("b", nowhere).await;
             let wrong = Proxy::parse(&format!("http://joe:wrongone@{}", proxy.addr), "").unwrap();
             let error = redeem_through(&token, "b", &keys, Some(&wrong)).await.unwrap_err().to_string();
@@ -353,7 +360,7 @@ fn aimed(token: &Token, addresses: &[SocketAddr]) -> Token {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_gateway_of_the_site_redeems_a_token_and_all_of_them_once() {
+async fn any_gateway_of_the_datacenter_redeems_a_token_and_all_of_them_once() {
     let federation = Federation::new(&["a"]);
     let shared_state = SharedState::memory();
     // This gateway restarts on the same port.

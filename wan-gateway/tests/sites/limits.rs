@@ -98,8 +98,8 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
         eventually(&format!("{limit} is counted"), || is_counted(name, limit)).await;
         if ANSWERED.contains(&limit) {
             let text = format!("{name} has reached the limit {limit:?}");
-            let told = || greedy.refusals.lock().unwrap().iter().any(|refusal| refusal.contains(&text));
-            eventually(&format!("it is told of {limit}"), told).await;
+            let reported = || greedy.refusals.lock().unwrap().iter().any(|refusal| refusal.contains(&text));
+            eventually(&format!("it is told of {limit}"), reported).await;
         }
         others.are_answered().await;
     }

@@ -44,12 +44,12 @@ fn state(gateway: &Gateway, datacenter: &str) -> Option<SiteState> {
     sites.iter().find(of).map(SiteStatus::state)
 }
 
-async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, wanted: Option<SiteState>) {
-    until(&format!("{what}: {datacenter} {wanted:?}"), || state(gateway, datacenter) == wanted).await;
+async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, expected: Option<SiteState>) {
+    until(&format!("{what}: {datacenter} {expected:?}"), || state(gateway, datacenter) == expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
+async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts() {
     let federation = Federation::new(&["a", "b", "c"]);
     let shared_state = SharedState::memory();
     let signs = || Extras {
@@ -63,11 +63,11 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
     let second =
         full(second, Extras { authority: None, shared_state: Some(shared_state.clone()), ..Extras::default() }).await;
     let dir = federation.dir.0.join("b-data");
-    let kept = dir.clone();
-    let b = federation.site("b").dials(&[a.gateway.local_addr()]).with(|c| c.data_dir = Some(kept)).start().await;
+    let saved = dir.clone();
+    let b = federation.site("b").dials(&[a.gateway.local_addr()]).with(|c| c.data_dir = Some(saved)).start().await;
     let peers = [a.gateway.local_addr(), b.addr(), second.gateway.local_addr()];
     let c = federation.site("c").outbound_only().dials(&peers).start().await;
-    let made = SystemTime::now();
+    let created = SystemTime::now();
     for (name, gateway) in [("a", &a.gateway), ("a2", &second.gateway), ("b", b.gateway())] {
         becomes(name, gateway, "c", Some(SiteState::Linked)).await;
     }
@@ -98,7 +98,7 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
     };
     let b = again(b).await;
     // The time of issue in certificates has a resolution of one second.
-    until("certificates to be from before", || made.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
+    until("certificates to be from before", || created.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     // Readmission for all datacenters needs the key, and old certificates stay refused.
     assert!(second.gateway.readmit("c".into(), Readmission::NewCertificates).await.is_err());
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
@@ -129,7 +129,7 @@ async fn a_removed_site_is_cut_off_everywhere_and_stays_out_over_restarts() {
 async fn old_certificates_are_accepted_again_after_a_readmission_without_them() {
     let federation = Federation::new(&["a", "b"]);
     let signs = Extras { authority: Some(authority(&federation)), ..Extras::default() };
-    let made = SystemTime::now();
+    let created = SystemTime::now();
     let a = full(federation.site("a"), signs).await;
     let a = &a.gateway;
     let b = federation.site("b").dials(&[a.local_addr()]).start().await;
@@ -141,7 +141,7 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
     becomes("a", a, "b", None).await;
 
     // The time of issue in certificates has a resolution of one second.
-    until("certificates to be from before", || made.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
+    until("certificates to be from before", || created.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     assert!(readmit(Readmission::NewCertificates).await.unwrap());
     until("b to be told of its certificate", || {
         let sites = b.gateway().sites();
@@ -162,7 +162,7 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
 
 /// A datacenter that was offline learns of the removal from its links, and refuses the removed datacenter, with which it was linked before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_site_that_was_away_learns_of_a_removal_when_it_is_back() {
+async fn a_datacenter_that_was_away_learns_of_a_removal_when_it_is_back() {
     let federation = Federation::new(&["a", "c", "d"]);
     let extras = Extras {
         authority: Some(authority(&federation)),
@@ -171,9 +171,9 @@ async fn a_site_that_was_away_learns_of_a_removal_when_it_is_back() {
     };
     let a = full(federation.site("a"), extras).await;
     let c = federation.site("c").dials(&[a.gateway.local_addr()]).start().await;
-    let kept = federation.dir.0.join("d-data");
+    let saved = federation.dir.0.join("d-data");
     let peers = [a.gateway.local_addr(), c.addr()];
-    let d = federation.site("d").dials(&peers).with(|config| config.data_dir = Some(kept)).start().await;
+    let d = federation.site("d").dials(&peers).with(|config| config.data_dir = Some(saved)).start().await;
     becomes("a", &a.gateway, "c", Some(SiteState::Linked)).await;
     becomes("d", d.gateway(), "c", Some(SiteState::Linked)).await;
     let d = d.kill().await;
@@ -184,12 +184,12 @@ async fn a_site_that_was_away_learns_of_a_removal_when_it_is_back() {
     becomes("d, again", d.gateway(), "a", Some(SiteState::Linked)).await;
     becomes("d, again", d.gateway(), "c", None).await;
     // It dials the datacenters that it knows until it learns of the removal.
-    let told = async {
+    let reported = async {
         while stays(&d, "c", Duration::from_secs(2)).await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(tokio::time::timeout(SOON, told).await.is_ok(), "c is linked with d");
+    assert!(tokio::time::timeout(SOON, reported).await.is_ok(), "c is linked with d");
     assert!(ask(&d.channel(), GET, "c", "x").await.is_err());
 }
 
@@ -313,12 +313,12 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let wan = causeway_gateway_testkit::wan::Wan::to(a.addr()).await;
     let b = Plan::new("b", Arc::clone(&papers[1].material)).outbound_only().dials(&[wan.addr]).start().await;
     b.linked("a").await;
-    let made = || (wan.handshakes() as u64, wan.tcp_connections());
+    let created = || (wan.handshakes() as u64, wan.tcp_connections());
 
     // The standby link over TCP follows a second or two after the link.
     let links = |site: &SiteStatus| site.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
     until("a link and its standby", || b.gateway().sites().borrow().iter().any(|site| links(site) == 2)).await;
-    let first = made();
+    let first = created();
     let stop = Arc::new(AtomicBool::new(false));
     let calls = tokio::spawn(load(b.channel(), GET, "a", Arc::default(), Arc::clone(&stop)));
 
@@ -328,15 +328,15 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
             paper.renew(bundle, &new);
         }
         if turn == 0 {
-            until("the link anew", || made().0 > first.0).await;
-            until("its standby anew", || made().1 > first.1).await;
+            until("the link anew", || created().0 > first.0).await;
+            until("its standby anew", || created().1 > first.1).await;
         }
         // Each end detects its renewal separately. All is done when no connection was made for a while.
-        let mut last = made();
+        let mut last = created();
         let mut since = Instant::now();
         until("no more to be made anew", move || {
-            if made() != last {
-                last = made();
+            if created() != last {
+                last = created();
                 since = Instant::now();
             }
             since.elapsed() > Duration::from_secs(2)
@@ -437,14 +437,14 @@ async fn the_doctor_says_who_was_removed_at_both_ends() {
 
 /// The certificates of a readmitted datacenter are refused. Both ends say what to do, also where only one of them can dial.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_doctor_says_that_a_readmitted_site_needs_new_certificates() {
+async fn the_doctor_says_that_a_readmitted_datacenter_needs_new_certificates() {
     for is_dialled in [true, false] {
         readmitted(is_dialled).await;
     }
 }
 
 async fn readmitted(is_dialled: bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let federation = Federation::new(&["a", "c"]);
     let extras = Extras {
         authority: Some(authority(&federation)),
@@ -463,7 +463,7 @@ async fn readmitted(is_dialled: bool) {
     assert!(!found.iter().any(|f| f.verdict == CheckResult::Fail), "a removal is no fault: {found:#?}");
 
     // The time of issue in certificates has a resolution of one second.
-    until("a second after the certificates", || begun.elapsed() > Duration::from_secs(2)).await;
+    until("a second after the certificates", || started.elapsed() > Duration::from_secs(2)).await;
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
     for (gateway, other) in [(c.gateway(), "a"), (&a.gateway, "c")] {
         let end = Instant::now() + SOON;

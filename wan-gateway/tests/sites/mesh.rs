@@ -12,7 +12,7 @@ use causeway_proto::federation::v1::{SiteState, SiteStatus, SitesRequest};
 use causeway_proto::member::{Member, MemberStatus};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_learns_of_another_through_a_third_and_dials_it() {
+async fn a_datacenter_learns_of_another_through_a_third_and_dials_it() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.site("dc2").start().await;
     let one = federation.site("dc1").dials(&[two.addr()]).start().await;
@@ -29,7 +29,7 @@ async fn a_site_learns_of_another_through_a_third_and_dials_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sites_that_cannot_be_dialled_are_known_and_unreachable_to_each_other() {
+async fn datacenters_that_cannot_be_dialled_are_known_and_unreachable_to_each_other() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     // The datacenter in the middle does not relay either.
     let two = federation.site("dc2").with(|c| c.relay = false).start().await;
@@ -91,17 +91,17 @@ async fn servers_are_told_and_the_directory_is_served() {
     // Gateways announce servers only once these have allowed it by a summary.
     two.toy.catalog.send_replace(SummaryReply { index: 1, ..SummaryReply::default() });
     let mut sites = one.gateway().sites();
-    let told = sites.wait_for(|sites| {
+    let reported = sites.wait_for(|sites| {
         sites.iter().filter_map(|s| s.site.as_ref()).any(|s| s.servers.iter().any(|s| s.address == "10.0.0.1:8300"))
     });
-    tokio::time::timeout(SOON, told).await.unwrap().unwrap();
+    tokio::time::timeout(SOON, reported).await.unwrap().unwrap();
 
     let end = Instant::now() + SOON;
     loop {
         let reply = DirectoryClient::new(one.channel()).sites(SitesRequest::default()).await.unwrap().into_inner();
         let name = |s: &SiteStatus| (s.site.clone().unwrap_or_default().datacenter, s.local);
-        let shown: Vec<_> = reply.sites.iter().map(name).collect();
-        assert_eq!(shown, [("dc1".to_owned(), true), ("dc2".to_owned(), false)]);
+        let listed: Vec<_> = reply.sites.iter().map(name).collect();
+        assert_eq!(listed, [("dc1".to_owned(), true), ("dc2".to_owned(), false)]);
         // Measurements take some time, and become more precise.
         let remote = &reply.sites[1];
         if remote.rtt_us > 0 && remote.path == "quic" && remote.clock_skew_ms.abs() < 1000 {
@@ -113,14 +113,14 @@ async fn servers_are_told_and_the_directory_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn catalogues_are_told_through_the_middle() {
+async fn catalogs_are_told_through_the_middle() {
     // dc1 and dc3 only dial dc2, and are linked through it.
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.site("dc2").start().await;
     let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
     let three = federation.site("dc3").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc3").await;
-    let told = |site: &Site, index: u64| {
+    let reported = |site: &Site, index: u64| {
         let sites = site.gateway().sites();
         let sites = sites.borrow();
         let site = sites.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc1");
@@ -129,6 +129,6 @@ async fn catalogues_are_told_through_the_middle() {
     for index in [7, 9] {
         let summary = SummaryReply { index, digest: index, services: 3, critical: 1, ..SummaryReply::default() };
         one.toy.catalog.send_replace(summary);
-        until("dc3 knows", || told(&three, index) && told(&one, index)).await;
+        until("dc3 knows", || reported(&three, index) && reported(&one, index)).await;
     }
 }

@@ -30,8 +30,8 @@ async fn shows(site: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatu
 }
 
 /// Waits until a datacenter is linked by this path.
-async fn path(site: &Site, datacenter: &str, wanted: &str) {
-    shows(site, datacenter, wanted, |s| s.path == wanted && s.state() == SiteState::Linked).await;
+async fn path(site: &Site, datacenter: &str, expected: &str) {
+    shows(site, datacenter, expected, |s| s.path == expected && s.state() == SiteState::Linked).await;
 }
 
 /// Waits until calls take the path through this neighbour, with this number of links.
@@ -176,7 +176,7 @@ async fn a_dead_middle_is_gone_around() {
 
 /// The shorter path becomes the longer one: calls move over, and none fails.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_way_that_becomes_dear_is_left() {
+async fn a_path_that_becomes_dear_is_left() {
     // Runs alone, as other tests would distort the measured round trips.
     let _machine = exclusive_machine();
     let Ring { one, two: _two, three: _three, _four, by_two, _by_four } = Ring::new().await;

@@ -188,13 +188,13 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
     let _running = Balancer(command.spawn().unwrap());
 
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
-    let said = || std::fs::read_to_string(&log).unwrap_or_default();
+    let text = || std::fs::read_to_string(&log).unwrap_or_default();
     until("links to all three", || {
         let sites = b.gateway().sites();
         let sites = sites.borrow();
         let links = sites.iter().flat_map(|site| &site.links).filter(|l| l.transport == transport && l.state == "up");
         let linked = links.map(|l| l.gateway.as_str()).collect::<std::collections::BTreeSet<_>>();
-        assert!(!said().contains("emerg") && !said().contains("ALERT"), "{}", said());
+        assert!(!text().contains("emerg") && !text().contains("ALERT"), "{}", text());
         linked.len() == 3
     })
     .await;

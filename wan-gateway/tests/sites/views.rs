@@ -52,18 +52,18 @@ impl Views for Names {
         let open = Open(Arc::clone(&self.open));
         let count = self.count.subscribe();
         let padding = self.padding;
-        let stream = futures::stream::unfold((None, count, open), move |(given, mut count, open)| async move {
+        let stream = futures::stream::unfold((None, count, open), move |(received, mut count, open)| async move {
             let beat = Duration::from_millis(500);
-            let changed = match given {
+            let changed = match received {
                 None => true,
-                Some(given) => tokio::time::timeout(beat, count.wait_for(|n| *n > given)).await.is_ok(),
+                Some(received) => tokio::time::timeout(beat, count.wait_for(|n| *n > received)).await.is_ok(),
             };
             let now = *count.borrow_and_update();
             let event = |reset, change| ViewEvent { index: now as u64, reset, complete: true, change: Some(change) };
             let event = if changed {
                 let name = |n| format!("n{n}{}", "-".repeat(padding));
-                let upsert = (given.unwrap_or(0)..now).map(name).collect();
-                event(given.is_none(), Change::Names(NamesChange { upsert, remove: vec![] }))
+                let upsert = (received.unwrap_or(0)..now).map(name).collect();
+                event(received.is_none(), Change::Names(NamesChange { upsert, remove: vec![] }))
             } else {
                 event(false, Change::Heartbeat(Heartbeat::default()))
             };
@@ -103,10 +103,10 @@ async fn pair(padding: usize) -> Pair {
 }
 
 impl Pair {
-    async fn state(&self, wanted: SiteState) {
+    async fn state(&self, expected: SiteState) {
         let mut sites = self.near.sites();
         let of = |sites: &Arc<Vec<causeway_proto::federation::v1::SiteStatus>>| {
-            sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == wanted)
+            sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
         };
         tokio::time::timeout(SOON, sites.wait_for(of)).await.expect("the state of dc2").unwrap();
     }

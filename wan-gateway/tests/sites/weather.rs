@@ -11,22 +11,22 @@ use causeway_proto::rejection::Reason;
 use http_body_util::BodyExt;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s3_a_blackout_of_three_seconds_fails_nothing_and_ends_no_view() {
+async fn a_blackout_of_three_seconds_fails_nothing_and_ends_no_view() {
     scenes::blackout().await.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s1_a_nat_that_forgets_fails_no_call() {
+async fn a_nat_that_forgets_fails_no_call() {
     scenes::nat_forgets(5).await.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s4_udp_that_dies_fails_no_call() {
+async fn udp_that_dies_fails_no_call() {
     scenes::udp_dies().await.0.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s5_bursts_of_loss_disconnect_nobody() {
+async fn bursts_of_loss_disconnect_nobody() {
     let (_federation, wan, one, two) = pair_over_quic().await;
     wan.delay(ms(150), Duration::ZERO);
     pass(ms(1500)).await;
@@ -46,7 +46,7 @@ async fn s5_bursts_of_loss_disconnect_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_loss_during_the_handshake_never_wedges() {
+async fn loss_during_the_handshake_never_wedges() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
     let wan = Wan::to(two.addr()).await;
@@ -61,7 +61,7 @@ async fn s8_loss_during_the_handshake_never_wedges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r6_udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
+async fn udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
     // UDP passes the first flight only, the whole handshake and a little more, or only packets smaller than QUIC's first ones.
     for (passes, mtu) in [(3, 1500), (25, 1500), (1 << 40, 1220)] {
         let federation = Federation::new(&["dc1", "dc2"]);
@@ -78,7 +78,7 @@ async fn r6_udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r7_a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
+async fn a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
     let (_federation, wan, one, two) = pair().await;
     wan.mtu(1280);
     let load = Load::start(both(&one, &two), ms(20));
@@ -98,12 +98,12 @@ async fn r7_a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn t2_one_of_two_gateways_killed_fails_no_read() {
+async fn one_of_two_gateways_killed_fails_no_read() {
     scenes::gateway_killed().await.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn t3_sites_that_dial_each_other_at_once_are_linked_and_stay_so() {
+async fn datacenters_that_dial_each_other_at_once_are_linked_and_stay_so() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let free = || SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
     let here = free();
@@ -168,7 +168,7 @@ async fn row21_a_link_heals_after_a_long_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn x5_junk_disturbs_no_link() {
+async fn junk_disturbs_no_link() {
     let (_federation, _wan, one, two) = pair().await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut sent = 0_u32;
@@ -189,7 +189,7 @@ async fn x5_junk_disturbs_no_link() {
 
 /// All datacenters of a hub are linked again after it restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn s9_all_are_back_after_the_hub_restarts() {
+async fn all_are_back_after_the_hub_restarts() {
     const COUNT: usize = 16;
     let _crowd = exclusive_machine();
     let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();

@@ -87,12 +87,12 @@ impl Writers {
     }
 }
 
-async fn moment(rng: &mut StdRng, most: u64) {
-    tokio::time::sleep(ms(rng.random_range(most / 4..most))).await;
+async fn moment(rng: &mut StdRng, max: u64) {
+    tokio::time::sleep(ms(rng.random_range(max / 4..max))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f6_links_cut_at_random_moments() {
+async fn links_cut_at_random_moments() {
     let (_federation, wan, one, two) = pair().await;
     standby(&one, &two).await;
     let seed = 1;
@@ -126,7 +126,7 @@ async fn f6_links_cut_at_random_moments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f6_one_of_two_gateways_killed() {
+async fn one_of_two_gateways_killed() {
     let federation = Federation::new(&["dc1", "dc2"]);
     // Servers behind both gateways.
     let toy = Arc::new(Toy { datacenter: "dc2".into(), ..Toy::default() });
@@ -169,14 +169,14 @@ async fn f6_one_of_two_gateways_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f6_a_write_keeps_the_name_that_it_has_and_ages() {
+async fn a_write_keeps_the_name_that_it_has_and_ages() {
     let (_federation, _wan, one, two) = pair().await;
     let mut named = request(APPLY, "dc2", "x");
     named.headers_mut().insert(CALL, IdempotencyKey::new(7).aged(Duration::from_secs(3)).value());
-    let begun = Instant::now();
+    let started = Instant::now();
     read(one.channel().call(named).await.unwrap()).await.unwrap();
     let call = IdempotencyKey::of(&two.toy.last_headers.lock().unwrap()).unwrap();
-    let ages = Duration::from_secs(3)..Duration::from_secs(4) + begun.elapsed();
+    let ages = Duration::from_secs(3)..Duration::from_secs(4) + started.elapsed();
     assert!(call.id == 7 && ages.contains(&call.age), "{call:?}");
     // Reads have no idempotency key.
     ask(&one.channel(), GET, "dc2", "x").await.unwrap();
@@ -184,7 +184,7 @@ async fn f6_a_write_keeps_the_name_that_it_has_and_ages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f6_a_write_that_may_have_happened_says_so() {
+async fn a_write_that_may_have_happened_says_so() {
     let (_federation, wan, one, two) = pair().await;
     two.toy.mute.store(true, Ordering::SeqCst);
     let channel = one.channel();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// Time between two beats.
-const EVERY: Duration = Duration::from_millis(100);
+const BEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Logs of all runtimes that tests of this process watch.
 static ALL: Mutex<Vec<Weak<Mutex<StallLog>>>> = Mutex::new(Vec::new());
@@ -27,12 +27,12 @@ impl StallMonitor {
         let own = Arc::clone(&beats);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(BEAT_INTERVAL).await;
                 let mut beats = own.lock().unwrap();
                 let now = Instant::now();
-                let late = beats.last.elapsed().saturating_sub(EVERY);
+                let late = beats.last.elapsed().saturating_sub(BEAT_INTERVAL);
                 beats.last = now;
-                if late > EVERY {
+                if late > BEAT_INTERVAL {
                     beats.late.push((now, late));
                 }
             }
@@ -43,7 +43,7 @@ impl StallMonitor {
     /// Longest stall of the runtime since then.
     pub fn longest_stall(&self, since: Instant) -> Duration {
         let beats = self.0.lock().unwrap();
-        let now = beats.last.elapsed().saturating_sub(EVERY);
+        let now = beats.last.elapsed().saturating_sub(BEAT_INTERVAL);
         beats.late.iter().filter(|(at, _)| *at >= since).map(|(_, late)| *late).fold(now, Duration::max)
     }
 }

@@ -28,20 +28,20 @@ use crate::calls::frame::Item;
 use crate::calls::stream::{Incoming, Outgoing};
 use crate::calls::tunnel::connections::Flows;
 use crate::calls::{admission, credentials, frame, relay};
-use crate::link::connection::handle::{Link, USUAL_STREAMS};
+use crate::link::connection::handle::{INITIAL_MAX_STREAMS, Link};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::DisconnectReason;
 use crate::transport::connection::{RecvHalf, SendHalf};
 use crate::transport::traffic::Traffic;
 
 /// Time added to the caller's deadline at this end.
-const SLACK: Duration = Duration::from_millis(500);
+const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// Concurrent calls from the peer, once it uses the initial limit.
-const STREAMS: u32 = 8192;
+const MAX_STREAMS: u32 = 8192;
 /// Streams accepted before the task yields. Otherwise calls of other datacenters queue behind all streams that a limit kept waiting.
-const BATCH: u32 = 16;
+const STREAMS_PER_YIELD: u32 = 16;
 /// Timeout for the head of a call.
-const HEAD: Duration = Duration::from_secs(5);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the calls of one link.
 #[derive(Clone)]
@@ -81,7 +81,7 @@ impl Drop for ServedCall {
 }
 
 /// Delays a datacenter that exceeds its share. No timer is used for a delay of zero.
-async fn pause(time: Duration) {
+async fn sleep_unless_zero(time: Duration) {
     if !time.is_zero() {
         tokio::time::sleep(time).await;
     }
@@ -93,25 +93,25 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
     let mut accepted = 0_u32;
     loop {
         accepted = accepted.wrapping_add(1);
-        if accepted.is_multiple_of(BATCH) {
+        if accepted.is_multiple_of(STREAMS_PER_YIELD) {
             tokio::task::yield_now().await;
         }
-        pause(handler.budget.refusal_delay(Instant::now().into_std())).await;
+        sleep_unless_zero(handler.budget.refusal_delay(Instant::now().into_std())).await;
 
         match link.conn.accept_bi().await {
             Ok((send, recv)) => {
                 let serving = ServedCall::new(&link);
                 let handler = handler.clone();
-                if !busy && link.serving.load(Ordering::Relaxed) >= USUAL_STREAMS as usize / 2 {
+                if !busy && link.serving.load(Ordering::Relaxed) >= INITIAL_MAX_STREAMS as usize / 2 {
                     busy = true;
-                    link.conn.allow_streams(STREAMS);
+                    link.conn.allow_streams(MAX_STREAMS);
                 }
-                let place = handler.budget.stream(Instant::now().into_std());
+                let permit = handler.budget.stream(Instant::now().into_std());
                 // Limited by the peer's streams; ends with the connection.
                 tasks.spawn(async move {
                     let _serving = serving;
-                    match place {
-                        Ok(_place) => serve(handler, send, recv).await,
+                    match permit {
+                        Ok(_permit) => serve(handler, send, recv).await,
                         Err(status) => refuse(Outgoing::new(send, 0, handler.traffic), &status).await,
                     }
                 });
@@ -125,7 +125,8 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
 async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     let mut incoming = Incoming::new(recv, Arc::clone(&handler.traffic));
     let out = Outgoing::new(send, 0, Arc::clone(&handler.traffic));
-    let Ok(Ok(Some(Item::Head { path, mut headers, .. }))) = tokio::time::timeout(HEAD, incoming.next()).await else {
+    let Ok(Ok(Some(Item::Head { path, mut headers, .. }))) = tokio::time::timeout(HEAD_TIMEOUT, incoming.next()).await
+    else {
         metrics::counter!("causeway_gateway_garbage_total", "datacenter" => handler.from.to_string()).increment(1);
         tracing::debug!(datacenter = %handler.from, "closed a stream that carries no call");
         return;
@@ -144,14 +145,14 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         Err(status) => return refuse(out, &status).await,
     };
     credentials::mark_secrets(&mut headers, &handler.from, &handler.secrets.load());
-    let _place = match handler.budget.call(Instant::now().into_std(), class.kind == Kind::Stream) {
-        Ok(place) => place,
+    let _permit = match handler.budget.call(Instant::now().into_std(), class.kind == Kind::Stream) {
+        Ok(permit) => permit,
         Err(status) => return refuse(out, &status).await,
     };
 
     // The calling gateway enforces the same deadline, and informs its caller; this is for one that does not. It ends later, since a reset
     // before that would look like a broken link.
-    let until = admission::time_limit(class.kind, &headers).map(|limit| Instant::now() + limit + SLACK);
+    let until = admission::time_limit(class.kind, &headers).map(|limit| Instant::now() + limit + DEADLINE_GRACE);
     let mut request = match frame::request(path, headers) {
         Ok(head) => head.map(|()| body(incoming, handler.request_limit)),
         Err(error) => return refuse(out, &Reason::Invalid.status(error.to_string())).await,
@@ -166,7 +167,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         }
     };
 
-    let unwanted = out.cancelled();
+    let cancelled = out.cancelled();
     let mut span = tracing::Span::none();
     if tracing::enabled!(tracing::Level::DEBUG) {
         let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
@@ -180,7 +181,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     let start = Instant::now();
     let how = tokio::select! {
         // Dropping the call cancels it at the server.
-        () = unwanted => "cancelled by the caller",
+        () = cancelled => "cancelled by the caller",
         () = late => "timed out",
         () = Box::pin(answer(&handler, request, out, class)).instrument(span.clone()) => "answered",
     };
@@ -210,7 +211,7 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
     };
 
     // The head is sent with the first piece of the body, if that is available.
-    let mut pieces = vec![head];
+    let mut chunks = vec![head];
     loop {
         let frame = {
             let next = body.frame();
@@ -218,12 +219,12 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
             match futures::poll!(next.as_mut()) {
                 std::task::Poll::Ready(frame) => frame,
                 std::task::Poll::Pending => {
-                    if !pieces.is_empty() {
-                        if out.write(&mut std::mem::take(&mut pieces)).await.is_err() {
+                    if !chunks.is_empty() {
+                        if out.write(&mut std::mem::take(&mut chunks)).await.is_err() {
                             return;
                         }
                         if class.kind == Kind::Stream {
-                            pause(handler.budget.view_delay(Instant::now().into_std())).await;
+                            sleep_unless_zero(handler.budget.view_delay(Instant::now().into_std())).await;
                         }
                     }
                     next.await
@@ -233,25 +234,25 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
         let last = match frame {
             None => true,
             Some(Err(status)) => {
-                pieces.extend(trailers(&status));
+                chunks.extend(trailers(&status));
                 true
             }
             Some(Ok(frame)) => match frame.into_data() {
                 Ok(data) => {
-                    pieces.extend(frame::data(data));
+                    chunks.extend(frame::data(data));
                     false
                 }
                 Err(frame) => {
                     if let Ok(trailers) = frame.into_trailers() {
-                        pieces.extend(frame::trailers(&trailers).ok());
+                        chunks.extend(frame::trailers(&trailers).ok());
                     }
                     true
                 }
             },
         };
 
-        let full = pieces.iter().map(bytes::Bytes::len).sum::<usize>() >= 64 << 10;
-        if (last || full) && !pieces.is_empty() && out.write(&mut std::mem::take(&mut pieces)).await.is_err() {
+        let full = chunks.iter().map(bytes::Bytes::len).sum::<usize>() >= 64 << 10;
+        if (last || full) && !chunks.is_empty() && out.write(&mut std::mem::take(&mut chunks)).await.is_err() {
             return;
         }
         if last {
@@ -286,7 +287,7 @@ async fn refuse(mut out: Outgoing, status: &Status) {
     let response = status.clone().into_http::<()>();
     let Ok(head) = frame::answer_head(response.status(), response.headers()) else { return };
     // A refusal is small; if it cannot be written, the link is lost.
-    if tokio::time::timeout(HEAD, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+    if tokio::time::timeout(HEAD_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
         out.finish();
     }
 }

@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 use super::Releases;
 
 /// Interval between requests to the servers, and pause after a failure.
-const AGAIN: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a request.
-const TIME: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn file(dir: &Path) -> PathBuf {
     dir.join("federation").join("releases")
@@ -59,7 +59,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     loop {
         let mut client = AclClient::new(servers.clone());
         let ask = client.replication(Meta::default().request(ReplicationRequest {}));
-        let says = match tokio::time::timeout(TIME, ask).await {
+        let says = match tokio::time::timeout(REQUEST_TIMEOUT, ask).await {
             Ok(Ok(reply)) => Some(reply.into_inner().with_secrets),
             // ACLs are disabled: there are no tokens.
             Ok(Err(status)) if is_acl_disabled(&status) => Some(false),
@@ -71,7 +71,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             }
             known = says;
         }
-        let next = if says.is_some() { AGAIN } else { PAUSE };
+        let next = if says.is_some() { POLL_INTERVAL } else { RETRY_DELAY };
         if stop.run_until_cancelled(tokio::time::sleep(next)).await.is_none() {
             return;
         }

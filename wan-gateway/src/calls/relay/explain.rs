@@ -9,7 +9,7 @@ use crate::link::State;
 use crate::transport::TransportKind;
 
 /// Paths shown for one datacenter.
-const MAX_SHOWN: usize = 24;
+const MAX_CANDIDATES: usize = 24;
 
 /// A link to the datacenter, direct or relayed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,21 +116,21 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         out.push(Candidate { path: "direct".to_owned(), links: 1, reason, ..Candidate::default() });
     }
 
-    for (way, error) in &facts.ways {
-        if facts.links.iter().any(|l| l.via.as_ref() == Some(&way.via)) {
+    for (route, error) in &facts.ways {
+        if facts.links.iter().any(|l| l.via.as_ref() == Some(&route.via)) {
             continue;
         }
         let reason = match (error, chosen) {
             (Some(error), _) => format!("failed: {error}"),
             (None, Some(c)) if c.via.is_none() => "not dialled: a direct link works".to_owned(),
-            (None, Some(c)) => format!("not dialled: {} against {}", show(way.cost), show(c.rtt)),
+            (None, Some(c)) => format!("not dialled: {} against {}", show(route.cost), show(c.rtt)),
             (None, None) => "being dialled".to_owned(),
         };
         out.push(Candidate {
-            path: format!("relay via {}", way.via),
-            via: way.via.clone(),
-            rtt_us: us(way.cost),
-            links: way.hops,
+            path: format!("relay via {}", route.via),
+            via: route.via.clone(),
+            rtt_us: us(route.cost),
+            links: route.hops,
             reason,
             ..Candidate::default()
         });
@@ -149,7 +149,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     }
 
     out.sort_by_key(|c| !c.chosen);
-    out.truncate(MAX_SHOWN);
+    out.truncate(MAX_CANDIDATES);
     out
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_has_a_reason_and_one_is_chosen() {
+    fn every_path_has_a_reason_and_one_is_chosen() {
         let b = Route { conn: 1, via: "b".into(), cost: ms(20), hops: 2 };
         let c = Route { conn: 2, via: "c".into(), cost: ms(60), hops: 2 };
         let facts = KnownPaths {
@@ -179,11 +179,11 @@ mod tests {
             direct_error: "",
         };
         let refused = KnownPaths { refused: Some("we reject its certificate"), ..facts.clone() };
-        let told = candidates(&refused).into_iter().find(|c| c.path == "direct").map(|c| c.reason);
-        assert_eq!(told.as_deref(), Some("it dials this gateway, and we reject its certificate"));
+        let reason = candidates(&refused).into_iter().find(|c| c.path == "direct").map(|c| c.reason);
+        assert_eq!(reason.as_deref(), Some("it dials this gateway, and we reject its certificate"));
 
-        let shown = candidates(&facts);
-        let lines: Vec<_> = shown.iter().map(|c| (c.path.as_str(), c.chosen, c.reason.as_str())).collect();
+        let listed = candidates(&facts);
+        let lines: Vec<_> = listed.iter().map(|c| (c.path.as_str(), c.chosen, c.reason.as_str())).collect();
         assert_eq!(
             lines,
             [
@@ -203,11 +203,11 @@ mod tests {
             seen(TransportKind::Tcp, None, State::Up, 9),
             seen(TransportKind::Quic, None, State::Suspected, 9),
         ];
-        let ways = vec![(&b, None)];
+        let routes = vec![(&b, None)];
         let neighbours = vec!["b"];
-        let facts = KnownPaths { links, ways, neighbours, dialable: true, refused: None, direct_error: "x" };
-        let shown = candidates(&facts);
-        let lines: Vec<_> = shown.iter().map(|c| (c.path.as_str(), c.reason.as_str())).collect();
+        let facts = KnownPaths { links, ways: routes, neighbours, dialable: true, refused: None, direct_error: "x" };
+        let listed = candidates(&facts);
+        let lines: Vec<_> = listed.iter().map(|c| (c.path.as_str(), c.reason.as_str())).collect();
         assert_eq!(
             lines,
             [
@@ -228,9 +228,9 @@ mod tests {
             direct_error: "quic: timed out",
             ..KnownPaths::default()
         };
-        let shown = candidates(&facts);
-        assert!(shown.iter().all(|c| !c.chosen));
-        assert_eq!(shown[0].reason, "quic: timed out");
-        assert_eq!(shown[1].reason, "failed: b carries no links of other sites (gateway.relay)");
+        let listed = candidates(&facts);
+        assert!(listed.iter().all(|c| !c.chosen));
+        assert_eq!(listed[0].reason, "quic: timed out");
+        assert_eq!(listed[1].reason, "failed: b carries no links of other sites (gateway.relay)");
     }
 }

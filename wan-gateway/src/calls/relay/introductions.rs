@@ -9,9 +9,9 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 /// Datacenters tried at a time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_INTRODUCTIONS: usize = 16;
 /// Time for each; longer than a relayed link takes to open or fail.
-const TURN: Duration = Duration::from_secs(8);
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The state machine.
 #[derive(Debug, Default)]
@@ -28,11 +28,11 @@ impl Introductions {
         self.due.retain(|datacenter, until| now < *until && strangers.contains(datacenter));
         let later = strangers.range::<str, _>((Bound::Excluded(self.last.as_str()), Bound::Unbounded));
         let next = later.chain(strangers).filter(|datacenter| !self.due.contains_key(*datacenter));
-        let next: Vec<&String> = next.take(AT_ONCE.saturating_sub(self.due.len())).collect();
+        let next: Vec<&String> = next.take(MAX_CONCURRENT_INTRODUCTIONS.saturating_sub(self.due.len())).collect();
         if let Some(last) = next.last() {
             self.last = (*last).clone();
         }
-        self.due.extend(next.into_iter().map(|datacenter| (datacenter.clone(), now + TURN)));
+        self.due.extend(next.into_iter().map(|datacenter| (datacenter.clone(), now + INTRODUCTION_TIMEOUT)));
     }
 
     /// Datacenters being tried.
@@ -60,9 +60,9 @@ mod tests {
         strangers.extend(real.iter().cloned());
         let mut spoke = BTreeSet::new();
         // Each real one confirms itself as soon as it is tried.
-        for second in 0..13 * TURN.as_secs() {
+        for second in 0..13 * INTRODUCTION_TIMEOUT.as_secs() {
             introductions.update(now + Duration::from_secs(second), &strangers);
-            assert!(introductions.due().count() <= AT_ONCE);
+            assert!(introductions.due().count() <= MAX_CONCURRENT_INTRODUCTIONS);
             spoke.extend(real.iter().filter(|dc| introductions.is_due(dc)).cloned());
             strangers.retain(|dc| !spoke.contains(dc));
         }

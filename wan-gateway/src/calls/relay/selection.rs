@@ -8,7 +8,7 @@
 //! To reroute within a second, the machine does not wait until a link is certainly broken. When a probe is overdue on a relayed link, or on
 //! the only direct one, it opens a second path that avoids the silent one. If that turns out to be unnecessary, it is closed as surplus.
 //!
-//! With more than [`READY`] such datacenters, as between the spokes of a large hub, links are opened on demand, and closed after [`IDLE`]
+//! With more than [`MAX_EAGER_TARGETS`] such datacenters, as between the spokes of a large hub, links are opened on demand, and closed after [`IDLE_TIMEOUT`]
 //! without calls: all pairs of fifty datacenters would need 1,225 links.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,28 +22,28 @@ use crate::directory::path::{Route, Table};
 use crate::link::{ConnId, State};
 
 /// Time for which the end with the greater name waits for the other to dial.
-const POLITE: Duration = Duration::from_millis(300);
+const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_millis(300);
 /// Time after which a direct link is stable; until then the relayed one is kept.
-const LASTING: Duration = Duration::from_secs(3);
-/// How long a failed path is avoided; doubles up to [`AVOID_MAX`].
-const AVOID_MIN: Duration = Duration::from_millis(200);
-const AVOID_MAX: Duration = Duration::from_secs(10);
+const DIRECT_LINK_STABLE_TIME: Duration = Duration::from_secs(3);
+/// How long a failed path is avoided; doubles up to [`MAX_PATH_BACKOFF`].
+const MIN_PATH_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_PATH_BACKOFF: Duration = Duration::from_secs(10);
 /// Timeout for a dial. Four round trips are added, and the time for which its path was last avoided, so that a slow datacenter is linked in
 /// the end.
-const DEADLINE: Duration = Duration::from_millis(1000);
+const BASE_DIAL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Most that is added.
-const LONGEST: Duration = Duration::from_secs(4);
+const MAX_EXTRA_DIAL_TIME: Duration = Duration::from_secs(4);
 /// Time after its deadline when a dial without a result counts as failed.
-const SLACK: Duration = Duration::from_secs(1);
-/// Shortest time between two changes of path; doubles up to [`HOLD_MAX`], and starts again after a pause as long as that.
-const HOLD_MIN: Duration = Duration::from_secs(2);
-const HOLD_MAX: Duration = Duration::from_secs(60);
+const DIAL_RESULT_GRACE: Duration = Duration::from_secs(1);
+/// Shortest time between two changes of path; doubles up to [`MAX_HOLD_DOWN`], and starts again after a pause as long as that.
+const MIN_HOLD_DOWN: Duration = Duration::from_secs(2);
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(60);
 /// Time for which two links must both work before one is closed.
-const SETTLED: Duration = Duration::from_secs(1);
+const SURPLUS_LINK_DELAY: Duration = Duration::from_secs(1);
 /// Datacenters that have relayed links ahead of demand.
-pub const READY: usize = 16;
+pub const MAX_EAGER_TARGETS: usize = 16;
 /// Idle time after which further links are closed.
-pub const IDLE: Duration = Duration::from_secs(300);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Datacenters with relayed links at a time.
 pub const MAX_TARGETS: usize = 256;
 /// First attempt number; distinguishes them from those of direct dials.
@@ -107,23 +107,23 @@ struct Attempt {
 struct RelayTarget {
     attempt: Option<Attempt>,
     /// Since when no relayed link works; `None`: one does.
-    missing: Option<Instant>,
+    missing_since: Option<Instant>,
     /// Whether a link that we dialled broke: then there is no need to wait for the other end.
     broke: bool,
     /// Failed paths by relay: until when they are avoided, failures in a row, and the last error.
     avoid: BTreeMap<String, (Instant, u32, String)>,
     /// Earliest time of the next change of path.
-    hold: Instant,
+    hold_down_until: Instant,
     /// Number of changes without a long pause; discovering the datacenter counts as the first.
     changes: u32,
     /// The same for paths opened beside a silent one.
-    ahead: (Instant, u32),
+    bypass_hold_down: (Instant, u32),
     /// Since when a direct link works.
-    direct: Option<Instant>,
+    direct_since: Option<Instant>,
     /// Since when there are two relayed links.
-    double: Option<Instant>,
+    redundant_since: Option<Instant>,
     /// When a call last requested a link.
-    asked: Option<Instant>,
+    requested: Option<Instant>,
     /// Whether all paths lead through other datacenters.
     relayed: bool,
 }
@@ -132,32 +132,37 @@ impl RelayTarget {
     fn new(now: Instant) -> Self {
         Self {
             attempt: None,
-            missing: None,
+            missing_since: None,
             broke: false,
             avoid: BTreeMap::new(),
-            hold: now,
+            hold_down_until: now,
             changes: 1,
-            ahead: (now, 1),
-            direct: None,
-            double: None,
-            asked: None,
+            bypass_hold_down: (now, 1),
+            direct_since: None,
+            redundant_since: None,
+            requested: None,
             relayed: false,
         }
     }
 
     /// Selects a path that avoids silent links, unless one was opened recently.
-    fn around<'a>(&mut self, now: Instant, ways: &[&'a Route], silent: impl Fn(&str) -> bool) -> Option<&'a Route> {
-        let (since, changes) = self.ahead;
-        let ways: Vec<&Route> = ways.iter().filter(|w| !silent(&w.via)).copied().collect();
-        let way = self.select_path(now, &ways).filter(|_| now >= since)?;
-        let changes = changed(now, since, changes);
-        self.ahead = (now + backoff::doubled(HOLD_MIN, HOLD_MAX, changes), changes);
-        Some(way)
+    fn path_around_silence<'a>(
+        &mut self,
+        now: Instant,
+        routes: &[&'a Route],
+        silent: impl Fn(&str) -> bool,
+    ) -> Option<&'a Route> {
+        let (since, changes) = self.bypass_hold_down;
+        let routes: Vec<&Route> = routes.iter().filter(|w| !silent(&w.via)).copied().collect();
+        let route = self.select_path(now, &routes).filter(|_| now >= since)?;
+        let changes = count_change(now, since, changes);
+        self.bypass_hold_down = (now + backoff::doubled(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes), changes);
+        Some(route)
     }
 
     /// Selects the cheapest path that is not being avoided.
-    fn select_path<'a>(&self, now: Instant, ways: &[&'a Route]) -> Option<&'a Route> {
-        ways.iter().find(|w| self.avoid.get(&w.via).is_none_or(|(until, _, _)| *until <= now)).copied()
+    fn select_path<'a>(&self, now: Instant, routes: &[&'a Route]) -> Option<&'a Route> {
+        routes.iter().find(|w| self.avoid.get(&w.via).is_none_or(|(until, _, _)| *until <= now)).copied()
     }
 }
 
@@ -165,7 +170,7 @@ impl RelayTarget {
 #[derive(Debug)]
 pub struct Relays {
     own: String,
-    aims: BTreeMap<String, RelayTarget>,
+    targets: BTreeMap<String, RelayTarget>,
     attempts: u64,
     rng: StdRng,
 }
@@ -173,7 +178,7 @@ pub struct Relays {
 impl Relays {
     /// Starts without links. `own`: our datacenter.
     pub fn new(own: &str, rng: StdRng) -> Self {
-        Self { own: own.to_owned(), aims: BTreeMap::new(), attempts: FIRST_ATTEMPT, rng }
+        Self { own: own.to_owned(), targets: BTreeMap::new(), attempts: FIRST_ATTEMPT, rng }
     }
 
     /// Returns the actions for now. `table`: paths over established direct links; `links`: relayed links in any state; `silent`: neighbours
@@ -187,96 +192,99 @@ impl Relays {
     ) -> Vec<RelayAction> {
         // Track the datacenters that have a relayed link, or may need one.
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
-        self.aims.retain(|dc, _| table.contains_key(dc) || linked(dc));
-        for (dc, ways) in table {
-            let relayed = ways.iter().all(|w| w.hops > 1);
-            if (relayed || linked(dc) || silent.contains(dc)) && self.aims.len() < MAX_TARGETS {
-                self.aims.entry(dc.clone()).or_insert_with(|| RelayTarget::new(now));
+        self.targets.retain(|dc, _| table.contains_key(dc) || linked(dc));
+        for (dc, routes) in table {
+            let relayed = routes.iter().all(|w| w.hops > 1);
+            if (relayed || linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
+                self.targets.entry(dc.clone()).or_insert_with(|| RelayTarget::new(now));
             }
         }
 
-        let far = |ways: &Vec<Route>| !ways.is_empty() && ways.iter().all(|w| w.hops > 1);
-        let ahead = table.values().filter(|ways| far(ways)).count() <= READY;
+        let far = |routes: &Vec<Route>| !routes.is_empty() && routes.iter().all(|w| w.hops > 1);
+        let is_eager = table.values().filter(|routes| far(routes)).count() <= MAX_EAGER_TARGETS;
 
-        let mut todo = Vec::new();
-        for (target, aim) in &mut self.aims {
-            aim.relayed = table.get(target).is_some_and(far);
+        let mut actions = Vec::new();
+        for (target, entry) in &mut self.targets {
+            entry.relayed = table.get(target).is_some_and(far);
             let all = table.get(target).map_or(&[][..], Vec::as_slice);
-            let ways: Vec<&Route> = all.iter().filter(|w| w.hops > 1).collect();
+            let routes: Vec<&Route> = all.iter().filter(|w| w.hops > 1).collect();
             // Links that were given up are ignored.
-            let given_up = |l: &Relay| matches!(l.state, State::Draining | State::Closed);
-            let mine: Vec<&Relay> = links.iter().filter(|l| l.datacenter == *target && !given_up(l)).collect();
-            let up: Vec<&Relay> = mine.iter().filter(|l| l.state == State::Up).copied().collect();
+            let is_closing = |l: &Relay| matches!(l.state, State::Draining | State::Closed);
+            let existing: Vec<&Relay> = links.iter().filter(|l| l.datacenter == *target && !is_closing(l)).collect();
+            let up: Vec<&Relay> = existing.iter().filter(|l| l.state == State::Up).copied().collect();
             for link in up.iter().filter(|l| l.ours) {
-                aim.avoid.remove(&link.via);
+                entry.avoid.remove(&link.via);
             }
 
             if all.iter().any(|w| w.hops == 1) {
                 // A direct link is better, if it is stable.
-                let since = *aim.direct.get_or_insert(now);
+                let since = *entry.direct_since.get_or_insert(now);
                 if silent.contains(target) {
-                    aim.direct = Some(now);
-                    let dial = mine.is_empty() && aim.attempt.is_none();
-                    if let Some(way) = dial.then(|| aim.around(now, &ways, |via| silent.contains(via))).flatten() {
-                        todo.push(begin(now, aim, &mut self.attempts, target, way));
+                    entry.direct_since = Some(now);
+                    let dial = existing.is_empty() && entry.attempt.is_none();
+                    if let Some(route) =
+                        dial.then(|| entry.path_around_silence(now, &routes, |via| silent.contains(via))).flatten()
+                    {
+                        actions.push(start_dial(now, entry, &mut self.attempts, target, route));
                     }
-                } else if now.saturating_duration_since(since) >= LASTING {
-                    aim.attempt = None;
-                    aim.missing = None;
-                    todo.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
+                } else if now.saturating_duration_since(since) >= DIRECT_LINK_STABLE_TIME {
+                    entry.attempt = None;
+                    entry.missing_since = None;
+                    actions.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
                 }
                 continue;
             }
-            aim.direct = None;
+            entry.direct_since = None;
 
             // Give up a dial whose result is overdue.
-            if aim.attempt.as_ref().is_some_and(|a| now >= a.until) {
-                let number = aim.attempt.as_ref().map_or(0, |a| a.number);
-                fail(aim, now, number, "no answer from the dialler".to_owned(), &mut self.rng);
+            if entry.attempt.as_ref().is_some_and(|a| now >= a.until) {
+                let number = entry.attempt.as_ref().map_or(0, |a| a.number);
+                fail_dial(entry, now, number, "no answer from the dialler".to_owned(), &mut self.rng);
             }
             // The neighbour that was asked is gone: do not wait for it.
-            if aim.attempt.as_ref().is_some_and(|a| ways.iter().all(|w| w.via != a.via)) {
-                aim.attempt = None;
+            if entry.attempt.as_ref().is_some_and(|a| routes.iter().all(|w| w.via != a.via)) {
+                entry.attempt = None;
             }
 
             // With links on demand, close ours once no call uses or requests one.
-            let lesser = self.own.as_str() < target.as_str();
-            let asked = aim.asked.is_some_and(|at| now.saturating_duration_since(at) < IDLE);
-            let idle = up.iter().all(|l| l.idle >= IDLE);
-            if !ahead && !asked && idle {
-                aim.missing = None;
-                todo.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
+            let has_lesser_name = self.own.as_str() < target.as_str();
+            let requested = entry.requested.is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT);
+            let idle = up.iter().all(|l| l.idle >= IDLE_TIMEOUT);
+            if !is_eager && !requested && idle {
+                entry.missing_since = None;
+                actions.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
                 continue;
             }
 
             // When a call requests a link, do not wait for the other end, which may not need one.
-            aim.broke |= !ahead && asked;
-            let wanted = wanted(now, aim, lesser, &ways, &up, silent, mine.iter().any(|l| l.ours));
+            entry.broke |= !is_eager && requested;
+            let to_dial =
+                path_to_dial(now, entry, has_lesser_name, &routes, &up, silent, existing.iter().any(|l| l.ours));
             // Wait for a link that is being established, unless its relay is gone. Only one end waits for the other's.
-            let coming = mine
-                .iter()
-                .any(|l| l.state == State::Greeting && (l.ours || !lesser) && ways.iter().any(|w| w.via == l.via));
-            if let (Some(way), None, false) = (wanted, &aim.attempt, coming) {
-                todo.push(begin(now, aim, &mut self.attempts, target, way));
+            let is_greeting = existing.iter().any(|l| {
+                l.state == State::Greeting && (l.ours || !has_lesser_name) && routes.iter().any(|w| w.via == l.via)
+            });
+            if let (Some(route), None, false) = (to_dial, &entry.attempt, is_greeting) {
+                actions.push(start_dial(now, entry, &mut self.attempts, target, route));
             }
 
             // Once several links have worked for a while, the end with the lesser name keeps one.
             if up.len() < 2 {
-                aim.double = None;
-            } else if now.saturating_duration_since(*aim.double.get_or_insert(now)) >= SETTLED {
-                aim.double = None;
-                if lesser {
-                    todo.extend(surplus(&ways, &up).map(RelayAction::Retire));
+                entry.redundant_since = None;
+            } else if now.saturating_duration_since(*entry.redundant_since.get_or_insert(now)) >= SURPLUS_LINK_DELAY {
+                entry.redundant_since = None;
+                if has_lesser_name {
+                    actions.extend(surplus_links(&routes, &up).map(RelayAction::Retire));
                 }
             }
         }
-        todo
+        actions
     }
 
     /// Notes that a call needs a link to a datacenter without one.
     pub fn request(&mut self, now: Instant, target: &str) {
-        if let Some(aim) = self.aims.get_mut(target) {
-            aim.asked = Some(now);
+        if let Some(entry) = self.targets.get_mut(target) {
+            entry.requested = Some(now);
         }
     }
 
@@ -284,117 +292,123 @@ impl Relays {
     /// failure says little, as on a busy machine, and the next dial follows at once.
     pub fn promising(&self, now: Instant) -> impl Iterator<Item = (&str, bool)> {
         let soon = move |(until, failures, _): &(Instant, u32, String)| *until <= now || *failures <= 1;
-        let open = move |aim: &RelayTarget| aim.attempt.is_some() || aim.avoid.values().all(soon);
-        let far = self.aims.iter().filter(|(_, aim)| aim.relayed);
-        far.filter(move |(_, aim)| open(aim)).map(|(target, aim)| (target.as_str(), aim.avoid.is_empty()))
+        let open = move |entry: &RelayTarget| entry.attempt.is_some() || entry.avoid.values().all(soon);
+        let far = self.targets.iter().filter(|(_, entry)| entry.relayed);
+        far.filter(move |(_, entry)| open(entry)).map(|(target, entry)| (target.as_str(), entry.avoid.is_empty()))
     }
 
     /// Notes that a dial failed.
     pub fn failed(&mut self, now: Instant, target: &str, attempt: u64, reason: String) {
-        if let Some(aim) = self.aims.get_mut(target) {
-            fail(aim, now, attempt, reason, &mut self.rng);
+        if let Some(entry) = self.targets.get_mut(target) {
+            fail_dial(entry, now, attempt, reason, &mut self.rng);
         }
     }
 
     /// Notes that the peer closed a new link, for instance because it rejects our certificate. Without a pause it would be dialled over and
     /// over.
     pub fn refused(&mut self, now: Instant, target: &str, via: &str, reason: String) {
-        if let Some(aim) = self.aims.get_mut(target) {
-            avoid(aim, now, via.to_owned(), reason, &mut self.rng);
+        if let Some(entry) = self.targets.get_mut(target) {
+            avoid_path(entry, now, via.to_owned(), reason, &mut self.rng);
         }
     }
 
     /// Notes that a dial succeeded; the connection is passed to [`Relays::next_actions`] from now on. Returns the number of links on its
     /// path, if known.
     pub fn connected(&mut self, target: &str, attempt: u64) -> Option<u32> {
-        let aim = self.aims.get_mut(target)?;
-        aim.attempt.take_if(|a| a.number == attempt).map(|made| made.hops)
+        let entry = self.targets.get_mut(target)?;
+        entry.attempt.take_if(|a| a.number == attempt).map(|dial| dial.hops)
     }
 
     /// Error of the last dial through a neighbour, while that path is avoided.
     pub fn error(&self, now: Instant, target: &str, via: &str) -> Option<&str> {
-        let (until, _, reason) = self.aims.get(target)?.avoid.get(via)?;
+        let (until, _, reason) = self.targets.get(target)?.avoid.get(via)?;
         (*until > now).then_some(reason.as_str())
     }
 
     /// Last error of all paths to a datacenter.
     pub fn last_error(&self, target: &str) -> Option<&str> {
-        self.aims.get(target)?.avoid.values().max_by_key(|(until, _, _)| *until).map(|(_, _, reason)| reason.as_str())
+        self.targets
+            .get(target)?
+            .avoid
+            .values()
+            .max_by_key(|(until, _, _)| *until)
+            .map(|(_, _, reason)| reason.as_str())
     }
 
     /// When [`Relays::next_actions`] is due at the latest.
     pub fn next_wakeup(&self, now: Instant) -> Option<Instant> {
-        let pause = |aim: &RelayTarget| {
-            let missing = aim.missing?;
-            let polite = missing + POLITE;
-            let again = aim.avoid.values().map(|(until, _, _)| *until).min();
+        let next_dial = |entry: &RelayTarget| {
+            let missing_since = entry.missing_since?;
+            let polite = missing_since + PEER_DIALS_FIRST_DELAY;
+            let again = entry.avoid.values().map(|(until, _, _)| *until).min();
             [Some(polite), again].into_iter().flatten().filter(|at| *at > now).min()
         };
-        self.aims.values().filter(|aim| aim.attempt.is_none()).filter_map(pause).min()
+        self.targets.values().filter(|entry| entry.attempt.is_none()).filter_map(next_dial).min()
     }
 }
 
 /// Number of changes after another one now. `since`: earliest time that was set for it.
-fn changed(now: Instant, since: Instant, changes: u32) -> u32 {
-    if now.saturating_duration_since(since) > HOLD_MAX { 1 } else { changes.saturating_add(1) }
+fn count_change(now: Instant, since: Instant, changes: u32) -> u32 {
+    if now.saturating_duration_since(since) > MAX_HOLD_DOWN { 1 } else { changes.saturating_add(1) }
 }
 
 /// How long a path is avoided after so many failures.
-fn avoided(failures: u32) -> Duration {
-    backoff::doubled(AVOID_MIN, AVOID_MAX, failures)
+fn path_backoff(failures: u32) -> Duration {
+    backoff::doubled(MIN_PATH_BACKOFF, MAX_PATH_BACKOFF, failures)
 }
 
-fn begin(now: Instant, aim: &mut RelayTarget, attempts: &mut u64, target: &str, way: &Route) -> RelayAction {
+fn start_dial(now: Instant, entry: &mut RelayTarget, attempts: &mut u64, target: &str, route: &Route) -> RelayAction {
     *attempts += 1;
     // The cost is reported by others, so it is limited.
-    let avoided = aim.avoid.get(&way.via).map_or(Duration::ZERO, |(_, failures, _)| avoided(*failures));
-    let deadline = DEADLINE + (way.cost * 4 + avoided).min(LONGEST);
+    let avoided = entry.avoid.get(&route.via).map_or(Duration::ZERO, |(_, failures, _)| path_backoff(*failures));
+    let deadline = BASE_DIAL_TIMEOUT + (route.cost * 4 + avoided).min(MAX_EXTRA_DIAL_TIME);
     let number = *attempts;
-    let until = now + deadline + SLACK;
-    aim.attempt = Some(Attempt { number, via: way.via.clone(), hops: way.hops, until });
-    RelayAction::Dial { target: target.to_owned(), via: way.via.clone(), attempt: number, deadline }
+    let until = now + deadline + DIAL_RESULT_GRACE;
+    entry.attempt = Some(Attempt { number, via: route.via.clone(), hops: route.hops, until });
+    RelayAction::Dial { target: target.to_owned(), via: route.via.clone(), attempt: number, deadline }
 }
 
 /// Selects the path to dial now, if any.
 fn wanted<'a>(
     now: Instant,
-    aim: &mut RelayTarget,
-    lesser: bool,
-    ways: &[&'a Route],
+    entry: &mut RelayTarget,
+    has_lesser_name: bool,
+    routes: &[&'a Route],
     up: &[&Relay],
     silent: &BTreeSet<String>,
     ours: bool,
 ) -> Option<&'a Route> {
-    let way_of = |link: &Relay| ways.iter().find(|w| w.via == link.via).copied();
-    let sound: Vec<&&Relay> = up.iter().filter(|l| way_of(l).is_some()).collect();
-    let best = aim.select_path(now, ways);
+    let route_of = |link: &Relay| routes.iter().find(|w| w.via == link.via).copied();
+    let sound: Vec<&&Relay> = up.iter().filter(|l| route_of(l).is_some()).collect();
+    let best = entry.select_path(now, routes);
 
     if sound.is_empty() {
         // No link works, or its path is gone and it will break: dial at once, but not from both ends.
-        let since = *aim.missing.get_or_insert(now);
-        aim.broke |= ours;
-        let wait = !(lesser || aim.broke) && now.saturating_duration_since(since) < POLITE;
+        let since = *entry.missing_since.get_or_insert(now);
+        entry.broke |= ours;
+        let wait = !(has_lesser_name || entry.broke) && now.saturating_duration_since(since) < PEER_DIALS_FIRST_DELAY;
         return best.filter(|_| !wait);
     }
-    aim.missing = None;
-    aim.broke = false;
+    entry.missing_since = None;
+    entry.broke = false;
 
     // All links are silent: one end opens a path that avoids them.
     if sound.iter().all(|l| l.silent || silent.contains(&l.via)) {
-        if !(lesser || ours) {
+        if !(has_lesser_name || ours) {
             return None;
         }
-        return aim.around(now, ways, |via| silent.contains(via) || sound.iter().any(|l| l.via == via));
+        return entry
+            .path_around_silence(now, routes, |via| silent.contains(via) || sound.iter().any(|l| l.via == via));
     }
 
     // A link works: only the end with the lesser name changes to a cheaper path.
     let best = best?;
     let cost = |l: &Relay| {
-        let told = way_of(l).map_or(Duration::ZERO, |w| w.cost);
-        l.rtt.map_or(told, |rtt| rtt.max(told))
+        let reported_cost = route_of(l).map_or(Duration::ZERO, |w| w.cost);
+        l.rtt.map_or(reported_cost, |rtt| rtt.max(reported_cost))
     };
     let current = sound.iter().map(|l| cost(l)).min()?;
-    if !lesser || !cheaper(best.cost, current) || now < aim.hold {
+    if !has_lesser_name || !cheaper(best.cost, current) || now < entry.hold_down_until {
         return None;
     }
     // With two hops, the link takes the only path through its relay; extra time is spent at its ends.
@@ -402,14 +416,14 @@ fn wanted<'a>(
         return None;
     }
 
-    aim.changes = changed(now, aim.hold, aim.changes);
-    aim.hold = now + backoff::doubled(HOLD_MIN, HOLD_MAX, aim.changes);
+    entry.changes = count_change(now, entry.hold_down_until, entry.changes);
+    entry.hold_down_until = now + backoff::doubled(MIN_HOLD_DOWN, MAX_HOLD_DOWN, entry.changes);
     Some(best)
 }
 
 /// Of several working links, all but one. The oldest stays, among those whose path still exists and that are about as near as the nearest.
-fn surplus<'a>(ways: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = ConnId> + 'a {
-    let sound = |l: &&&Relay| ways.iter().any(|w| w.via == l.via);
+fn surplus<'a>(routes: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = ConnId> + 'a {
+    let sound = |l: &&&Relay| routes.iter().any(|w| w.via == l.via);
     let rtt = |l: &Relay| l.rtt.unwrap_or(Duration::MAX);
     let any_sound = up.iter().any(|l| sound(&l));
     let fit: Vec<&&Relay> = up.iter().filter(|l| sound(l) || !any_sound).collect();
@@ -418,16 +432,16 @@ fn surplus<'a>(ways: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = Con
     up.iter().map(|l| l.conn).filter(move |conn| Some(*conn) != stays)
 }
 
-fn fail(aim: &mut RelayTarget, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
-    if let Some(failed) = aim.attempt.take_if(|a| a.number == attempt) {
-        avoid(aim, now, failed.via, reason, rng);
+fn fail_dial(entry: &mut RelayTarget, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
+    if let Some(failed) = entry.attempt.take_if(|a| a.number == attempt) {
+        avoid_path(entry, now, failed.via, reason, rng);
     }
 }
 
-fn avoid(aim: &mut RelayTarget, now: Instant, via: String, reason: String, rng: &mut StdRng) {
-    let failures = aim.avoid.get(&via).map_or(0, |(_, failures, _)| *failures).saturating_add(1);
-    let until = now + avoided(failures).mul_f64(rng.random_range(0.6..1.0));
-    aim.avoid.insert(via, (until, failures, reason));
+fn avoid_path(entry: &mut RelayTarget, now: Instant, via: String, reason: String, rng: &mut StdRng) {
+    let failures = entry.avoid.get(&via).map_or(0, |(_, failures, _)| *failures).saturating_add(1);
+    let until = now + path_backoff(failures).mul_f64(rng.random_range(0.6..1.0));
+    entry.avoid.insert(via, (until, failures, reason));
 }
 
 #[cfg(test)]
@@ -449,10 +463,10 @@ mod tests {
         Relays::new(own, StdRng::seed_from_u64(1))
     }
 
-    fn table(ways: &[(&str, u64, u32)]) -> Table {
-        let way =
+    fn table(routes: &[(&str, u64, u32)]) -> Table {
+        let route =
             |(via, cost, hops): &(&str, u64, u32)| Route { conn: 1, via: (*via).into(), cost: ms(*cost), hops: *hops };
-        Table::from([("m".to_owned(), ways.iter().map(way).collect())])
+        Table::from([("m".to_owned(), routes.iter().map(route).collect())])
     }
 
     fn relay(conn: ConnId, via: &str, ours: bool, rtt: u64) -> Relay {
@@ -466,8 +480,9 @@ mod tests {
         BTreeSet::new()
     }
 
-    fn dials(todo: &[RelayAction]) -> Vec<&str> {
-        todo.iter()
+    fn dials(actions: &[RelayAction]) -> Vec<&str> {
+        actions
+            .iter()
             .filter_map(|d| if let RelayAction::Dial { via, .. } = d { Some(via.as_str()) } else { None })
             .collect()
     }
@@ -475,49 +490,49 @@ mod tests {
     #[test]
     fn the_lesser_dials_at_once_and_the_greater_only_when_that_does_not_come_about() {
         let now = start();
-        let ways = table(&[("b", 20, 2), ("c", 40, 2)]);
-        let mut lesser = relays("a");
-        assert_eq!(dials(&lesser.next_actions(now, &ways, &[], &nobody())), ["b"]);
-        assert_eq!(lesser.next_actions(now, &ways, &[], &nobody()), [], "one at a time");
+        let routes = table(&[("b", 20, 2), ("c", 40, 2)]);
+        let mut has_lesser_name = relays("a");
+        assert_eq!(dials(&has_lesser_name.next_actions(now, &routes, &[], &nobody())), ["b"]);
+        assert_eq!(has_lesser_name.next_actions(now, &routes, &[], &nobody()), [], "one at a time");
         let mut greater = relays("z");
-        assert_eq!(greater.next_actions(now, &ways, &[], &nobody()), []);
-        assert_eq!(greater.next_wakeup(now), Some(now + POLITE));
-        assert_eq!(dials(&greater.next_actions(now + POLITE, &ways, &[], &nobody())), ["b"]);
+        assert_eq!(greater.next_actions(now, &routes, &[], &nobody()), []);
+        assert_eq!(greater.next_wakeup(now), Some(now + PEER_DIALS_FIRST_DELAY));
+        assert_eq!(dials(&greater.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, &[], &nobody())), ["b"]);
     }
 
     #[test]
-    fn a_way_that_fails_is_passed_by_and_tried_again_later() {
+    fn a_path_that_fails_is_passed_by_and_tried_again_later() {
         let mut now = start();
-        let ways = table(&[("b", 20, 2), ("c", 40, 2)]);
+        let routes = table(&[("b", 20, 2), ("c", 40, 2)]);
         let mut a = relays("a");
         for round in 0..20 {
-            let todo = a.next_actions(now, &ways, &[], &nobody());
-            for d in &todo {
+            let actions = a.next_actions(now, &routes, &[], &nobody());
+            for d in &actions {
                 let RelayAction::Dial { attempt, via, .. } = d else { panic!("{d:?}") };
                 a.failed(now, "m", *attempt, format!("{via} says no"));
             }
             if round == 0 {
-                assert_eq!(dials(&todo), ["b"]);
+                assert_eq!(dials(&actions), ["b"]);
             } else if round == 1 {
-                assert_eq!(dials(&todo), ["c"]);
+                assert_eq!(dials(&actions), ["c"]);
                 assert_eq!(a.error(now, "m", "b"), Some("b says no"));
             } else {
-                assert!(todo.len() <= 1);
+                assert!(actions.len() <= 1);
             }
             now += ms(50);
         }
-        assert_eq!(dials(&a.next_actions(now + AVOID_MAX, &ways, &[], &nobody())), ["b"]);
+        assert_eq!(dials(&a.next_actions(now + MAX_PATH_BACKOFF, &routes, &[], &nobody())), ["b"]);
     }
 
     #[test]
     fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
         let mut now = start();
-        let ways = table(&[("b", 20, 2)]);
+        let routes = table(&[("b", 20, 2)]);
         let mut a = relays("a");
         let mut dialled = 0;
         for _ in 0..1000 {
-            for todo in a.next_actions(now, &ways, &[], &nobody()) {
-                let RelayAction::Dial { attempt, .. } = todo else { panic!("{todo:?}") };
+            for actions in a.next_actions(now, &routes, &[], &nobody()) {
+                let RelayAction::Dial { attempt, .. } = actions else { panic!("{actions:?}") };
                 assert_eq!(a.connected("m", attempt), Some(2));
                 a.refused(now, "m", "b", "not with this certificate".into());
                 dialled += 1;
@@ -526,28 +541,33 @@ mod tests {
         }
         assert!((8..=20).contains(&dialled), "{dialled} dials in a minute");
         // A working link resets the failures.
-        assert_eq!(a.next_actions(now, &ways, &[relay(1, "b", true, 20)], &nobody()), []);
-        assert_eq!(dials(&a.next_actions(now, &ways, &[], &nobody())), ["b"]);
+        assert_eq!(a.next_actions(now, &routes, &[relay(1, "b", true, 20)], &nobody()), []);
+        assert_eq!(dials(&a.next_actions(now, &routes, &[], &nobody())), ["b"]);
     }
 
     #[test]
     fn a_dial_that_was_too_slow_has_more_time_the_next_time() {
         let mut now = start();
-        let ways = table(&[("b", 20, 2)]);
+        let routes = table(&[("b", 20, 2)]);
         let mut a = relays("a");
-        let mut given = Vec::new();
+        let mut timeouts = Vec::new();
         for _ in 0..8 {
-            let todo = a.next_actions(now, &ways, &[], &nobody());
-            let [RelayAction::Dial { attempt, deadline, .. }] = todo.as_slice() else { panic!("{todo:?}") };
-            given.push(*deadline);
+            let actions = a.next_actions(now, &routes, &[], &nobody());
+            let [RelayAction::Dial { attempt, deadline, .. }] = actions.as_slice() else { panic!("{actions:?}") };
+            timeouts.push(*deadline);
             a.failed(now, "m", *attempt, "no answer".into());
-            now += AVOID_MAX;
+            now += MAX_PATH_BACKOFF;
         }
-        assert!(given[0] == DEADLINE + ms(80) && given.is_sorted() && given[7] == DEADLINE + LONGEST, "{given:?}");
+        assert!(
+            timeouts[0] == BASE_DIAL_TIMEOUT + ms(80)
+                && timeouts.is_sorted()
+                && timeouts[7] == BASE_DIAL_TIMEOUT + MAX_EXTRA_DIAL_TIME,
+            "{timeouts:?}"
+        );
     }
 
     #[test]
-    fn a_broken_way_is_left_at_once_and_a_dear_one_when_it_pays() {
+    fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
         let now = start();
         let mut a = relays("a");
         let both = table(&[("b", 20, 2), ("c", 40, 2)]);
@@ -591,9 +611,9 @@ mod tests {
         for tick in 0..1200_u64 {
             let now = begin + ms(250) * u32::try_from(tick).unwrap();
             // Each new path turns out to be expensive.
-            let todo =
+            let actions =
                 a.next_actions(now, &table(&[("c", 20, 2), ("b", 30, 2)]), &[relay(tick, "b", true, 400)], &nobody());
-            for d in todo {
+            for d in actions {
                 if let RelayAction::Dial { attempt, .. } = d {
                     changes += 1;
                     a.connected("m", attempt);
@@ -624,14 +644,14 @@ mod tests {
     fn of_several_links_one_stays_and_one_end_says_which() {
         for (theirs, ours) in [(20, 20), (20, 22), (22, 20), (20, 500), (500, 20), (100, 130), (130, 100), (40, 55)] {
             let now = start();
-            let told = theirs.min(ours);
-            let ways = table(&[("b", told, 2), ("c", told, 2)]);
+            let reported_cost = theirs.min(ours);
+            let routes = table(&[("b", reported_cost, 2), ("c", reported_cost, 2)]);
             let mut gone = Vec::new();
-            for (own, mine, other) in [("a", ours, theirs), ("z", theirs, ours)] {
+            for (own, existing, other) in [("a", ours, theirs), ("z", theirs, ours)] {
                 let mut end = relays(own);
-                let links = [relay(1, "b", own == "a", mine), relay(2, "c", own == "z", other)];
-                assert_eq!(end.next_actions(now, &ways, &links, &nobody()), []);
-                gone.extend(end.next_actions(now + SETTLED, &ways, &links, &nobody()));
+                let links = [relay(1, "b", own == "a", existing), relay(2, "c", own == "z", other)];
+                assert_eq!(end.next_actions(now, &routes, &links, &nobody()), []);
+                gone.extend(end.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()));
             }
             let goes = if cheaper(ms(theirs), ms(ours)) { 1 } else { 2 };
             assert_eq!(gone, [RelayAction::Retire(goes)], "{ours} {theirs}");
@@ -641,10 +661,10 @@ mod tests {
         let now = start();
         let mut a = relays("a");
         let links = [relay(1, "b", true, 5), relay(2, "c", false, 60), relay(3, "c", false, 50)];
-        let ways = table(&[("c", 60, 2)]);
-        a.next_actions(now, &ways, &links, &nobody());
+        let routes = table(&[("c", 60, 2)]);
+        a.next_actions(now, &routes, &links, &nobody());
         assert_eq!(
-            a.next_actions(now + SETTLED, &ways, &links, &nobody()),
+            a.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
             [RelayAction::Retire(1), RelayAction::Retire(3)]
         );
 
@@ -653,7 +673,7 @@ mod tests {
         let mut z = relays("z");
         for i in 0..10 {
             assert_eq!(
-                z.next_actions(now + ms(500) * i, &ways, &[draining.clone(), relay(2, "c", false, 60)], &nobody()),
+                z.next_actions(now + ms(500) * i, &routes, &[draining.clone(), relay(2, "c", false, 60)], &nobody()),
                 []
             );
         }
@@ -662,38 +682,54 @@ mod tests {
     #[test]
     fn who_waits_for_the_other_end_sees_its_link_come() {
         let now = start();
-        let ways = table(&[("b", 20, 2)]);
-        let coming = Relay { state: State::Greeting, ..relay(1, "b", false, 20) };
-        assert_eq!(relays("z").next_actions(now + POLITE, &ways, std::slice::from_ref(&coming), &nobody()), []);
+        let routes = table(&[("b", 20, 2)]);
+        let is_greeting = Relay { state: State::Greeting, ..relay(1, "b", false, 20) };
+        assert_eq!(
+            relays("z").next_actions(
+                now + PEER_DIALS_FIRST_DELAY,
+                &routes,
+                std::slice::from_ref(&is_greeting),
+                &nobody()
+            ),
+            []
+        );
         let mut z = relays("z");
-        z.next_actions(now, &ways, &[], &nobody());
-        assert_eq!(z.next_actions(now + POLITE, &ways, std::slice::from_ref(&coming), &nobody()), [], "nearly there");
-        assert_eq!(dials(&relays("a").next_actions(now, &ways, &[coming], &nobody())), ["b"], "one end waits for none");
+        z.next_actions(now, &routes, &[], &nobody());
+        assert_eq!(
+            z.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, std::slice::from_ref(&is_greeting), &nobody()),
+            [],
+            "nearly there"
+        );
+        assert_eq!(
+            dials(&relays("a").next_actions(now, &routes, &[is_greeting], &nobody())),
+            ["b"],
+            "one end waits for none"
+        );
     }
 
     #[test]
-    fn a_site_that_is_gone_is_forgotten() {
+    fn a_datacenter_that_is_gone_is_forgotten() {
         let now = start();
         let mut a = relays("a");
         a.next_actions(now, &table(&[("b", 20, 2)]), &[], &nobody());
         assert_eq!(a.next_actions(now, &Table::new(), &[], &nobody()), []);
-        assert!(a.aims.is_empty());
+        assert!(a.targets.is_empty());
     }
 
     #[test]
-    fn of_many_sites_only_those_asked_for_are_linked() {
+    fn of_many_datacenters_only_those_asked_for_are_linked() {
         let t0 = start();
         let mut relays = relays("z");
-        let way = |dc: usize| (format!("s{dc}"), vec![Route { conn: 1, via: "hub".into(), cost: ms(20), hops: 2 }]);
-        let few: Table = (0..READY).map(way).collect();
+        let route = |dc: usize| (format!("s{dc}"), vec![Route { conn: 1, via: "hub".into(), cost: ms(20), hops: 2 }]);
+        let few: Table = (0..MAX_EAGER_TARGETS).map(route).collect();
         assert_eq!(
-            relays.next_actions(t0 + POLITE, &few, &[], &nobody()).len(),
+            relays.next_actions(t0 + PEER_DIALS_FIRST_DELAY, &few, &[], &nobody()).len(),
             0,
             "the other end has the lesser name"
         );
-        assert_eq!(relays.next_actions(t0 + POLITE * 2, &few, &[], &nobody()).len(), READY);
+        assert_eq!(relays.next_actions(t0 + PEER_DIALS_FIRST_DELAY * 2, &few, &[], &nobody()).len(), MAX_EAGER_TARGETS);
 
-        let many: Table = (0..50).map(way).collect();
+        let many: Table = (0..50).map(route).collect();
         let mut relays = super::Relays::new("z", StdRng::seed_from_u64(1));
         for i in 0..10 {
             assert!(relays.next_actions(t0 + ms(i * 500), &many, &[], &nobody()).is_empty());
@@ -703,8 +739,8 @@ mod tests {
         assert!(promising.len() == 50 && promising.iter().all(|(_, sound)| *sound));
 
         relays.request(now, "s7");
-        let todo = relays.next_actions(now, &many, &[], &nobody());
-        let [RelayAction::Dial { target, attempt, .. }] = todo.as_slice() else { panic!("{todo:?}") };
+        let actions = relays.next_actions(now, &many, &[], &nobody());
+        let [RelayAction::Dial { target, attempt, .. }] = actions.as_slice() else { panic!("{actions:?}") };
         assert_eq!(target, "s7", "at once, whoever has the lesser name");
 
         let attempt = *attempt;
@@ -718,12 +754,15 @@ mod tests {
         relays.connected("s7", attempt + 2);
         // Either end's link stays while it is used, and for a while afterwards.
         let link = |idle| Relay { datacenter: "s7".into(), via: "hub".into(), idle, ..relay(9, "hub", true, 20) };
-        assert!(relays.next_actions(now + IDLE * 2, &many, &[link(IDLE / 2)], &nobody()).is_empty());
-        assert_eq!(relays.next_actions(now + IDLE * 3, &many, &[link(IDLE)], &nobody()), [RelayAction::Retire(9)]);
+        assert!(relays.next_actions(now + IDLE_TIMEOUT * 2, &many, &[link(IDLE_TIMEOUT / 2)], &nobody()).is_empty());
+        assert_eq!(
+            relays.next_actions(now + IDLE_TIMEOUT * 3, &many, &[link(IDLE_TIMEOUT)], &nobody()),
+            [RelayAction::Retire(9)]
+        );
     }
 
     #[test]
-    fn a_way_is_made_beside_what_is_silent_and_not_over_and_over() {
+    fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
         let now = start();
         let both = table(&[("b", 20, 2), ("c", 40, 2)]);
         let silent = Relay { silent: true, ..relay(1, "b", true, 20) };
@@ -756,18 +795,18 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_made_beside_a_direct_link_that_is_silent() {
+    fn a_path_is_made_beside_a_direct_link_that_is_silent() {
         let now = start();
-        let ways = table(&[("m", 20, 1), ("c", 40, 2)]);
+        let routes = table(&[("m", 20, 1), ("c", 40, 2)]);
         let m = BTreeSet::from(["m".to_owned()]);
         let mut a = relays("z");
-        assert_eq!(a.next_actions(now, &ways, &[], &nobody()), []);
-        assert_eq!(dials(&a.next_actions(now + ms(100), &ways, &[], &m)), ["c"]);
+        assert_eq!(a.next_actions(now, &routes, &[], &nobody()), []);
+        assert_eq!(dials(&a.next_actions(now + ms(100), &routes, &[], &m)), ["c"]);
         let number = a.attempts;
         a.connected("m", number);
         let relayed = [relay(2, "c", true, 40)];
-        assert_eq!(a.next_actions(now + ms(200), &ways, &relayed, &m), []);
-        assert_eq!(a.next_actions(now + ms(3000), &ways, &relayed, &nobody()), [], "it must last");
-        assert_eq!(a.next_actions(now + ms(3300), &ways, &relayed, &nobody()), [RelayAction::Retire(2)]);
+        assert_eq!(a.next_actions(now + ms(200), &routes, &relayed, &m), []);
+        assert_eq!(a.next_actions(now + ms(3000), &routes, &relayed, &nobody()), [], "it must last");
+        assert_eq!(a.next_actions(now + ms(3300), &routes, &relayed, &nobody()), [RelayAction::Retire(2)]);
     }
 }

@@ -40,15 +40,15 @@ use crate::transport::{SendError, TransportKind};
 /// Stream priority of relayed data, below everything of our own.
 pub(crate) const PRIORITY: i32 = -10;
 /// Timeout for opening a stream on the next link, and for sending the request.
-const OPEN: Duration = Duration::from_secs(1);
+const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without progress after which a relayed stream is closed.
-const STUCK: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the TLS handshake inside an accepted stream.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Buffer between TLS and the stream in each direction, in bytes.
-const PIPE: usize = 64 << 10;
+const PIPE_BUFFER_BYTES: usize = 64 << 10;
 /// Most bytes written to the stream at once.
-const PIECE: usize = 32 << 10;
+const MAX_CHUNK_BYTES: usize = 32 << 10;
 
 /// Accepts and forwards the relayed streams of one direct link.
 #[derive(Clone)]
@@ -71,7 +71,9 @@ pub(crate) async fn serve(handler: RelayHandler, headers: &HeaderMap, incoming: 
     let out = out.with_priority(PRIORITY);
     match admit(&handler, headers) {
         Ok((RelayDecision::Ours, permit)) => accept(handler, incoming, out, permit).await,
-        Ok((RelayDecision::Onward(ask), permit)) => Box::pin(forward(handler, ask, incoming, out, permit)).await,
+        Ok((RelayDecision::Onward(relay_request), permit)) => {
+            Box::pin(forward(handler, relay_request, incoming, out, permit)).await
+        }
         Err(refusal) => {
             tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
             metrics::counter!("causeway_gateway_relays_refused_total", "from" => handler.from.to_string()).increment(1);
@@ -81,13 +83,15 @@ pub(crate) async fn serve(handler: RelayHandler, headers: &HeaderMap, incoming: 
 }
 
 fn admit(handler: &RelayHandler, headers: &HeaderMap) -> Result<(RelayDecision, OwnedSemaphorePermit), Refusal> {
-    let ask = RelayRequest::read(headers)?;
+    let relay_request = RelayRequest::read(headers)?;
     let removed = handler.removed.load();
-    if let Some(site) = ask.passed.iter().chain([&ask.target]).find(|site| removed.contains(*site)) {
-        return Err(Refusal::Removed(site.clone()));
+    if let Some(datacenter) =
+        relay_request.passed.iter().chain([&relay_request.target]).find(|datacenter| removed.contains(*datacenter))
+    {
+        return Err(Refusal::Removed(datacenter.clone()));
     }
     let own = &handler.config.datacenter;
-    let verdict = ask.decide(own, &handler.from, handler.config.relay)?;
+    let verdict = relay_request.decide(own, &handler.from, handler.config.relay)?;
     let permit = handler.budget.relay(Instant::now()).map_err(|status| Refusal::Full(status.message().to_owned()))?;
     Ok((verdict, permit))
 }
@@ -95,7 +99,7 @@ fn admit(handler: &RelayHandler, headers: &HeaderMap) -> Result<(RelayDecision, 
 async fn refuse(mut out: Outgoing, status: &Status) {
     let response = status.clone().into_http::<()>();
     let Ok(head) = frame::answer_head(response.status(), response.headers()) else { return };
-    if tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
         out.finish();
     }
 }
@@ -103,30 +107,30 @@ async fn refuse(mut out: Outgoing, status: &Status) {
 /// Forwards a stream to the next hop, and copies data until an end closes it or a link breaks.
 async fn forward(
     handler: RelayHandler,
-    ask: RelayRequest,
+    relay_request: RelayRequest,
     incoming: Incoming,
     out: Outgoing,
     _permit: OwnedSemaphorePermit,
 ) {
-    let next = handler.routes.load().next(&ask.target, &ask.passed);
+    let next = handler.routes.load().next(&relay_request.target, &relay_request.passed);
     let Some(link) = next else {
-        let sibling = handler.routes.load().relaying_sibling(&ask.target);
+        let sibling = handler.routes.load().relaying_sibling(&relay_request.target);
         if let Some(sibling) = sibling {
-            return Box::pin(pass_to_sibling(&handler, &sibling, ask, incoming, out)).await;
+            return Box::pin(pass_to_sibling(&handler, &sibling, relay_request, incoming, out)).await;
         }
-        let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+        let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
         tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
         return refuse(out, &refusal.status()).await;
     };
-    let (onward, back) = match tokio::time::timeout(OPEN, open(&link, &ask)).await {
+    let (onward, back) = match tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await {
         Ok(Ok(opened)) => opened,
         _ => {
-            let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+            let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
             return refuse(out, &refusal.status()).await;
         }
     };
 
-    tracing::debug!(from = %handler.from, via = link.datacenter, target = ask.target, "relaying a link");
+    tracing::debug!(from = %handler.from, via = link.datacenter, target = relay_request.target, "relaying a link");
     let count = |from: &str, to: &str| metrics::counter!("causeway_gateway_relayed_bytes_total", "from" => from.to_owned(), "to" => to.to_owned());
     let there = count(&handler.from, &link.datacenter);
     let here = count(&link.datacenter, &handler.from);
@@ -141,7 +145,7 @@ async fn forward(
     }
 }
 
-/// Copies data in one direction, decoding only its frames. Ends after [`STUCK`] without progress, so that a slow reader does not take up
+/// Copies data in one direction, decoding only its frames. Ends after [`STALL_TIMEOUT`] without progress, so that a slow reader does not take up
 /// the flow control window of the link before. Both directions count towards the neighbour that requested the link.
 async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: impl Fn(usize)) {
     let mut next = None;
@@ -154,12 +158,12 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
             Ok(Some(Item::Data(data))) => {
                 // QUIC delivers one packet at a time; all that have arrived are written at once.
                 let mut size = data.len();
-                let mut pieces = frame::data(data);
-                while size < PIECE {
+                let mut chunks = frame::data(data);
+                while size < MAX_CHUNK_BYTES {
                     match from.next().now_or_never() {
                         Some(Ok(Some(Item::Data(more)))) => {
                             size += more.len();
-                            pieces.extend(frame::data(more));
+                            chunks.extend(frame::data(more));
                         }
                         other => {
                             next = other;
@@ -168,8 +172,8 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
                     }
                 }
                 count(size);
-                pause(budget.relay_delay(Instant::now(), size)).await;
-                match tokio::time::timeout(STUCK, to.write(&mut pieces)).await {
+                sleep_unless_zero(budget.relay_delay(Instant::now(), size)).await;
+                match tokio::time::timeout(STALL_TIMEOUT, to.write(&mut chunks)).await {
                     Ok(written) => written,
                     Err(_) => return,
                 }
@@ -194,24 +198,24 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
 async fn pass_to_sibling(
     handler: &RelayHandler,
     sibling: &Sibling,
-    ask: RelayRequest,
+    relay_request: RelayRequest,
     incoming: Incoming,
     mut out: Outgoing,
 ) {
-    let Ok(headers) = ask.headers() else { return refuse(out, &Refusal::Malformed.status()).await };
+    let Ok(headers) = relay_request.headers() else { return refuse(out, &Refusal::Malformed.status()).await };
     let budget = Arc::clone(&handler.budget);
     let delay = move |size: usize| budget.relay_delay(Instant::now(), size);
 
     let opened = sibling.open_stream(PATH, headers, into_body(incoming, std::future::pending(), delay.clone()));
-    let Ok(Ok(response)) = tokio::time::timeout(HANDSHAKE, opened).await else {
-        let refusal = Refusal::NoWay { own: handler.config.datacenter.clone(), target: ask.target };
+    let Ok(Ok(response)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, opened).await else {
+        let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
         return refuse(out, &refusal.status()).await;
     };
 
     let (response, body) = response.into_parts();
     let Ok(head) = frame::answer_head(response.status, &response.headers) else { return };
-    if tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
-        tracing::debug!(from = %handler.from, gateway = sibling.name, target = ask.target, "relaying a link through another gateway");
+    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+        tracing::debug!(from = %handler.from, gateway = sibling.name, target = relay_request.target, "relaying a link through another gateway");
         handler.context.stop.run_until_cancelled(Box::pin(write_body(body, out, delay))).await;
     }
 }
@@ -223,13 +227,16 @@ pub(crate) async fn forward_for_sibling(
     context: &TcpContext,
     request: Request,
 ) -> Result<Response, Status> {
-    let ask = RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
+    let relay_request = RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
     if !config.relay {
         return Err(Refusal::Closed(config.datacenter.clone()).status());
     }
-    let no_way = || Refusal::NoWay { own: config.datacenter.clone(), target: ask.target.clone() }.status();
-    let link = routes.load().next(&ask.target, &ask.passed).ok_or_else(no_way)?;
-    let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN, open(&link, &ask)).await else { return Err(no_way()) };
+    let no_path = || Refusal::NoPath { own: config.datacenter.clone(), target: relay_request.target.clone() }.status();
+    let link = routes.load().next(&relay_request.target, &relay_request.passed).ok_or_else(no_path)?;
+    let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await
+    else {
+        return Err(no_path());
+    };
 
     let traffic = Arc::clone(&link.traffic);
     let stop = context.stop.clone();
@@ -246,8 +253,8 @@ pub(crate) async fn forward_for_sibling(
         }
     });
 
-    let Ok(Ok(Some(Item::Head { headers, .. }))) = tokio::time::timeout(HANDSHAKE, back.next()).await else {
-        return Err(no_way());
+    let Ok(Ok(Some(Item::Head { headers, .. }))) = tokio::time::timeout(HANDSHAKE_TIMEOUT, back.next()).await else {
+        return Err(no_path());
     };
     let traffic = Arc::clone(&link.traffic);
     let mut response = Response::new(into_body(back, is_lost(&link), move |size| {
@@ -274,26 +281,29 @@ fn into_body(
     until: impl Future<Output = ()> + Send + 'static,
     delay: impl Fn(usize) -> Duration + Send + 'static,
 ) -> Body {
-    let pieces = futures::stream::unfold(Some((incoming, delay)), |state| async move {
+    let chunks = futures::stream::unfold(Some((incoming, delay)), |state| async move {
         let (mut incoming, delay) = state?;
         match incoming.next().await {
             Ok(Some(Item::Data(data))) => {
-                pause(delay(data.len())).await;
+                sleep_unless_zero(delay(data.len())).await;
                 Some((Ok(Frame::data(data)), Some((incoming, delay))))
             }
             Ok(_) => None,
             Err(error) => Some((Err(Reason::Unreachable.status(error.to_string())), None)),
         }
     });
-    Body::new(StreamBody::new(pieces.take_until(until)))
+    Body::new(StreamBody::new(chunks.take_until(until)))
 }
 
-/// Writes a body to a stream, which is reset after an error or [`STUCK`] without progress. `delay`: see [`into_body`].
+/// Writes a body to a stream, which is reset after an error or [`STALL_TIMEOUT`] without progress. `delay`: see [`into_body`].
 async fn write_body(mut body: Body, mut out: Outgoing, delay: impl Fn(usize) -> Duration + Send) {
-    while let Some(piece) = body.frame().await {
-        let Ok(Ok(data)) = piece.map(Frame::into_data) else { return };
-        pause(delay(data.len())).await;
-        if !tokio::time::timeout(STUCK, out.write(&mut frame::data(data))).await.is_ok_and(|written| written.is_ok()) {
+    while let Some(chunk) = body.frame().await {
+        let Ok(Ok(data)) = chunk.map(Frame::into_data) else { return };
+        sleep_unless_zero(delay(data.len())).await;
+        if !tokio::time::timeout(STALL_TIMEOUT, out.write(&mut frame::data(data)))
+            .await
+            .is_ok_and(|written| written.is_ok())
+        {
             return;
         }
     }
@@ -301,7 +311,7 @@ async fn write_body(mut body: Body, mut out: Outgoing, delay: impl Fn(usize) -> 
 }
 
 /// Waits for this time; no timer is used for zero.
-async fn pause(time: Duration) {
+async fn sleep_unless_zero(time: Duration) {
     if !time.is_zero() {
         tokio::time::sleep(time).await;
     }
@@ -319,8 +329,8 @@ enum OpenError {
 }
 
 /// Opens a stream to a neighbour, and sends the request for a relayed link on it.
-async fn open(link: &Link, ask: &RelayRequest) -> Result<(Outgoing, Incoming), OpenError> {
-    let head = ask.head()?;
+async fn open(link: &Link, relay_request: &RelayRequest) -> Result<(Outgoing, Incoming), OpenError> {
+    let head = relay_request.head()?;
     let (send, recv) = link.conn.open_bi().await?;
     // Counted as relayed traffic by the caller, and not as calls.
     let apart = Arc::new(Traffic::default());
@@ -332,7 +342,7 @@ async fn open(link: &Link, ask: &RelayRequest) -> Result<(Outgoing, Incoming), O
 /// Accepts a relayed link at its target; the TLS handshake inside identifies the requester.
 async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, permit: OwnedSemaphorePermit) {
     let Ok(head) = frame::answer_head(StatusCode::OK, &HeaderMap::new()) else { return };
-    if !tokio::time::timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+    if !tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
         return;
     }
     let RelayHandler { tls, context, events, from, remote, .. } = handler;
@@ -347,13 +357,13 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let via = Some(Arc::clone(&from));
         let handshake_time = Some(began.elapsed());
-        let made = TcpPeer { remote, kind: TransportKind::Relay, via, dialler: false, handshake_time, chain };
-        Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop).await
+        let peer = TcpPeer { remote, kind: TransportKind::Relay, via, dialler: false, handshake_time, chain };
+        Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop).await
     };
 
     let result = tokio::select! {
         () = context.stop.cancelled() => return,
-        result = tokio::time::timeout(HANDSHAKE, Box::pin(work)) => result,
+        result = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(work)) => result,
     };
     match result {
         Ok(Ok(tcp)) => {
@@ -370,9 +380,9 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
 
 /// Opens a relayed link to `target` through the neighbour at the other end of `link`. `own`: our datacenter.
 pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str) -> Result<Transport, String> {
-    let ask = RelayRequest { target: target.to_owned(), passed: vec![own.to_owned()] };
+    let relay_request = RelayRequest { target: target.to_owned(), passed: vec![own.to_owned()] };
     let began = Instant::now();
-    let (out, incoming) = open(link, &ask).await.map_err(|e| e.to_string())?;
+    let (out, incoming) = open(link, &relay_request).await.map_err(|e| e.to_string())?;
     let refused: Arc<OnceLock<String>> = Arc::default();
     let io = pipe(incoming, out, Arc::clone(&refused), None, &dialler.context);
     let name = ServerName::try_from(format!("gateway.{target}.{}", dialler.context.settings.domain))
@@ -386,7 +396,7 @@ pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str
     }
 
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
-    let made = TcpPeer {
+    let peer = TcpPeer {
         remote: link.conn.remote(),
         kind: TransportKind::Relay,
         via: Some(link.datacenter.as_str().into()),
@@ -396,7 +406,7 @@ pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str
     };
 
     let context = &dialler.context;
-    Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop)
+    Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop)
         .await
         .map(|tcp| Transport::Tcp(Box::new(tcp)))
 }
@@ -409,7 +419,7 @@ fn pipe(
     permit: Option<OwnedSemaphorePermit>,
     context: &TcpContext,
 ) -> DuplexStream {
-    let (near, far) = tokio::io::duplex(PIPE);
+    let (near, far) = tokio::io::duplex(PIPE_BUFFER_BYTES);
     let (read, write) = tokio::io::split(far);
     let stop = context.stop.clone();
     context.tasks.spawn(async move {
@@ -444,13 +454,13 @@ async fn inward(mut incoming: Incoming, mut write: WriteHalf<DuplexStream>, refu
 }
 
 async fn outward(mut read: ReadHalf<DuplexStream>, mut out: Outgoing) {
-    let mut buffer = BytesMut::with_capacity(PIECE);
+    let mut buffer = BytesMut::with_capacity(MAX_CHUNK_BYTES);
     loop {
         match read.read_buf(&mut buffer).await {
             Ok(1..) => {
-                let piece: Bytes = buffer.split().freeze();
-                buffer.reserve(PIECE);
-                if out.write(&mut frame::data(piece)).await.is_err() {
+                let chunk: Bytes = buffer.split().freeze();
+                buffer.reserve(MAX_CHUNK_BYTES);
+                if out.write(&mut frame::data(chunk)).await.is_err() {
                     return;
                 }
             }

@@ -1,5 +1,5 @@
 #![allow(clippy::disallowed_methods, reason = "dials, serves streams under deadlines, and owns their tasks")]
-//! Connections for flows, and the streams on them.
+//! Connections of the tunnel between two gateways, and the streams of flows on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,7 +41,7 @@ use crate::link::peer_limits::{self, Bound, SlowedAddresses};
 use crate::link::{State, connection as links};
 use crate::transport::connection::{RecvHalf, SendHalf, Tcp, TcpPeer, Transport};
 use crate::transport::happy_eyeballs::race::{connect, tune_for_flows, without_mapping};
-use crate::transport::quic::endpoint::KEEP_ALIVE;
+use crate::transport::quic::endpoint::KEEP_ALIVE_INTERVAL;
 use crate::transport::quic::socket::io::Socket;
 use crate::transport::quic::socket::{are_far, is_bulk};
 use crate::transport::tls::Tls;
@@ -51,43 +51,43 @@ use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
 /// Stream priority of flows on a link, below that of calls.
 const PRIORITY: i32 = -5;
 /// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a link.
-const DIAL: Duration = Duration::from_millis(2500);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for the other end's dial.
-const ARRIVAL: Duration = Duration::from_secs(2);
+const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Head start of QUIC over TCP beyond two round trips; a lost first packet is retransmitted in that time.
-const BEFORE_TCP: Duration = Duration::from_millis(500);
+const TCP_DIAL_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for opening a stream, and for writing a response head.
-const OPEN: Duration = Duration::from_secs(2);
+const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connections from one datacenter.
-const EACH: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 /// Pending dials requested by one datacenter: one for each of its gateways.
-const ASKED: usize = 16;
+const MAX_REQUESTED_DIALS: usize = 16;
 /// TCP connections to one datacenter. Several, since a lost packet blocks all flows on its connection.
-const OVER_TCP: usize = 4;
+const MAX_TCP_CONNECTIONS: usize = 4;
 /// Initial and highest limit of concurrent streams; quinn allocates a table entry for each in advance.
-const FIRST_STREAMS: usize = 1024;
-const STREAMS: usize = 32_768;
+const INITIAL_MAX_STREAMS: usize = 1024;
+const MAX_STREAMS: usize = 32_768;
 /// Delay after a refused stream, for each connection of its datacenter.
-const REFUSED: Duration = Duration::from_millis(1);
+const REFUSAL_DELAY: Duration = Duration::from_millis(1);
 /// Flow control window of a connection, in bytes.
-const WINDOW: u32 = 64 << 20;
+const WIDE_WINDOW_BYTES: u32 = 64 << 20;
 /// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep the initial window.
-const WIDE: usize = 4;
+const MAX_WIDE_CONNECTIONS: usize = 4;
 /// Interval at which connections are checked, and time without an acknowledgement after which one is closed; its flows continue over
 /// another. Where only UDP is lost, [`is_dead`] tells sooner.
-const LOOK: Duration = Duration::from_millis(250);
-const SILENT: Duration = Duration::from_millis(2500);
-/// A link over TCP works if it was heard at this look or the last. Its state proves less: in a blackout it stays up longer than
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
+/// A link over TCP works if it received something at this check or the last. Its state proves less: in a blackout it stays up longer than
 /// one over UDP.
-const JUST_HEARD: Duration = Duration::from_millis(375);
+const MAX_WORKING_TCP_SILENCE: Duration = Duration::from_millis(375);
 /// Interval at which certificates are checked for expiry.
-const REVIEW: Duration = Duration::from_secs(3);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Time for which flows use links after no connection could be established.
-const AGAIN: Duration = Duration::from_secs(30);
+const REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// Longest time for which the start of a frame waits for its rest.
-const HOLD: Duration = Duration::from_millis(50);
+const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Dependencies of flows.
+/// Dependencies of the tunnel.
 pub(crate) struct Parts {
     pub(crate) config: Arc<Config>,
     pub(crate) settings: Arc<Settings>,
@@ -128,7 +128,7 @@ enum ConnectError {
     Both(Box<Self>, Box<Self>),
     #[error("{0} was removed from the federation")]
     Removed(String),
-    #[error("{0} has {max} connections for flows", max = EACH)]
+    #[error("{0} has {max} connections for flows", max = MAX_CONNECTIONS)]
     TooManyConnections(String),
 }
 
@@ -137,7 +137,7 @@ struct Connection {
     transport: Transport,
     datacenter: String,
     /// Limit on streams of its datacenter.
-    places: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     /// Streams of the peer, and ours.
     serving: AtomicUsize,
     busy: AtomicUsize,
@@ -148,7 +148,7 @@ struct Connection {
 struct Peer {
     connections: Vec<Arc<Connection>>,
     /// Limit on its streams.
-    places: Option<Arc<Semaphore>>,
+    stream_permits: Option<Arc<Semaphore>>,
     /// Held while dialling: one dial at a time.
     dialling: Arc<tokio::sync::Mutex<()>>,
     arrived: Arc<Notify>,
@@ -159,33 +159,33 @@ struct Peer {
 }
 
 impl Peer {
-    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless all [`EACH`] are wanted.
+    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless all [`MAX_CONNECTIONS`] are wanted.
     fn best(&self, enough: usize) -> Option<Arc<Connection>> {
         let up = || self.connections.iter().filter(|c| c.transport.is_open());
         let cost = |c: &&Arc<Connection>| match c.transport.kind() {
             TransportKind::Quic => (0, 0, c.transport.rtt()),
             _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
         };
-        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < EACH;
+        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < MAX_CONNECTIONS;
         up().min_by_key(cost).filter(|best| will_do(best) || up().count() >= enough).cloned()
     }
 
     /// How many connections are enough, if one is to be dialled now beside a link of this kind. `is_busy`: whether the best one, over
     /// TCP, carries flows.
-    fn wanted(&mut self, now: Instant, link: TransportKind, is_busy: bool) -> Option<usize> {
+    fn desired_connections(&mut self, now: Instant, link: TransportKind, is_busy: bool) -> Option<usize> {
         let enough = match link {
-            TransportKind::Quic => EACH,
-            _ if is_busy => OVER_TCP,
+            TransportKind::Quic => MAX_CONNECTIONS,
+            _ if is_busy => MAX_TCP_CONNECTIONS,
             _ => return None,
         };
         if self.dialling.try_lock().is_err() || self.best(enough).is_some() {
             return None;
         }
-        if enough == EACH {
+        if enough == MAX_CONNECTIONS {
             if self.udp_at.is_some_and(|at| now < at) {
                 return None;
             }
-            self.udp_at = Some(now + AGAIN);
+            self.udp_at = Some(now + REDIAL_DELAY);
         }
         Some(enough)
     }
@@ -193,13 +193,14 @@ impl Peer {
 
 struct Inner {
     parts: Parts,
-    sites: Mutex<BTreeMap<String, Peer>>,
+    peers: Mutex<BTreeMap<String, Peer>>,
     /// Pending dials requested by other datacenters.
-    asked: Arc<Quotas<String>>,
+    requested_dials: Arc<Quotas<String>>,
 }
 
-/// The flows of a gateway; cheap to clone.
+/// The gateway's part of the tunnel; cheap to clone.
 #[derive(Clone)]
+// rename-later: Tunnel
 pub(crate) struct Flows(Arc<Inner>);
 
 impl std::fmt::Debug for Flows {
@@ -261,8 +262,8 @@ async fn replaceable(link: &Link, routes: &ArcSwap<Routes>) {
 struct ActiveFlow(Option<Arc<Connection>>);
 
 impl ActiveFlow {
-    fn new(way: &FlowPath) -> Self {
-        let FlowPath::Own(connection) = way else { return Self(None) };
+    fn new(path: &FlowPath) -> Self {
+        let FlowPath::Own(connection) = path else { return Self(None) };
         connection.busy.fetch_add(1, Ordering::Relaxed);
         Self(Some(Arc::clone(connection)))
     }
@@ -278,7 +279,7 @@ impl Drop for ActiveFlow {
 
 impl Flows {
     pub(crate) fn new(parts: Parts) -> Self {
-        Self(Arc::new(Inner { parts, sites: Mutex::default(), asked: Arc::default() }))
+        Self(Arc::new(Inner { parts, peers: Mutex::default(), requested_dials: Arc::default() }))
     }
 
     /// Opens a flow to another datacenter, for an agent of our own.
@@ -306,7 +307,7 @@ impl Flows {
 
     /// Closes the connections of a datacenter whose name belongs to another one, and ends its flows.
     pub(crate) fn cut_off(&self, datacenter: &str) {
-        for connection in self.0.sites().get(datacenter).into_iter().flat_map(|site| &site.connections) {
+        for connection in self.0.peers().get(datacenter).into_iter().flat_map(|peer| &peer.connections) {
             connection.transport.close(CloseCode::NameTaken);
         }
         let inner = Arc::clone(&self.0);
@@ -316,17 +317,18 @@ impl Flows {
 
     /// Dials a connection for flows beside a link that we dialled, at the peer's request.
     pub(crate) fn dial_for(&self, link: Arc<Link>) {
-        let Some(asked) = self.0.asked.take(link.datacenter.clone(), 1, ASKED, usize::MAX) else {
+        let Some(request) = self.0.requested_dials.take(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
+        else {
             return peer_limits::count(&link.datacenter, Bound::Dials);
         };
         let inner = Arc::clone(&self.0);
         let stop = self.0.parts.stop.clone();
         self.0.parts.tasks.spawn(async move {
-            let wanted = Box::pin(inner.connection_beside(&link, EACH));
-            if let Some(Err(reason)) = stop.run_until_cancelled(wanted).await {
+            let connecting = Box::pin(inner.connection_beside(&link, MAX_CONNECTIONS));
+            if let Some(Err(reason)) = stop.run_until_cancelled(connecting).await {
                 tracing::debug!(datacenter = link.datacenter, why = reason.to_string(), "cannot connect for flows");
             }
-            drop(asked);
+            drop(request);
         });
     }
 
@@ -345,8 +347,8 @@ impl Flows {
 }
 
 impl Inner {
-    fn sites(&self) -> MutexGuard<'_, BTreeMap<String, Peer>> {
-        self.sites.lock()
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<String, Peer>> {
+        self.peers.lock()
     }
 
     async fn open(self: &Arc<Self>, request: Request) -> Result<Response, Status> {
@@ -362,37 +364,37 @@ impl Inner {
         }
 
         let head = frame::request_head(tunnel::OPEN, &headers).map_err(|e| Reason::Invalid.status(e.to_string()))?;
-        let way = self.select_path(&target).await?;
-        let busy = ActiveFlow::new(&way);
-        let (send, recv, traffic) = timeout(OPEN, way.open())
+        let path = self.select_path(&target).await?;
+        let busy = ActiveFlow::new(&path);
+        let (send, recv, traffic) = timeout(OPEN_STREAM_TIMEOUT, path.open())
             .await
             .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
             .map_err(|e| unreachable(e.to_string()))?;
 
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
         out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
-        let unwanted = out.cancelled();
+        let cancelled = out.cancelled();
         let stop = self.parts.stop.clone();
-        let given_up = way.given_up(&self.parts.routes);
+        let abandoned = path.given_up(&self.parts.routes);
         self.parts.tasks.spawn(async move {
             tokio::select! {
                 () = pass::write(body, out) => {}
-                () = unwanted => {}
-                () = given_up => {}
+                () = cancelled => {}
+                () = abandoned => {}
                 () = stop.cancelled() => {}
             }
             drop(busy);
         });
 
         let mut incoming = Incoming::new(recv, traffic);
-        let mut given_up = way.given_up(&self.parts.routes);
+        let mut abandoned = path.given_up(&self.parts.routes);
         let head = tokio::select! {
             head = incoming.next() => head,
-            () = &mut given_up => return Err(unreachable(pass::SILENT.to_owned())),
+            () = &mut abandoned => return Err(unreachable(pass::SILENT.to_owned())),
         };
         match head {
             Ok(Some(Item::Head { status, headers, .. })) => {
-                let mut response = Response::new(pass::body(incoming, given_up, hold));
+                let mut response = Response::new(pass::body(incoming, abandoned, hold));
                 *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
                 *response.headers_mut() = headers;
                 Ok(response)
@@ -409,7 +411,7 @@ impl Inner {
     }
 
     fn best_connection(&self, datacenter: &str, enough: usize) -> Option<Arc<Connection>> {
-        self.sites().get(datacenter)?.best(enough)
+        self.peers().get(datacenter)?.best(enough)
     }
 
     /// Opens another connection if the best one uses TCP, and is busy or UDP works again.
@@ -420,8 +422,8 @@ impl Inner {
         }
         let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else { return };
         let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
-        let wanted = |site: &mut Peer| site.wanted(Instant::now(), link.conn.kind(), is_busy);
-        let Some(enough) = self.sites().get_mut(datacenter).and_then(wanted) else { return };
+        let connecting = |peer: &mut Peer| peer.desired_connections(Instant::now(), link.conn.kind(), is_busy);
+        let Some(enough) = self.peers().get_mut(datacenter).and_then(connecting) else { return };
         let inner = Arc::clone(self);
         let stop = self.parts.stop.clone();
         self.parts.tasks.spawn(async move {
@@ -458,7 +460,7 @@ impl Inner {
 
     /// Whether new flows use links, since the last dial failed.
     fn uses_links(&self, datacenter: &str) -> bool {
-        let over_links = self.sites().get(datacenter).and_then(|site| site.over_links);
+        let over_links = self.peers().get(datacenter).and_then(|peer| peer.over_links);
         over_links.is_some_and(|until| Instant::now() < until)
     }
 
@@ -482,7 +484,7 @@ impl Inner {
             }
         };
         let late = || Reason::Unreachable.status(format!("the links to {datacenter} do not answer"));
-        timeout(DIAL, found).await.map_err(|_| late())?
+        timeout(DIAL_TIMEOUT, found).await.map_err(|_| late())?
     }
 
     /// Returns a connection for flows between the gateways of this link. Unless there are `enough`, the end that can dial opens another
@@ -494,9 +496,9 @@ impl Inner {
     ) -> Result<Arc<Connection>, ConnectError> {
         let datacenter = &link.datacenter;
         let (dialling, arrived) = {
-            let mut sites = self.sites();
-            let site = sites.entry(datacenter.clone()).or_default();
-            (Arc::clone(&site.dialling), Arc::clone(&site.arrived))
+            let mut peers = self.peers();
+            let peer = peers.entry(datacenter.clone()).or_default();
+            (Arc::clone(&peer.dialling), Arc::clone(&peer.arrived))
         };
         let _one = dialling.lock().await;
         if let Some(connection) = self.best_connection(datacenter, enough) {
@@ -508,7 +510,7 @@ impl Inner {
         }
         let connected = self.connect_beside(link, &arrived).await;
         if connected.is_err() && enough == 1 {
-            self.sites().entry(datacenter.clone()).or_default().over_links = Some(Instant::now() + AGAIN);
+            self.peers().entry(datacenter.clone()).or_default().over_links = Some(Instant::now() + REDIAL_DELAY);
         }
         connected
     }
@@ -529,22 +531,23 @@ impl Inner {
                 // Gateways listen at the same port for both.
                 let over_tcp = self.dial_tcp(without_mapping(addr), datacenter);
                 if kind.is_quic() {
-                    let head_start = link.conn.rtt() * 2 + BEFORE_TCP;
+                    let head_start = link.conn.rtt() * 2 + TCP_DIAL_DELAY;
                     first_to_connect(self.dial(addr, datacenter), over_tcp, head_start).await
                 } else {
                     over_tcp.await
                 }
             };
-            let transport = timeout(DIAL, Box::pin(dialled)).await.map_err(|_| ConnectError::Timeout(addr))??;
+            let transport =
+                timeout(DIAL_TIMEOUT, Box::pin(dialled)).await.map_err(|_| ConnectError::Timeout(addr))??;
             return self.add_connection(transport, datacenter.clone());
         }
 
         let arrival = arrived.notified();
-        let asked = async {
-            links::ask_flows(Arc::clone(link)).await;
+        let request = async {
+            links::request_tunnel_connection(Arc::clone(link)).await;
             arrival.await;
         };
-        let _ = timeout(ARRIVAL, asked).await;
+        let _ = timeout(PEER_DIAL_TIMEOUT, request).await;
         self.best_connection(datacenter, 1).ok_or(ConnectError::PeerDidNotDial)
     }
 
@@ -569,8 +572,8 @@ impl Inner {
         let stream = connecting.await.map_err(|e| ConnectError::Dial(addr, e.into()))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let kind = TransportKind::Tcp;
-        let made = TcpPeer { remote: addr, kind, via: None, dialler: true, handshake_time: None, chain };
-        let tcp = Tcp::start(stream, made, settings, tasks, stop).await.map_err(|e| ConnectError::Setup(e.into()))?;
+        let peer = TcpPeer { remote: addr, kind, via: None, dialler: true, handshake_time: None, chain };
+        let tcp = Tcp::start(stream, peer, settings, tasks, stop).await.map_err(|e| ConnectError::Setup(e.into()))?;
         Ok(Transport::Tcp(Box::new(tcp)))
     }
 
@@ -584,26 +587,28 @@ impl Inner {
             transport.close(CloseCode::Removed);
             return Err(ConnectError::Removed(datacenter));
         }
-        transport.allow_streams(u32::try_from(FIRST_STREAMS).unwrap_or(u32::MAX));
-        let places = {
-            let mut sites = self.sites();
-            let places = &mut sites.entry(datacenter.clone()).or_default().places;
-            Arc::clone(places.get_or_insert_with(|| Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))))
+        transport.allow_streams(u32::try_from(INITIAL_MAX_STREAMS).unwrap_or(u32::MAX));
+        let stream_permits = {
+            let mut peers = self.peers();
+            let stream_permits = &mut peers.entry(datacenter.clone()).or_default().stream_permits;
+            Arc::clone(
+                stream_permits.get_or_insert_with(|| Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))),
+            )
         };
 
         let connection = Arc::new(Connection {
             transport,
             datacenter: datacenter.clone(),
-            places,
+            stream_permits,
             serving: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
             traffic: Arc::default(),
         });
 
         {
-            let mut sites = self.sites();
-            let site = sites.entry(datacenter.clone()).or_default();
-            if site.connections.len() >= EACH {
+            let mut peers = self.peers();
+            let peer = peers.entry(datacenter.clone()).or_default();
+            if peer.connections.len() >= MAX_CONNECTIONS {
                 connection.transport.close(CloseCode::Full);
                 if connection.transport.dialled().is_none() {
                     self.parts.slowed.refused(Instant::now().into_std(), connection.transport.remote().ip());
@@ -611,66 +616,70 @@ impl Inner {
                 peer_limits::count(&datacenter, Bound::FlowLinks);
                 return Err(ConnectError::TooManyConnections(datacenter));
             }
-            site.connections.push(Arc::clone(&connection));
-            self.widen(site);
-            site.over_links = None;
-            site.arrived.notify_waiters();
+            peer.connections.push(Arc::clone(&connection));
+            self.widen(peer);
+            peer.over_links = None;
+            peer.arrived.notify_waiters();
         }
 
         let transport = connection.transport.kind().as_str();
         let remote = connection.transport.remote();
         tracing::info!(datacenter, transport, %remote, "flow connection established");
         let inner = Arc::clone(self);
-        let held = Arc::clone(&connection);
+        let served = Arc::clone(&connection);
         let began = Instant::now();
         self.parts.tasks.spawn(async move {
             let code = tokio::select! {
-                () = inner.accept(&held) => CloseCode::Silent,
-                code = inner.watch(&held) => code,
-                () = inner.parts.tls.material().revoked(&held.transport.chain()) => CloseCode::Distrusted,
+                () = inner.accept(&served) => CloseCode::Silent,
+                code = inner.watch(&served) => code,
+                () = inner.parts.tls.material().revoked(&served.transport.chain()) => CloseCode::Distrusted,
                 () = inner.parts.stop.cancelled() => CloseCode::Stopping,
             };
-            held.transport.close(code);
-            tracing::info!(datacenter = held.datacenter, ?code, "flow connection closed");
-            if let Some(site) = inner.sites().get_mut(&held.datacenter) {
-                site.connections.retain(|other| !Arc::ptr_eq(other, &held));
-                inner.widen(site);
+            served.transport.close(code);
+            tracing::info!(datacenter = served.datacenter, ?code, "flow connection closed");
+            if let Some(peer) = inner.peers().get_mut(&served.datacenter) {
+                peer.connections.retain(|other| !Arc::ptr_eq(other, &served));
+                inner.widen(peer);
                 // A gateway with too many connections refuses another one after the handshake.
-                if held.transport.dialled().is_some() && began.elapsed() < OPEN {
-                    site.over_links = Some(Instant::now() + AGAIN);
+                if served.transport.dialled().is_some() && began.elapsed() < OPEN_STREAM_TIMEOUT {
+                    peer.over_links = Some(Instant::now() + REDIAL_DELAY);
                 }
             }
             if matches!(code, CloseCode::Removed | CloseCode::Distrusted) {
-                inner.end_flows(&held.datacenter).await;
+                inner.end_flows(&served.datacenter).await;
             }
         });
         Ok(connection)
     }
 
     /// Widens the windows of the connections that may have large ones.
-    fn widen(&self, site: &Peer) {
+    fn widen(&self, peer: &Peer) {
         let is_quic = |connection: &Arc<Connection>| connection.transport.kind().is_quic();
-        let kinds: Vec<bool> = site.connections.iter().map(is_quic).collect();
-        for (connection, _) in site.connections.iter().zip(wide(&kinds)).filter(|(_, wide)| *wide) {
-            connection.transport.widen(if is_quic(connection) { WINDOW } else { self.parts.settings.receive_window });
+        let kinds: Vec<bool> = peer.connections.iter().map(is_quic).collect();
+        for (connection, _) in peer.connections.iter().zip(wide(&kinds)).filter(|(_, wide)| *wide) {
+            connection.transport.widen(if is_quic(connection) {
+                WIDE_WINDOW_BYTES
+            } else {
+                self.parts.settings.receive_window
+            });
         }
     }
 
     /// Serves streams until the connection is closed.
     async fn accept(self: &Arc<Self>, connection: &Arc<Connection>) {
-        let mut allowed = FIRST_STREAMS;
+        let mut allowed = INITIAL_MAX_STREAMS;
         while let Ok((send, recv)) = connection.transport.accept_bi().await {
-            if connection.serving.fetch_add(1, Ordering::Relaxed) >= allowed / 2 && allowed < STREAMS {
-                allowed = (allowed * 4).min(STREAMS);
+            if connection.serving.fetch_add(1, Ordering::Relaxed) >= allowed / 2 && allowed < MAX_STREAMS {
+                allowed = (allowed * 4).min(MAX_STREAMS);
                 connection.transport.allow_streams(u32::try_from(allowed).unwrap_or(u32::MAX));
             }
             let inner = Arc::clone(self);
             let connection = Arc::clone(connection);
             let stop = self.parts.stop.clone();
-            let place = Arc::clone(&connection.places).try_acquire_owned();
-            if place.is_err() {
+            let permit = Arc::clone(&connection.stream_permits).try_acquire_owned();
+            if permit.is_err() {
                 // Immediate retries after refusals would keep this gateway busy.
-                let connections = self.sites().get(&connection.datacenter).map_or(1, |site| site.connections.len());
+                let connections = self.peers().get(&connection.datacenter).map_or(1, |peer| peer.connections.len());
                 sleep(refusal_delay(connections)).await;
             }
 
@@ -679,13 +688,14 @@ impl Inner {
                 let mut incoming = Incoming::new(recv, Arc::clone(&connection.traffic));
                 let out = Outgoing::new(send, 0, Arc::clone(&connection.traffic));
                 let work = async {
-                    if place.is_err() {
+                    if permit.is_err() {
                         let datacenter = &connection.datacenter;
                         peer_limits::count(datacenter, Bound::FlowStreams);
                         let refused = limit_reached(datacenter, Bound::FlowStreams.as_str(), "gateway");
                         return inner.answer(refused.into_http(), out).await;
                     }
-                    if let Ok(Ok(Some(Item::Head { path, headers, .. }))) = timeout(OPEN, incoming.next()).await
+                    if let Ok(Ok(Some(Item::Head { path, headers, .. }))) =
+                        timeout(OPEN_STREAM_TIMEOUT, incoming.next()).await
                         && path == tunnel::OPEN
                     {
                         inner.serve(&connection.datacenter, &headers, incoming, out).await;
@@ -699,10 +709,10 @@ impl Inner {
 
     /// Completes when the connection must be closed.
     async fn watch(&self, connection: &Connection) -> CloseCode {
-        let mut tick = interval(LOOK);
+        let mut tick = interval(LIVENESS_INTERVAL);
         let mut own = Silence::new(Instant::now());
         let mut links = Silence::new(Instant::now());
-        let mut review_at = Instant::now() + REVIEW;
+        let mut review_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
         let mut packets = 0;
 
         loop {
@@ -713,8 +723,8 @@ impl Inner {
                 let routes = self.parts.routes.load();
                 let datacenter = &connection.datacenter;
                 let before = std::mem::replace(&mut packets, connection.transport.packets());
-                if is_bulk(packets - before, LOOK) && are_far(routes.round_trips_over_udp()) {
-                    self.parts.udp.moderate(LOOK * 2);
+                if is_bulk(packets - before, LIVENESS_INTERVAL) && are_far(routes.round_trips_over_udp()) {
+                    self.parts.udp.moderate(LIVENESS_INTERVAL * 2);
                 }
                 let silence = own.measure(now, connection.transport.progress());
                 let without_udp = links.measure(now, routes.progress_without_udp(datacenter));
@@ -728,7 +738,7 @@ impl Inner {
                 return CloseCode::Removed;
             }
             if now >= review_at {
-                review_at = now + REVIEW;
+                review_at = now + CERTIFICATE_CHECK_INTERVAL;
                 let material = self.parts.tls.material();
                 let chain = connection.transport.chain();
                 if still_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
@@ -772,13 +782,13 @@ impl Inner {
     async fn answer(&self, response: Response, mut out: Outgoing) {
         let (parts, body) = response.into_parts();
         let Ok(head) = frame::answer_head(parts.status, &parts.headers) else { return };
-        if !timeout(OPEN, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+        if !timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
             return;
         }
-        let unwanted = out.cancelled();
+        let cancelled = out.cancelled();
         tokio::select! {
             () = pass::write(body, out) => {}
-            () = unwanted => {}
+            () = cancelled => {}
         }
     }
 }
@@ -786,32 +796,32 @@ impl Inner {
 /// Measures for how long a counter has not grown.
 struct Silence {
     progress: u64,
-    heard: Instant,
+    last_progress: Instant,
 }
 
 impl Silence {
     fn new(now: Instant) -> Self {
-        Self { progress: 0, heard: now }
+        Self { progress: 0, last_progress: now }
     }
 
     fn measure(&mut self, now: Instant, progress: u64) -> Duration {
         if progress > std::mem::replace(&mut self.progress, progress) {
-            self.heard = now;
+            self.last_progress = now;
         }
-        now.duration_since(self.heard)
+        now.duration_since(self.last_progress)
     }
 }
 
-/// Completes after [`HOLD`].
+/// Completes after [`PARTIAL_FRAME_TIMEOUT`].
 fn hold() -> Sleep {
-    sleep(HOLD)
+    sleep(PARTIAL_FRAME_TIMEOUT)
 }
 
 /// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing answer to a keepalive is enough.
 /// `only_tcp`: the silence of the links over TCP, if no others are up.
 fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool {
-    let is_udp_lost = only_tcp.is_some_and(|silence| silence < JUST_HEARD);
-    silence > SILENT || silence > KEEP_ALIVE + rtt * 3 && is_udp_lost
+    let is_udp_lost = only_tcp.is_some_and(|silence| silence < MAX_WORKING_TCP_SILENCE);
+    silence > SILENCE_TIMEOUT || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
 }
 
 /// Returns the first connection that is established. The second dial starts after `head_start`, or once the first one has failed.
@@ -842,14 +852,14 @@ async fn first_to_connect<T>(
 
 /// Delay after a refused stream: with more connections, a datacenter is refused no more streams in a second.
 fn refusal_delay(connections: usize) -> Duration {
-    REFUSED * u32::try_from(connections.max(1)).unwrap_or(u32::MAX)
+    REFUSAL_DELAY * u32::try_from(connections.max(1)).unwrap_or(u32::MAX)
 }
 
 /// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses QUIC.
 fn wide(are_quic: &[bool]) -> Vec<bool> {
-    let mut places = [WIDE; 2];
+    let mut stream_permits = [MAX_WIDE_CONNECTIONS; 2];
     let has_place = |is_quic: &bool| {
-        let left = &mut places[usize::from(*is_quic)];
+        let left = &mut stream_permits[usize::from(*is_quic)];
         let has = *left > 0;
         *left = left.saturating_sub(1);
         has
@@ -900,12 +910,12 @@ mod tests {
     }
 
     /// Adds a connection for flows, and returns its other end.
-    async fn add(site: &mut Peer, kind: TransportKind) -> Tcp {
+    async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
         let (transport, far) = pipe(kind).await;
         let datacenter = "dc2".to_owned();
-        let places = Arc::new(Semaphore::new(1));
+        let stream_permits = Arc::new(Semaphore::new(1));
         let (serving, busy, traffic) = Default::default();
-        site.connections.push(Arc::new(Connection { transport, datacenter, places, serving, busy, traffic }));
+        peer.connections.push(Arc::new(Connection { transport, datacenter, stream_permits, serving, busy, traffic }));
         far
     }
 
@@ -958,20 +968,27 @@ mod tests {
 
     #[tokio::test]
     async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
-        let mut site = Peer::default();
+        let mut peer = Peer::default();
         let mut ends = Vec::new();
         let mut now = Instant::now();
-        for count in 1..=OVER_TCP + 2 {
-            ends.push(add(&mut site, TransportKind::Tcp).await);
-            assert_eq!(site.wanted(now, TransportKind::Tcp, true), (count < OVER_TCP).then_some(OVER_TCP));
-            assert_eq!(site.wanted(now, TransportKind::Tcp, false), None);
-            let enough = site.wanted(now, TransportKind::Quic, false).expect("flows stay on TCP");
-            assert!(site.best(enough).is_none(), "the dial is skipped beside {count} connections");
-            assert_eq!(site.wanted(now + AGAIN / 2, TransportKind::Quic, true), None, "TCP won just now");
-            now += AGAIN;
+        for count in 1..=MAX_TCP_CONNECTIONS + 2 {
+            ends.push(add(&mut peer, TransportKind::Tcp).await);
+            assert_eq!(
+                peer.desired_connections(now, TransportKind::Tcp, true),
+                (count < MAX_TCP_CONNECTIONS).then_some(MAX_TCP_CONNECTIONS)
+            );
+            assert_eq!(peer.desired_connections(now, TransportKind::Tcp, false), None);
+            let enough = peer.desired_connections(now, TransportKind::Quic, false).expect("flows stay on TCP");
+            assert!(peer.best(enough).is_none(), "the dial is skipped beside {count} connections");
+            assert_eq!(
+                peer.desired_connections(now + REDIAL_DELAY / 2, TransportKind::Quic, true),
+                None,
+                "TCP won just now"
+            );
+            now += REDIAL_DELAY;
         }
-        ends.push(add(&mut site, TransportKind::Quic).await);
-        assert!(site.best(1).is_some_and(|best| best.transport.kind().is_quic()));
+        ends.push(add(&mut peer, TransportKind::Quic).await);
+        assert!(peer.best(1).is_some_and(|best| best.transport.kind().is_quic()));
     }
 
     #[test]
@@ -979,7 +996,7 @@ mod tests {
         let ms = Duration::from_millis;
         let rtt = Duration::from_millis(80);
         assert!(!is_dead(ms(1200), rtt, Some(ms(0))), "a keepalive may be under way");
-        assert!(is_dead(ms(1250), rtt, Some(LOOK)) && !is_dead(ms(1250), rtt, None));
+        assert!(is_dead(ms(1250), rtt, Some(LIVENESS_INTERVAL)) && !is_dead(ms(1250), rtt, None));
         assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
     }
 
@@ -987,17 +1004,17 @@ mod tests {
     fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
         let began = Instant::now();
         let rtt = Duration::from_millis(80);
-        // The look at which the connection is closed, with this progress of the links over TCP.
+        // The check at which the connection is closed, with this progress of the links over TCP.
         let closed = |progress: fn(u32) -> u32| {
             let mut links = Silence::new(began);
-            (0..).find(|look| {
-                let without_udp = links.measure(began + LOOK * *look, progress(*look).into());
-                is_dead(LOOK * *look, rtt, Some(without_udp))
+            (0..).find(|poll| {
+                let without_udp = links.measure(began + LIVENESS_INTERVAL * *poll, progress(*poll).into());
+                is_dead(LIVENESS_INTERVAL * *poll, rtt, Some(without_udp))
             })
         };
-        assert_eq!(closed(|look| look), Some(5), "only UDP is lost");
-        assert_eq!(closed(|look| look.min(1)), Some(11));
-        assert_eq!(closed(|look| if look < 5 { 9 } else { 4 }), Some(11), "a link was removed");
+        assert_eq!(closed(|poll| poll), Some(5), "only UDP is lost");
+        assert_eq!(closed(|poll| poll.min(1)), Some(11));
+        assert_eq!(closed(|poll| if poll < 5 { 9 } else { 4 }), Some(11), "a link was removed");
     }
 
     /// A stream on which `after` arrived with the head, and its connection.
@@ -1020,23 +1037,23 @@ mod tests {
     #[tokio::test]
     async fn a_frame_is_forwarded_whole_unless_its_rest_is_late() {
         let frames = ["select 1", "commit"].map(|text| frame::data(text.into()).concat()).concat();
-        let (begun, rest) = frames.split_at(11);
-        let (mut out, incoming, _connection) = stream(begun).await;
+        let (first_part, rest) = frames.split_at(11);
+        let (mut out, incoming, _connection) = stream(first_part).await;
         let mut body = pass::body(incoming, Box::pin(std::future::pending()), std::future::pending::<()>);
         assert!(body.frame().now_or_never().is_none(), "a part was forwarded");
         out.write(&mut [Bytes::copy_from_slice(&rest[..rest.len() - 3])]).await.unwrap();
         assert_eq!(data(&mut body).await, "select 1com", "it does not wait for the next frame");
 
-        let (_out, incoming, _connection) = stream(begun).await;
+        let (_out, incoming, _connection) = stream(first_part).await;
         let mut body = pass::body(incoming, Box::pin(std::future::pending()), || std::future::ready(()));
         assert_eq!(data(&mut body).await, "select");
     }
 
     #[tokio::test]
-    async fn available_pieces_are_written_as_one_frame_before_the_end() {
+    async fn available_chunks_are_written_as_one_frame_before_the_end() {
         let (out, mut incoming, _connection) = stream(&[]).await;
-        let pieces = ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
-        pass::write(Body::new(StreamBody::new(futures::stream::iter(pieces))), out).await;
+        let chunks = ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
+        pass::write(Body::new(StreamBody::new(futures::stream::iter(chunks))), out).await;
         assert!(matches!(incoming.next().await, Ok(Some(Item::Data(data))) if data == "select 1"));
         assert!(matches!(incoming.next().await, Ok(None)));
     }
@@ -1051,8 +1068,8 @@ mod tests {
         assert_eq!(first_to_connect(connects("quic"), silent(), never).await.unwrap(), "quic");
         assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await.unwrap(), "tcp");
         assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await.unwrap(), "tcp");
-        let (failed, told) = tokio::sync::oneshot::channel();
-        let late = async { told.await.map(|()| "quic").map_err(|_| ConnectError::PeerDidNotDial) };
+        let (failed, notified) = tokio::sync::oneshot::channel();
+        let late = async { notified.await.map(|()| "quic").map_err(|_| ConnectError::PeerDidNotDial) };
         let refused = async {
             failed.send(()).unwrap();
             Err(ConnectError::Setup("refused".into()))
@@ -1064,7 +1081,7 @@ mod tests {
 
     #[test]
     fn more_connections_get_no_more_refusals() {
-        assert_eq!([0, 1, EACH].map(|connections| refusal_delay(connections).as_millis()), [1, 1, 16]);
+        assert_eq!([0, 1, MAX_CONNECTIONS].map(|connections| refusal_delay(connections).as_millis()), [1, 1, 16]);
     }
 
     /// TCP connections stay open when UDP works again, but new flows use the QUIC connection.

@@ -14,26 +14,26 @@ use crate::calls::frame::{self, Item};
 use crate::calls::stream::{Incoming, Outgoing, StreamError};
 
 /// Bytes collected before they are forwarded, since QUIC delivers one packet at a time.
-const BATCH: usize = 64 << 10;
+const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Why a flow ends whose link is given up.
 pub(super) const SILENT: &str = "the link does not answer";
 
-/// Turns a stream into a body, which breaks off once `given_up` completes. `hold`: see [`gather`].
+/// Turns a stream into a body, which breaks off once `abandoned` completes. `hold`: see [`gather`].
 pub(super) fn body<H: Future<Output = ()> + Send + 'static>(
     incoming: Incoming,
-    given_up: BoxFuture<'static, ()>,
+    abandoned: BoxFuture<'static, ()>,
     hold: fn() -> H,
 ) -> Body {
-    let stream = futures::stream::unfold(Some((incoming, given_up)), move |state| async move {
-        let (mut incoming, mut given_up) = state?;
+    let stream = futures::stream::unfold(Some((incoming, abandoned)), move |state| async move {
+        let (mut incoming, mut abandoned) = state?;
         let gathered = tokio::select! {
             biased;
             gathered = gather(&mut incoming, hold) => gathered.map_err(|error| error.to_string()),
-            () = &mut given_up => Err(SILENT.to_owned()),
+            () = &mut abandoned => Err(SILENT.to_owned()),
         };
         match gathered {
-            Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((incoming, given_up)))),
+            Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((incoming, abandoned)))),
             Ok(None) => None,
             Err(reason) => Some((Err(Reason::Unreachable.status(reason)), None)),
         }
@@ -51,11 +51,11 @@ struct Batch {
 
 impl Batch {
     fn new(first: Bytes, expected: usize) -> Self {
-        Self { capacity: first.len() + expected.min(BATCH), first, all: BytesMut::new() }
+        Self { capacity: first.len() + expected.min(MAX_BATCH_BYTES), first, all: BytesMut::new() }
     }
 
     fn has_room(&self) -> bool {
-        self.first.len() + self.all.len() < BATCH
+        self.first.len() + self.all.len() < MAX_BATCH_BYTES
     }
 
     fn push(&mut self, more: &[u8]) {
@@ -87,7 +87,7 @@ async fn gather<H: Future<Output = ()>>(
 
     // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
     if incoming.missing() > 0 {
-        let mut held = pin!(hold());
+        let mut served = pin!(hold());
         while batch.has_room() && incoming.missing() > 0 {
             tokio::select! {
                 biased;
@@ -95,7 +95,7 @@ async fn gather<H: Future<Output = ()>>(
                     Ok(Some(Item::Data(more))) => batch.push(&more),
                     _ => break,
                 },
-                () = &mut held => break,
+                () = &mut served => break,
             }
         }
     }

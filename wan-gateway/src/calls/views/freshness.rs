@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 /// Silence after which a remote stream counts as broken; the remote server sends a heartbeat every second.
-pub(super) const SILENCE: Duration = Duration::from_secs(4);
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Silence after which the content no longer counts as current.
 const STALE_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether something that is read `now` was awaited for too long to be used. It may have arrived at any time since: a process that was paused
 /// reads what has waited for it before its timers run.
 pub(super) fn is_late(awaited_since: Instant, now: Instant) -> bool {
-    now.saturating_duration_since(awaited_since) >= SILENCE
+    now.saturating_duration_since(awaited_since) >= HEARTBEAT_TIMEOUT
 }
 
 /// What the remote streams of a topic have confirmed.
@@ -39,7 +39,7 @@ impl Freshness {
     }
 
     /// Records an event that is not late. `is_served`: subscribers get it, unlike a piece of a snapshot that is to replace the content.
-    pub(super) fn hear(&mut self, now: Instant, heartbeat: Option<Duration>, is_served: bool) {
+    pub(super) fn record_event(&mut self, now: Instant, heartbeat: Option<Duration>, is_served: bool) {
         self.last_event = now;
         self.reported = heartbeat.unwrap_or(self.reported);
         if is_served {

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use super::ViewKey;
 
 /// Size of the largest empty snapshot in bytes: prefix, index, two flags and an empty change.
-const EMPTY: usize = 22;
+const MAX_EMPTY_SNAPSHOT_BYTES: usize = 22;
 
 /// The last content of an ended view.
 struct StoredView<T> {
     content: T,
     bytes: usize,
     /// When it was last known to be current.
-    heard: Instant,
+    confirmed_at: Instant,
 }
 
 /// Last contents by view, within limits.
@@ -30,13 +30,13 @@ impl<T: Clone> LastKnown<T> {
     }
 
     /// Stores the last content of a view. An empty one only removes the previous content; names that do not exist are not kept.
-    pub(super) fn learn(&mut self, key: ViewKey, content: T, bytes: usize, heard: Instant) {
+    pub(super) fn learn(&mut self, key: ViewKey, content: T, bytes: usize, confirmed_at: Instant) {
         self.forget(&key);
-        if bytes <= EMPTY {
+        if bytes <= MAX_EMPTY_SNAPSHOT_BYTES {
             return;
         }
         self.bytes += bytes;
-        self.ended.insert(key, StoredView { content, bytes, heard });
+        self.ended.insert(key, StoredView { content, bytes, confirmed_at });
         while self.ended.len() > self.max_views || self.bytes > self.max_bytes {
             let Some(key) = self.oldest_of_largest() else { return };
             self.forget(&key);
@@ -51,7 +51,7 @@ impl<T: Clone> LastKnown<T> {
         }
         let (largest, _) = each.into_iter().max_by_key(|(_, bytes)| *bytes)?;
         let of_largest = self.ended.iter().filter(|(key, _)| key.datacenter == largest);
-        of_largest.min_by_key(|(_, ended)| ended.heard).map(|(key, _)| key.clone())
+        of_largest.min_by_key(|(_, ended)| ended.confirmed_at).map(|(key, _)| key.clone())
     }
 
     pub(super) fn forget(&mut self, key: &ViewKey) {
@@ -60,11 +60,11 @@ impl<T: Clone> LastKnown<T> {
         }
     }
 
-    /// Returns the content and its age, unless that exceeds `most`.
-    pub(super) fn recall(&self, key: &ViewKey, now: Instant, most: Duration) -> Option<(T, Duration)> {
+    /// Returns the content and its age, unless that exceeds `max`.
+    pub(super) fn recall(&self, key: &ViewKey, now: Instant, max: Duration) -> Option<(T, Duration)> {
         let ended = self.ended.get(key)?;
-        let age = now.saturating_duration_since(ended.heard);
-        (age <= most).then(|| (ended.content.clone(), age))
+        let age = now.saturating_duration_since(ended.confirmed_at);
+        (age <= max).then(|| (ended.content.clone(), age))
     }
 }
 
@@ -90,8 +90,8 @@ mod tests {
         last.learn(key("dc3", "b"), 3, 400, at(2));
         last.learn(key("dc3", "c"), 4, 400, at(3));
 
-        let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, most| {
-            let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(most));
+        let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, max| {
+            let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(max));
             found.map(|(content, age)| (content, age.as_secs()))
         };
         assert_eq!(recall(&last, "dc3", "a", 60), None);
@@ -105,7 +105,7 @@ mod tests {
 
         last.learn(key("dc4", "all"), 6, 1001, at(9));
         assert_eq!((recall(&last, "dc4", "all", 60), last.bytes), (None, 800), "more than all may have");
-        last.learn(key("dc3", "b"), 7, EMPTY, at(9));
+        last.learn(key("dc3", "b"), 7, MAX_EMPTY_SNAPSHOT_BYTES, at(9));
         assert_eq!((recall(&last, "dc3", "b", 60), last.bytes), (None, 400), "all instances went since");
     }
 }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::freshness::{Freshness, SILENCE, is_late};
+use super::freshness::{Freshness, HEARTBEAT_TIMEOUT, is_late};
 use super::last_known::LastKnown;
 use super::token::{self, TokenVersion};
 use super::topic::{Next, Position, Topic};
@@ -34,22 +34,22 @@ use crate::link::State;
 use crate::link::peer_limits::{self, Bound};
 
 /// Largest subscription request, in bytes.
-const MAX_REQUEST: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Timeout for receiving it.
-const ASK_TIME: Duration = Duration::from_secs(5);
+const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests for a remote stream whose responses may be late before that is an error.
-const ATTEMPTS: usize = 2;
+const MAX_OPEN_ATTEMPTS: usize = 2;
 /// Timeout for reopening a broken stream before subscribers are told.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A stream that breaks within this time of its start is not reopened at once.
-const STEADY: Duration = Duration::from_secs(1);
+const MIN_STABLE_STREAM_AGE: Duration = Duration::from_secs(1);
 /// How long a remote stream is kept without subscribers, so that one who returns at once finds it.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Interval between requests of a new snapshot for a long log.
-const REFRESH: Duration = Duration::from_secs(5);
+const SNAPSHOT_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Divisor of the memory limit: share of the views of one datacenter, and of ended views.
-const SHARES: usize = 4;
+const MEMORY_SHARE_DIVISOR: usize = 4;
 
 /// Limits on shared views.
 #[derive(Debug, Clone, Copy)]
@@ -61,18 +61,18 @@ pub(crate) struct Bounds {
 
 /// Memory for views, in bytes: for each datacenter, and in total.
 #[derive(Debug, Default)]
-struct KeptBytes {
+struct ViewMemory {
     all: usize,
     each: HashMap<String, usize>,
 }
 
-impl KeptBytes {
+impl ViewMemory {
     /// Updates the size of a view; returns an error if a limit is exceeded.
-    fn change(&mut self, datacenter: &str, before: usize, now: usize, most: usize) -> Option<Status> {
+    fn change(&mut self, datacenter: &str, before: usize, now: usize, max: usize) -> Option<Status> {
         let each = self.each.entry(datacenter.to_owned()).or_default();
         *each = *each - before + now;
         self.all = self.all - before + now;
-        let part = most / SHARES;
+        let part = max / MEMORY_SHARE_DIVISOR;
         if *each > part {
             let limit = Bound::ViewBytes.as_str();
             return Some(Reason::Overloaded.status(format!(
@@ -83,8 +83,8 @@ impl KeptBytes {
         if *each == 0 {
             self.each.remove(datacenter);
         }
-        (self.all > most).then(|| {
-            Reason::Overloaded.status(format!("views of other datacenters take up the {} MiB allowed", most >> 20))
+        (self.all > max).then(|| {
+            Reason::Overloaded.status(format!("views of other datacenters take up the {} MiB allowed", max >> 20))
         })
     }
 }
@@ -141,7 +141,7 @@ struct Inner {
     servers: Option<Channel>,
     topics: Mutex<HashMap<ViewKey, Arc<Shared>>>,
     subscribers: AtomicUsize,
-    bytes: Mutex<KeptBytes>,
+    bytes: Mutex<ViewMemory>,
     last_known: Mutex<LastKnown<Arc<Shared>>>,
     bounds: Bounds,
     tasks: Tasks,
@@ -160,8 +160,8 @@ impl std::fmt::Debug for ViewMultiplexer {
     }
 }
 
-fn subscription_request(head: &http::request::Parts, ask: &Bytes) -> Request {
-    let mut request = http::Request::new(Body::new(Full::new(ask.clone())));
+fn subscription_request(head: &http::request::Parts, request_body: &Bytes) -> Request {
+    let mut request = http::Request::new(Body::new(Full::new(request_body.clone())));
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = head.uri.clone();
     *request.version_mut() = head.version;
@@ -198,7 +198,7 @@ impl ViewMultiplexer {
             topics: Mutex::default(),
             subscribers: AtomicUsize::new(0),
             bytes: Mutex::default(),
-            last_known: Mutex::new(LastKnown::new(bounds.topics, bounds.bytes / SHARES)),
+            last_known: Mutex::new(LastKnown::new(bounds.topics, bounds.bytes / MEMORY_SHARE_DIVISOR)),
             bounds,
             tasks,
             stop,
@@ -216,26 +216,27 @@ impl ViewMultiplexer {
         let (head, body) = request.into_parts();
         let meta = Meta::read(&head.headers);
         admission::hops(&meta)?;
-        let ask = match tokio::time::timeout(ASK_TIME, Limited::new(body, MAX_REQUEST).collect()).await {
-            Ok(Ok(body)) => body.to_bytes(),
-            Ok(Err(error)) => {
-                return Err(Reason::TooLarge.status(format!("cannot accept the request for a view: {error}")));
-            }
-            Err(_) => return Err(Reason::Deadline.status("the request for a view timed out")),
-        };
-        let alone = async |ask: &Bytes| {
-            let request = http::Request::from_parts(head.clone(), Body::new(Full::new(ask.clone())));
+        let request_body =
+            match tokio::time::timeout(REQUEST_BODY_TIMEOUT, Limited::new(body, MAX_REQUEST_BYTES).collect()).await {
+                Ok(Ok(body)) => body.to_bytes(),
+                Ok(Err(error)) => {
+                    return Err(Reason::TooLarge.status(format!("cannot accept the request for a view: {error}")));
+                }
+                Err(_) => return Err(Reason::Deadline.status("the request for a view timed out")),
+            };
+        let alone = async |request_body: &Bytes| {
+            let request = http::Request::from_parts(head.clone(), Body::new(Full::new(request_body.clone())));
             inner.away.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
         };
-        let Some(mut key) = ViewKey::of(&meta, &ask) else { return alone(&ask).await };
+        let Some(mut key) = ViewKey::of(&meta, &request_body) else { return alone(&request_body).await };
         if let Some(servers) = &inner.servers {
             key.version = Box::pin(token::resolve(servers, meta.token.as_deref())).await;
         }
 
-        let Some((seat, begun)) = inner.subscribe(&key)? else { return alone(&ask).await };
-        let content_with = meta.last_known.map(|most| (key.clone(), most));
-        if begun {
-            let follow = follow(Arc::clone(inner), key, Arc::clone(&seat.shared), head.clone(), ask);
+        let Some((subscription, is_new)) = inner.subscribe(&key)? else { return alone(&request_body).await };
+        let content_with = meta.last_known.map(|max| (key.clone(), max));
+        if is_new {
+            let follow = follow(Arc::clone(inner), key, Arc::clone(&subscription.shared), head.clone(), request_body);
             inner.tasks.spawn(follow);
         } else {
             tracing::debug!(
@@ -245,29 +246,29 @@ impl ViewMultiplexer {
             );
         }
 
-        let mut told = seat.shared.head.subscribe();
-        let answer = match told.wait_for(Option::is_some).await {
+        let mut head_changes = subscription.shared.head.subscribe();
+        let answer = match head_changes.wait_for(Option::is_some).await {
             Ok(head) => head.clone().unwrap_or_else(|| Err(stopping())),
             Err(_) => Err(stopping()),
         };
-        let (seat, mut headers, end) = match answer {
+        let (subscription, mut headers, end) = match answer {
             Ok(mut headers) => {
-                if let Some(age) = seat.shared.freshness.lock().age(inner.now()) {
+                if let Some(age) = subscription.shared.freshness.lock().age(inner.now()) {
                     headers.insert(LAST_KNOWN, in_ms(age));
                 }
-                (seat, headers, None)
+                (subscription, headers, None)
             }
             Err(status) => {
-                let (seat, headers) = inner.recall(content_with, &status).ok_or_else(|| status.clone())?;
-                (seat, headers, Some(status))
+                let (subscription, headers) = inner.recall(content_with, &status).ok_or_else(|| status.clone())?;
+                (subscription, headers, Some(status))
             }
         };
 
-        let changed = seat.shared.changed.subscribe();
-        let position = seat.shared.topic().subscribe();
+        let changed = subscription.shared.changed.subscribe();
+        let position = subscription.shared.topic().subscribe();
         // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
-        headers.insert(LAST_CONTACT, in_ms(seat.shared.freshness.lock().last_contact));
-        let subscriber = Subscriber { seat, position, changed, end };
+        headers.insert(LAST_CONTACT, in_ms(subscription.shared.freshness.lock().last_contact));
+        let subscriber = Subscriber { subscription, position, changed, end };
         let stream = futures::stream::unfold(Some(subscriber), |subscriber| async move {
             let mut subscriber = subscriber?;
             match subscriber.next().await {
@@ -306,7 +307,7 @@ impl Inner {
             return Err(stopping());
         }
         let mut topics = self.topics.lock();
-        let (shared, begun) = match topics.get(key) {
+        let (shared, is_new) = match topics.get(key) {
             Some(shared) => (Arc::clone(shared), false),
             None if topics.len() >= self.bounds.topics => return Ok(None),
             None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new(self.now())))), true),
@@ -314,7 +315,7 @@ impl Inner {
 
         if self.subscribers.fetch_add(1, Ordering::Relaxed) >= self.bounds.subscribers {
             self.subscribers.fetch_sub(1, Ordering::Relaxed);
-            if begun {
+            if is_new {
                 topics.remove(key);
             }
             return Err(
@@ -324,7 +325,7 @@ impl Inner {
         shared.subscribers.send_modify(|n| *n += 1);
         self.show(&topics);
         drop(topics);
-        Ok(Some((Subscription { inner: Arc::clone(self), shared }, begun)))
+        Ok(Some((Subscription { inner: Arc::clone(self), shared }, is_new)))
     }
 
     /// Last content of a view that cannot be followed because of `reason`, if the subscriber accepts stale data.
@@ -333,8 +334,8 @@ impl Inner {
         content_with: Option<(ViewKey, Duration)>,
         reason: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
-        let (key, most) = content_with.filter(|_| Reason::of(reason) == Reason::Unreachable)?;
-        let (shared, age) = self.last_known.lock().recall(&key, self.now(), most)?;
+        let (key, max) = content_with.filter(|_| Reason::of(reason) == Reason::Unreachable)?;
+        let (shared, age) = self.last_known.lock().recall(&key, self.now(), max)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         // At least a millisecond, since 0 would mean current.
         headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
@@ -345,7 +346,7 @@ impl Inner {
 
     fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
         let mut topics = self.topics.lock();
-        if topics.get(key).is_some_and(|kept| Arc::ptr_eq(kept, shared)) {
+        if topics.get(key).is_some_and(|memory| Arc::ptr_eq(memory, shared)) {
             topics.remove(key);
         }
         self.show(&topics);
@@ -363,7 +364,7 @@ impl Inner {
         loop {
             // The sender lives as long as `shared`.
             let _ = subscribers.wait_for(|n| *n == 0).await;
-            if tokio::time::timeout(LINGER, subscribers.wait_for(|n| *n > 0)).await.is_ok() {
+            if tokio::time::timeout(LINGER_TIME, subscribers.wait_for(|n| *n > 0)).await.is_ok() {
                 continue;
             }
             let mut topics = self.topics.lock();
@@ -391,7 +392,7 @@ impl Drop for Subscription {
 }
 
 struct Subscriber {
-    seat: Subscription,
+    subscription: Subscription,
     position: Position,
     changed: watch::Receiver<u64>,
     /// Final status for this subscriber, in place of the view's own.
@@ -402,7 +403,7 @@ impl Subscriber {
     async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
             self.changed.mark_unchanged();
-            let next = self.seat.shared.topic().next(&mut self.position);
+            let next = self.subscription.shared.topic().next(&mut self.position);
             match next {
                 Next::Event { bytes, complete: None } => return Ok(bytes),
                 Next::Event { bytes, complete: Some(complete) } => return Ok(wire::with_complete(&bytes, complete)),
@@ -417,13 +418,13 @@ impl Subscriber {
 }
 
 /// Follows a topic until it fails or has no subscribers.
-async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http::request::Parts, ask: Bytes) {
-    let mut kept = ByteCount { inner: &inner, datacenter: &key.datacenter, bytes: 0 };
+async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http::request::Parts, request_body: Bytes) {
+    let mut memory = ByteCount { inner: &inner, datacenter: &key.datacenter, bytes: 0 };
     let status = tokio::select! {
         biased;
         () = inner.stop.cancelled() => stopping(),
         () = inner.unwanted(&key, &shared) => stopping(),
-        status = Box::pin(follow_stream(&inner, &shared, &mut kept, head, ask)) => status,
+        status = Box::pin(follow_stream(&inner, &shared, &mut memory, head, request_body)) => status,
     };
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
 
@@ -431,8 +432,8 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
         Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().is_whole() => {
-            let heard = shared.freshness.lock().confirmed;
-            inner.last_known.lock().learn(key.clone(), Arc::clone(&shared), kept.bytes, heard);
+            let confirmed_at = shared.freshness.lock().confirmed;
+            inner.last_known.lock().learn(key.clone(), Arc::clone(&shared), memory.bytes, confirmed_at);
         }
         Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}
@@ -473,11 +474,11 @@ impl Drop for ByteCount<'_> {
 async fn follow_stream(
     inner: &Inner,
     shared: &Shared,
-    kept: &mut ByteCount<'_>,
+    memory: &mut ByteCount<'_>,
     head: http::request::Parts,
-    ask: Bytes,
+    request_body: Bytes,
 ) -> Status {
-    let mut stream = match open(inner, &head, &ask).await {
+    let mut stream = match open(inner, &head, &request_body).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
             *shared.freshness.lock() = Freshness::new(inner.now(), AnswerMeta::read(&headers).last_contact);
@@ -528,10 +529,10 @@ async fn follow_stream(
             () = leaves => {
                 // The link is draining: the view moves to another one before it is closed, unnoticed by subscribers.
                 link = None;
-                refresh = Some(Box::pin(open(inner, &later, &ask)));
+                refresh = Some(Box::pin(open(inner, &later, &request_body)));
                 continue;
             }
-            event = tokio::time::timeout(SILENCE, stream.next()) => event,
+            event = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.next()) => event,
         };
 
         let now = inner.now();
@@ -543,21 +544,21 @@ async fn follow_stream(
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
-                shared.freshness.lock().hear(now, heartbeat, !topic.is_renewing());
+                shared.freshness.lock().record_event(now, heartbeat, !topic.is_renewing());
                 let bytes = topic.bytes();
                 let long = topic.is_long();
                 let too_long = topic.is_too_long();
                 drop(topic);
                 shared.changed.send_modify(|n| *n += 1);
-                if let Err(status) = kept.set(bytes) {
+                if let Err(status) = memory.set(bytes) {
                     return status;
                 }
                 if too_long {
                     return Reason::Draining.status("the view changes faster than it can be sent; subscribe again");
                 }
                 if long && refresh.is_none() && now >= not_before {
-                    not_before = now + REFRESH;
-                    refresh = Some(Box::pin(open(inner, &later, &ask)));
+                    not_before = now + SNAPSHOT_REFRESH_INTERVAL;
+                    refresh = Some(Box::pin(open(inner, &later, &request_body)));
                 }
                 continue;
             }
@@ -566,12 +567,12 @@ async fn follow_stream(
         };
 
         // Another link or server may continue the view, unnoticed by subscribers.
-        if now.saturating_duration_since(opened) < STEADY {
+        if now.saturating_duration_since(opened) < MIN_STABLE_STREAM_AGE {
             return broken;
         }
         refresh = None;
 
-        match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &ask)).await {
+        match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &request_body)).await {
             Ok(Ok((headers, again))) => {
                 tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
                 metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
@@ -621,11 +622,11 @@ impl Remote {
 }
 
 /// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old as the request.
-async fn open(inner: &Inner, head: &http::request::Parts, ask: &Bytes) -> Result<(HeaderMap, Remote), Status> {
-    for _ in 0..ATTEMPTS {
-        let asked = inner.now();
-        let opened = open_once(&inner.away, subscription_request(head, ask)).await?;
-        if !is_late(asked, inner.now()) {
+async fn open(inner: &Inner, head: &http::request::Parts, request_body: &Bytes) -> Result<(HeaderMap, Remote), Status> {
+    for _ in 0..MAX_OPEN_ATTEMPTS {
+        let requested_at = inner.now();
+        let opened = open_once(&inner.away, subscription_request(head, request_body)).await?;
+        if !is_late(requested_at, inner.now()) {
             return Ok(opened);
         }
     }
@@ -654,7 +655,7 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     thread_local! {
         /// A test and its tasks have one thread.
@@ -667,7 +668,7 @@ mod tests {
     }
 
     async fn soon<T>(work: impl Future<Output = T>) -> T {
-        tokio::time::timeout(LONG, work).await.expect("it happens")
+        tokio::time::timeout(TEST_TIMEOUT, work).await.expect("it happens")
     }
 
     /// Subscriptions that arrive at the other datacenter.
@@ -711,16 +712,16 @@ mod tests {
     }
 
     fn gateway() -> (ViewMultiplexer, Server) {
-        let (ask, asked) = mpsc::channel(4);
+        let (request_body, requested_at) = mpsc::channel(4);
         let away = Channel::from_fn(move |_: Request| {
             let (respond, response) = oneshot::channel();
-            assert!(ask.try_send(respond).is_ok());
+            assert!(request_body.try_send(respond).is_ok());
             async move { Ok(response.await.unwrap()) }
         });
         let bounds = Bounds { topics: 1, subscribers: 4, bytes: 1 << 20 };
         let views =
             ViewMultiplexer::with_clock(away, None, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
-        (views, Server(asked))
+        (views, Server(requested_at))
     }
 
     async fn subscribe(views: &ViewMultiplexer) -> Response {
@@ -746,8 +747,8 @@ mod tests {
         events.snapshot(true, true).await;
         for last_contact_ms in [60_000, 10] {
             events.heartbeat(last_contact_ms).await;
-            let told = AnswerMeta::read(subscribe(&views).await.headers()).last_contact;
-            assert_eq!(told, Duration::from_millis(last_contact_ms));
+            let head_changes = AnswerMeta::read(subscribe(&views).await.headers()).last_contact;
+            assert_eq!(head_changes, Duration::from_millis(last_contact_ms));
         }
     }
 
@@ -755,7 +756,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_that_waited_through_a_pause_is_requested_again() {
         let (views, mut server) = gateway();
-        let both = async { (server.accept(LONG).await, server.accept(Duration::ZERO).await) };
+        let both = async { (server.accept(TEST_TIMEOUT).await, server.accept(Duration::ZERO).await) };
         let (answer, (late, timely)) = tokio::join!(subscribe(&views), both);
         assert!(late.0.is_closed() && !timely.0.is_closed());
         assert_eq!(last_known(answer.headers()), None);
@@ -768,32 +769,32 @@ mod tests {
         let (_first, events) = tokio::join!(subscribe(&views), server.accept(Duration::ZERO));
         events.snapshot(true, true).await;
         assert_eq!(age().await, None);
-        pause(LONG);
+        pause(TEST_TIMEOUT);
         events.heartbeat(0).await;
-        assert_eq!(age().await, Some(LONG));
+        assert_eq!(age().await, Some(TEST_TIMEOUT));
         let events = server.accept(Duration::ZERO).await;
         events.snapshot(true, false).await;
-        assert_eq!(age().await, Some(LONG), "subscribers still get the old snapshot");
+        assert_eq!(age().await, Some(TEST_TIMEOUT), "subscribers still get the old snapshot");
         events.snapshot(false, true).await;
         assert_eq!(age().await, None);
     }
 
     #[test]
     fn views_of_one_datacenter_have_their_part_of_the_memory() {
-        let mut kept = KeptBytes::default();
-        let most = 8 << 20;
-        assert!(kept.change("dc3", 0, 2 << 20, most).is_none());
-        let refused = kept.change("dc3", 0, 1, most).unwrap();
+        let mut memory = ViewMemory::default();
+        let max = 8 << 20;
+        assert!(memory.change("dc3", 0, 2 << 20, max).is_none());
+        let refused = memory.change("dc3", 0, 1, max).unwrap();
         assert!(refused.message().contains("views of dc3 take up the 2 MiB"), "{refused}");
         for other in ["dc2", "dc4"] {
-            assert!(kept.change(other, 0, 2 << 20, most).is_none(), "{other} has its own");
+            assert!(memory.change(other, 0, 2 << 20, max).is_none(), "{other} has its own");
         }
-        assert!(kept.change("dc3", 1, 0, most).is_none() && kept.change("dc3", 2 << 20, 1 << 20, most).is_none());
-        assert!(kept.change("dc5", 0, 2 << 20, most).is_none());
-        assert!(kept.change("dc6", 0, (1 << 20) + 1, most).is_some(), "all there is");
+        assert!(memory.change("dc3", 1, 0, max).is_none() && memory.change("dc3", 2 << 20, 1 << 20, max).is_none());
+        assert!(memory.change("dc5", 0, 2 << 20, max).is_none());
+        assert!(memory.change("dc6", 0, (1 << 20) + 1, max).is_some(), "all there is");
         for (datacenter, bytes) in [("dc2", 2), ("dc4", 2), ("dc3", 1), ("dc5", 2)] {
-            kept.change(datacenter, bytes << 20, 0, most);
+            memory.change(datacenter, bytes << 20, 0, max);
         }
-        assert_eq!((kept.all, kept.each.len()), ((1 << 20) + 1, 1));
+        assert_eq!((memory.all, memory.each.len()), ((1 << 20) + 1, 1));
     }
 }

@@ -11,7 +11,7 @@ use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::Reason;
 
 /// Timeout for the leader, and then for any server. Agents wait two seconds for a subscription.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The permissions of a subscriber's token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ pub(super) async fn resolve(servers: &Channel, token: Option<&str>) -> TokenVers
     for consistency in [Consistency::Default, Consistency::Stale] {
         let meta = Meta { token: token.map(str::to_owned), consistency, ..Meta::default() };
         let mut client = AclClient::new(servers.clone());
-        match tokio::time::timeout(TIMEOUT, client.resolve(meta.request(ResolveRequest::default()))).await {
+        match tokio::time::timeout(RESOLVE_TIMEOUT, client.resolve(meta.request(ResolveRequest::default()))).await {
             Ok(Ok(reply)) if !reply.get_ref().enabled => return TokenVersion::Unchecked,
             Ok(Ok(reply)) => return TokenVersion::Known(ResolvedToken::new(reply.into_inner()).version()),
             Ok(Err(status)) if Reason::of(&status) == Reason::Denied => break,

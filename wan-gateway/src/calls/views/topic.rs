@@ -6,7 +6,7 @@ use tonic::Status;
 use super::wire::{Event, WireError};
 
 /// Bytes of changes from which a new snapshot is worthwhile.
-const MIN_CHANGES: usize = 64 << 10;
+const MIN_CHANGE_BYTES: usize = 64 << 10;
 
 /// Position of a subscriber in the kept events.
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,7 +14,7 @@ pub struct Position {
     /// Number of the log, from 1.
     log: u64,
     /// Events of it that were returned.
-    given: usize,
+    delivered: usize,
     /// Whether the subscriber has reached the end of that log.
     caught_up: bool,
     beats: u64,
@@ -136,12 +136,12 @@ impl Topic {
 
     /// Whether a new snapshot is worthwhile: it crosses the WAN with fewer bytes than the changes did.
     pub fn is_long(&self) -> bool {
-        self.coming.is_none() && self.snapshot.is_some_and(|size| self.bytes > size + MIN_CHANGES.max(size * 2))
+        self.coming.is_none() && self.snapshot.is_some_and(|size| self.bytes > size + MIN_CHANGE_BYTES.max(size * 2))
     }
 
     /// Whether the log has grown too long without a new snapshot, so that the view must end.
     pub fn is_too_long(&self) -> bool {
-        self.snapshot.is_some_and(|size| self.bytes > size + 8 * MIN_CHANGES.max(size * 2))
+        self.snapshot.is_some_and(|size| self.bytes > size + 8 * MIN_CHANGE_BYTES.max(size * 2))
     }
 
     /// Position of a new subscriber: before the snapshot, after the last heartbeat.
@@ -154,16 +154,16 @@ impl Topic {
         // All events are returned before the end.
         if position.log != self.count {
             position.log = self.count;
-            position.given = 0;
+            position.delivered = 0;
             position.caught_up = false;
         }
-        if let Some((bytes, says)) = self.log.get(position.given) {
-            position.given += 1;
+        if let Some((bytes, says)) = self.log.get(position.delivered) {
+            position.delivered += 1;
             let bytes = bytes.clone();
             if position.caught_up {
                 return Next::Event { bytes, complete: None };
             }
-            let complete = self.is_whole() && position.given == self.log.len();
+            let complete = self.is_whole() && position.delivered == self.log.len();
             position.caught_up = complete;
             return Next::Event { bytes, complete: (complete != *says).then_some(complete) };
         }
@@ -278,7 +278,7 @@ mod tests {
             t.take(event(false, true, &change)).unwrap();
             taken += 1;
         }
-        assert_eq!(taken, MIN_CHANGES / 1000 + 1);
+        assert_eq!(taken, MIN_CHANGE_BYTES / 1000 + 1);
         assert!(!t.is_too_long());
         t.take(event(true, false, "s")).unwrap();
         assert!(!t.is_long(), "one is coming");

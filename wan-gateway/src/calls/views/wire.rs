@@ -9,7 +9,7 @@ use prost::Message;
 /// Length of gRPC's message prefix: a flag and a length.
 pub const PREFIX: usize = 5;
 /// Largest event in bytes, as for agents.
-const MAX_EVENT: usize = 16 << 20;
+const MAX_EVENT_BYTES: usize = 16 << 20;
 
 /// Error of a stream that cannot be shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +67,7 @@ pub fn with_complete(event: &Bytes, complete: bool) -> Bytes {
     let message = event.get(PREFIX..).unwrap_or_default();
     let mut out = BytesMut::with_capacity(event.len() + 2);
     out.put_u8(0);
-    // At most `MAX_EVENT` + 2.
+    // At most `MAX_EVENT_BYTES` + 2.
     out.put_u32(u32::try_from(message.len() + 2).unwrap_or(u32::MAX));
     out.put_slice(message);
     out.put_slice(&[COMPLETE, u8::from(complete)]);
@@ -93,7 +93,7 @@ impl Splitter {
             return Err(WireError::Compressed);
         }
         let len = usize::try_from(len.get_u32()).unwrap_or(usize::MAX);
-        if len > MAX_EVENT {
+        if len > MAX_EVENT_BYTES {
             return Err(WireError::Large(len));
         }
         if self.0.len() < PREFIX + len {
@@ -143,8 +143,8 @@ mod tests {
         for cut in [1, 2, 5, 7, bytes.len()] {
             let mut splitter = Splitter::default();
             let mut seen = Vec::new();
-            for piece in bytes.chunks(cut) {
-                splitter.push(piece);
+            for chunk in bytes.chunks(cut) {
+                splitter.push(chunk);
                 while let Some(event) = splitter.take().unwrap() {
                     seen.push((event.mark.reset, event.mark.complete, event.mark.heartbeat.is_some()));
                 }
@@ -157,13 +157,13 @@ mod tests {
     #[test]
     fn what_an_event_says_of_the_snapshot_can_be_changed_and_nothing_else() {
         let change = Change::Names(NamesChange { upsert: vec!["web".into()], remove: vec![] });
-        for (said, wanted) in [(true, false), (false, true), (true, true), (false, false)] {
+        for (said, expected) in [(true, false), (false, true), (true, true), (false, false)] {
             let event = |complete| ViewEvent { index: 7, reset: true, complete, change: Some(change.clone()) };
             let mut splitter = Splitter::default();
-            splitter.push(&with_complete(&framed(&event(said)).into(), wanted));
+            splitter.push(&with_complete(&framed(&event(said)).into(), expected));
             let got = splitter.take().unwrap().unwrap();
-            assert_eq!(got.mark.complete, wanted);
-            assert_eq!(ViewEvent::decode(got.bytes.slice(PREFIX..)).unwrap(), event(wanted));
+            assert_eq!(got.mark.complete, expected);
+            assert_eq!(ViewEvent::decode(got.bytes.slice(PREFIX..)).unwrap(), event(expected));
         }
     }
 

@@ -16,18 +16,18 @@ use tokio_util::sync::CancellationToken;
 use super::{AnnouncementLimiter, Due, ExportedSummary};
 
 /// Pause between blocking queries.
-const BETWEEN: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait of a blocking query.
-const HELD: Duration = Duration::from_secs(60);
+const MAX_QUERY_WAIT: Duration = Duration::from_secs(60);
 /// Extra time for its response.
-const GRACE: Duration = Duration::from_secs(10);
+const RESPONSE_GRACE: Duration = Duration::from_secs(10);
 /// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Follows the summary until `stop`. Passes announcements to `tell`, and ends when that returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
-    sites: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    records: watch::Receiver<Arc<Vec<SiteStatus>>>,
     tell: impl Fn(ExportedSummary) -> F,
     stop: CancellationToken,
 ) {
@@ -36,7 +36,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     let telling = async {
         let mut pace = AnnouncementLimiter::default();
         loop {
-            let count = sites.borrow().len();
+            let count = records.borrow().len();
             if let Some(catalog) = pace.take(Instant::now(), count)
                 && !tell(ExportedSummary::Summary(catalog)).await
             {
@@ -51,11 +51,11 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
                 }
             };
             tokio::select! {
-                Some(shown) = answered.recv() => match shown {
+                Some(status) = answered.recv() => match status {
                     ExportedSummary::Summary(catalog) => pace.update(catalog),
                     ExportedSummary::Servers | ExportedSummary::Nothing => {
                         pace = AnnouncementLimiter::default();
-                        if !tell(shown).await {
+                        if !tell(status).await {
                             return;
                         }
                     }
@@ -76,10 +76,11 @@ async fn ask(servers: Channel, answers: mpsc::Sender<ExportedSummary>) {
     let mut index = 0;
     loop {
         // Stale reads are fine, since the summary is delayed anyway.
-        let meta = Meta { min_index: index, wait: Some(HELD), consistency: Consistency::Stale, ..Meta::default() };
+        let meta =
+            Meta { min_index: index, wait: Some(MAX_QUERY_WAIT), consistency: Consistency::Stale, ..Meta::default() };
         let mut client = CatalogClient::new(servers.clone());
-        let asked = client.summary(meta.request(SummaryRequest {}));
-        let pause = match tokio::time::timeout(HELD + HELD / 16 + GRACE, asked).await {
+        let request = client.summary(meta.request(SummaryRequest {}));
+        let delay = match tokio::time::timeout(MAX_QUERY_WAIT + MAX_QUERY_WAIT / 16 + RESPONSE_GRACE, request).await {
             Ok(Ok(reply)) => {
                 let answer = AnswerMeta::of(&reply).index;
                 let summary = reply.into_inner();
@@ -98,26 +99,26 @@ async fn ask(servers: Channel, answers: mpsc::Sender<ExportedSummary>) {
                 if answers.send(ExportedSummary::Summary(catalog)).await.is_err() {
                     return;
                 }
-                BETWEEN
+                QUERY_INTERVAL
             }
             Ok(Err(status)) => {
                 tracing::debug!(error = status.message(), "cannot get the catalog summary from the servers");
                 index = 0;
-                let shown = match Reason::of(&status) {
+                let listed = match Reason::of(&status) {
                     Reason::Denied => Some(ExportedSummary::Nothing),
                     // Servers that run Consul have no summary.
                     Reason::Refused => Some(ExportedSummary::Servers),
                     _ => None,
                 };
-                if let Some(shown) = shown
-                    && answers.send(shown).await.is_err()
+                if let Some(listed) = listed
+                    && answers.send(listed).await.is_err()
                 {
                     return;
                 }
-                PAUSE
+                RETRY_DELAY
             }
-            Err(_) => PAUSE,
+            Err(_) => RETRY_DELAY,
         };
-        tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>() / 4.0)).await;
+        tokio::time::sleep(delay.mul_f64(1.0 + rand::random::<f64>() / 4.0)).await;
     }
 }

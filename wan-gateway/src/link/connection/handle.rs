@@ -20,12 +20,12 @@ use crate::transport::traffic::Traffic;
 use crate::transport::{CloseCode, DisconnectReason};
 
 /// Initial limit of concurrent calls from the peer. quinn allocates a table entry of some 90 bytes for each in advance.
-pub(crate) const USUAL_STREAMS: u32 = 1024;
+pub(crate) const INITIAL_MAX_STREAMS: u32 = 1024;
 /// Cost of a hedged call, where each call earns 1: at most a tenth of all calls are sent twice, so that a busy datacenter is not
 /// overloaded.
-const PRICE: u64 = 10;
+const HEDGE_COST: u64 = 10;
 /// Limit of saved credit: ten hedged calls at once.
-const CREDIT: u64 = 100;
+const MAX_HEDGE_CREDIT: u64 = 100;
 
 /// An established connection to a gateway of another datacenter.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct Link {
     /// Progress of acknowledgements at the last look.
     pub(crate) acks: AtomicU64,
     /// When the unanswered probe was sent, in microseconds since `start`, or 0; and the last measured round trip.
-    asked_us: AtomicU64,
+    probe_sent_us: AtomicU64,
     sample_us: AtomicU64,
     start: Instant,
     /// Bytes sent and received.
@@ -73,13 +73,13 @@ impl Link {
             serving: AtomicUsize::new(0),
             skew_ms: AtomicI64::new(i64::MIN),
             acks: AtomicU64::new(0),
-            asked_us: AtomicU64::new(0),
+            probe_sent_us: AtomicU64::new(0),
             sample_us: AtomicU64::new(0),
             start: Instant::now(),
             traffic: Arc::default(),
             doubted: Notify::new(),
             doubt: AtomicU64::new(u64::MAX),
-            credit: AtomicU64::new(CREDIT),
+            credit: AtomicU64::new(MAX_HEDGE_CREDIT),
             shares_address: AtomicBool::new(false),
             state: watch::Sender::new(State::Greeting),
         }
@@ -126,7 +126,7 @@ impl Link {
 
     /// Raises the limit of concurrent calls from the peer, once it has sent its greeting.
     pub(crate) fn allow_calls(&self) {
-        self.conn.allow_streams(USUAL_STREAMS);
+        self.conn.allow_streams(INITIAL_MAX_STREAMS);
     }
 
     /// Marks the link as doubtful: an acknowledgement is overdue, so calls prefer other links until one arrives.
@@ -152,12 +152,13 @@ impl Link {
     /// Counts a call on this link.
     pub(crate) fn count_call(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
-        let _ = self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| (c < CREDIT).then_some(c + 1));
+        let _ =
+            self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| (c < MAX_HEDGE_CREDIT).then_some(c + 1));
     }
 
     /// Takes the credit for a hedged call; `false`: there is not enough.
     pub(crate) fn take_hedge(&self) -> bool {
-        let taken = |credit: u64| credit.checked_sub(PRICE);
+        let taken = |credit: u64| credit.checked_sub(HEDGE_COST);
         self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
     }
 
@@ -167,7 +168,7 @@ impl Link {
 
     pub(super) fn probe_answered(&self) {
         self.conn.probe_answered();
-        let asked = self.asked_us.swap(0, Ordering::Relaxed);
+        let asked = self.probe_sent_us.swap(0, Ordering::Relaxed);
         if asked > 0 {
             self.sample_us.store(self.age_us().saturating_sub(asked), Ordering::Relaxed);
         }
@@ -183,7 +184,7 @@ impl Link {
     pub(crate) fn probe(&self, digest: u64) {
         let probe = Probe { reply: false, digest, unix_ms: unix_ms(SystemTime::now()) };
         self.conn.probe_sent();
-        self.asked_us.store(self.age_us(), Ordering::Relaxed);
+        self.probe_sent_us.store(self.age_us(), Ordering::Relaxed);
         let bytes = probe.encode_to_vec();
         self.traffic.gossip.sent(bytes.len());
         self.conn.send_datagram(Bytes::from(bytes));
@@ -205,6 +206,7 @@ pub(crate) enum LinkEvent {
         result: Result<Transport, String>,
     },
     /// A call needs a link to this datacenter.
+    // rename-later: LinkRequested
     Wanted(String),
     Frame(ConnId, GossipFrame),
     Answered(ConnId),
@@ -221,6 +223,7 @@ pub(crate) enum LinkEvent {
     Examine(ConnId, Question),
     Report(ConnId, Report),
     /// The peer cannot dial, and asks for a connection for flows.
+    // rename-later: TunnelRequested
     Flows(ConnId),
     /// The peer exceeded a limit.
     Refused(ConnId, Bound),

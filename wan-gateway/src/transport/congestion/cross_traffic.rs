@@ -7,20 +7,20 @@
 use std::time::{Duration, Instant};
 
 /// Shortest time for which the shortest round trip and the largest window are remembered.
-const KEPT: Duration = Duration::from_secs(30);
+const FILTER_WINDOW: Duration = Duration::from_secs(30);
 /// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this and at most twice this.
-const QUEUED: Duration = Duration::from_millis(8);
+const QUEUE_DELAY_THRESHOLD: Duration = Duration::from_millis(8);
 /// Percent of a round's packets whose loss indicates an overflowing queue rather than a bad line.
-const OVERFLOWED: u64 = 5;
+const OVERFLOW_LOSS_PERCENT: u64 = 5;
 /// Packets lost in such rounds, in thousands of all between two drains, that indicate a sender that ignores loss.
-const IGNORED: u64 = 25;
+const IGNORED_LOSS_PER_MILLE: u64 = 25;
 /// BBR pauses every ten seconds, and the queue runs empty. If it has not for this long, the others are connections like ours, whose gateways'
 /// clocks differ: ignoring loss together, they would lose a quarter of their packets.
-const PAUSES: Duration = Duration::from_secs(11);
+const BBR_PAUSE_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// Percent of packets lost that ends ignoring loss: several connections do so, and some may be ours. How long it stays ended.
-const TOO_MUCH: u64 = 25;
-const RESTRAINED: Duration = Duration::from_secs(60);
+const EXCESSIVE_LOSS_PERCENT: u64 = 25;
+const RESTRAINT_DURATION: Duration = Duration::from_secs(60);
 
 /// The strongest competitor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) struct CrossTraffic {
     restrained: Instant,
     /// Shortest round trip in the last drain, beside a competitor.
     drained: Duration,
-    /// Bytes since the last drain; the lost ones only of rounds with [`OVERFLOWED`].
+    /// Bytes since the last drain; the lost ones only of rounds with [`OVERFLOW_LOSS_PERCENT`].
     delivered: u64,
     lost: u64,
     cubic: Cubic,
@@ -105,7 +105,7 @@ impl CrossTraffic {
 
     /// Notes a round trip. `drains`: we are draining the queue.
     pub(super) fn measure_rtt(&mut self, now: Instant, rtt: Duration, drains: bool) {
-        if now.saturating_duration_since(self.turned) > KEPT {
+        if now.saturating_duration_since(self.turned) > FILTER_WINDOW {
             self.rtt_before = self.rtt;
             self.rtt = rtt;
             self.window_before = self.window;
@@ -120,13 +120,13 @@ impl CrossTraffic {
 
     /// Excess over the shortest round trip that indicates a queue.
     fn margin(&self) -> Duration {
-        (self.shortest() / 8).clamp(QUEUED, QUEUED * 2)
+        (self.shortest() / 8).clamp(QUEUE_DELAY_THRESHOLD, QUEUE_DELAY_THRESHOLD * 2)
     }
 
     /// Notes a round in which the sender had enough data.
     pub(super) fn end_round(&mut self, now: Instant, round: Round) {
         self.delivered += round.delivered;
-        if round.lost * 100 >= (round.lost + round.delivered) * OVERFLOWED {
+        if round.lost * 100 >= (round.lost + round.delivered) * OVERFLOW_LOSS_PERCENT {
             self.lost += round.lost;
         }
         if self.competitor == Competitor::Alike {
@@ -141,11 +141,13 @@ impl CrossTraffic {
     pub(super) fn end_drain(&mut self, now: Instant, rtt: Duration, window: u64, mtu: u64, burst: Duration) {
         // CUBIC leaves the queue almost empty at times.
         let margin = if self.competitor == Competitor::Alike { self.margin() } else { self.margin() / 4 };
-        let is_lossy = self.lost > 0 && self.lost * 1000 >= (self.lost + self.delivered) * IGNORED;
-        if self.competitor == Competitor::IgnoresLoss && self.lost * 100 > (self.lost + self.delivered) * TOO_MUCH {
-            self.restrained = now + RESTRAINED;
+        let is_lossy = self.lost > 0 && self.lost * 1000 >= (self.lost + self.delivered) * IGNORED_LOSS_PER_MILLE;
+        if self.competitor == Competitor::IgnoresLoss
+            && self.lost * 100 > (self.lost + self.delivered) * EXCESSIVE_LOSS_PERCENT
+        {
+            self.restrained = now + RESTRAINT_DURATION;
         }
-        let pauses = now >= self.restrained && now.saturating_duration_since(self.emptied) < PAUSES;
+        let pauses = now >= self.restrained && now.saturating_duration_since(self.emptied) < BBR_PAUSE_TIMEOUT;
         let is_filled = rtt > self.shortest() + margin.max(burst);
         let was_filled = std::mem::replace(&mut self.suspected, is_filled);
         let competitor = match (is_filled && was_filled, is_lossy && pauses) {
@@ -178,7 +180,7 @@ struct Cubic {
     mtu: u64,
     window: f64,
     /// Window before the last reduction, and the time that it takes to reach it again.
-    most: f64,
+    max_window: f64,
     regained: f64,
     reduced: Instant,
 }
@@ -188,11 +190,11 @@ impl Cubic {
     /// CUBIC has 0.7; our drains cost us the difference.
     const REDUCTION: f64 = 0.8;
 
-    /// Begins with `window` as if it had been reduced from `most`; both in bytes.
-    fn new(now: Instant, window: u64, most: u64, mtu: u64) -> Self {
+    /// Begins with `window` as if it had been reduced from `max_window`; both in bytes.
+    fn new(now: Instant, window: u64, max_window: u64, mtu: u64) -> Self {
         let packets = |bytes: u64| bytes as f64 / mtu as f64;
-        let (window, most) = (packets(window), packets(most.max(window)));
-        Self { mtu, window, most, regained: ((most - window) / Self::GROWTH).cbrt(), reduced: now }
+        let (window, max_window) = (packets(window), packets(max_window.max(window)));
+        Self { mtu, window, max_window, regained: ((max_window - window) / Self::GROWTH).cbrt(), reduced: now }
     }
 
     fn window(&self) -> u64 {
@@ -206,12 +208,13 @@ impl Cubic {
                 // Something else limits the sender.
                 return;
             }
-            let target = Self::GROWTH * (passed.as_secs_f64() - self.regained).powi(3) + self.most;
+            let target = Self::GROWTH * (passed.as_secs_f64() - self.regained).powi(3) + self.max_window;
             self.window = target.clamp(self.window, self.window * 1.5);
         } else if passed > round.rtt * 2 {
             // A window that did not reach the former one leaves room to others.
-            self.most = if self.window < self.most { self.window * (1.0 + Self::REDUCTION) / 2.0 } else { self.window };
-            self.regained = ((self.most - self.window * Self::REDUCTION) / Self::GROWTH).cbrt();
+            self.max_window =
+                if self.window < self.max_window { self.window * (1.0 + Self::REDUCTION) / 2.0 } else { self.window };
+            self.regained = ((self.max_window - self.window * Self::REDUCTION) / Self::GROWTH).cbrt();
             self.window *= Self::REDUCTION;
             self.reduced = now;
         }

@@ -10,49 +10,49 @@ use std::time::{Duration, Instant};
 use super::cross_traffic::{self, Competitor, CrossTraffic};
 
 /// Packets in the initial window. RFC 6928 has 10; gateways trust each other, and their links begin with a snapshot.
-const FIRST: u64 = 32;
+const INITIAL_WINDOW: u64 = 32;
 /// Smallest window, in packets.
-const LEAST: u64 = 4;
+const MIN_WINDOW: u64 = 4;
 /// Rounds in a cycle: one probes, one drains, the others cruise.
-const CYCLE: usize = 8;
+const CYCLE_ROUNDS: usize = 8;
 /// Percent of the bandwidth-delay product: added while probing (most and least), and kept while draining. If probing causes loss, the queue
 /// is short, and the next probe is halved.
-const PROBE: u64 = 25;
-const LEAST_PROBE: u64 = 3;
-const DRAIN: u64 = 90;
-/// Packets added to the product, so that a sender that wakes late leaves no gap, and the slower of two connections can catch up. With ten
+const MAX_PROBE_PERCENT: u64 = 25;
+const MIN_PROBE_PERCENT: u64 = 3;
+const DRAIN_PERCENT: u64 = 90;
+/// Packets added to the bandwidth-delay product, so that a sender that wakes late leaves no gap, and the slower of two connections can catch up. With ten
 /// connections they fill a queue, so they are reduced when it overflows.
-const SPARE: u64 = 20;
-const LEAST_SPARE: u64 = 3;
+const MAX_HEADROOM_PACKETS: u64 = 20;
+const MIN_HEADROOM_PACKETS: u64 = 3;
 /// Most that may be added for a late sender, in bandwidth-delay products. When the delay ends, that much can flood a queue for a round.
-const MAX_UNPACED: u64 = 4;
-/// Percent kept in a deeper drain, and its interval. All connections begin it at the same time, so that the queue which they share runs empty
+const MAX_UNPACED_BDPS: u64 = 4;
+/// Percent kept in ProbeRTT, and its interval. All connections begin it at the same time, so that the queue which they share runs empty
 /// and each sees the shortest round trip.
-const DEEP: u64 = 60;
-const DEEP_EVERY: Duration = Duration::from_secs(5);
-/// Longest delay of the start of a deeper drain.
-const DEEP_LATE: Duration = Duration::from_millis(100);
+const PROBE_RTT_PERCENT: u64 = 60;
+const PROBE_RTT_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest delay of the start of ProbeRTT.
+const MAX_PROBE_RTT_DELAY: Duration = Duration::from_millis(100);
 /// Packets that quinn sends at once.
-const BURST: u64 = 10;
-/// Beside senders that fill the queue, only one deeper drain in so many is made: they take the room that it leaves.
-const DEEP_BESIDE_OTHERS: u64 = 2;
+const BURST_PACKETS: u64 = 10;
+/// Against senders that fill the queue, only one ProbeRTT in this many is made: they take the bandwidth that it frees.
+const CONTENDED_PROBE_RTT_DIVISOR: u64 = 2;
 /// Percent of the bandwidth-delay product beside senders that ignore loss: while probing, and else. What exceeds the product makes up for the
 /// packets that they have the queue drop.
-const PUSH_PROBE: u64 = 125;
-const PUSH: u64 = 110;
+const CONTENDED_PROBE_PERCENT: u64 = 125;
+const CONTENDED_CRUISE_PERCENT: u64 = 110;
 /// Rounds for which the highest rate is remembered.
-const RATE_ROUNDS: u64 = 10;
+const MAX_FILTER_ROUNDS: u64 = 10;
 /// Shortest time for which the shortest round trip is remembered, since the path may change.
-const RTT_KEPT: Duration = Duration::from_millis(2500);
-/// Rounds without 25 % growth of the rate that end the start phase.
-const FLAT_ROUNDS: u32 = 3;
+const MIN_RTT_WINDOW: Duration = Duration::from_millis(2500);
+/// Rounds without 25 % growth of the rate that end Startup.
+const STARTUP_PLATEAU_ROUNDS: u32 = 3;
 /// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this and at most four times this.
-const QUEUED: Duration = Duration::from_millis(4);
+const QUEUE_DELAY_THRESHOLD: Duration = Duration::from_millis(4);
 /// Consecutive samples that must all exceed it to detect a queue within a round.
-const SAMPLES: u32 = 8;
+const QUEUE_DETECTION_SAMPLES: u32 = 8;
 /// Percent of a round's packets whose loss indicates an overflowing queue: if the round trip grew too, and in any case.
-const LOSS: u64 = 2;
-const LOSS_ALWAYS: u64 = 15;
+const OVERFLOW_LOSS_PERCENT: u64 = 2;
+const SEVERE_LOSS_PERCENT: u64 = 15;
 
 /// A burst of packets, with the state of delivery when it was sent.
 #[derive(Debug, Clone, Copy)]
@@ -67,15 +67,15 @@ struct Burst {
 
 /// Maximum over recent rounds.
 #[derive(Debug, Clone, Copy, Default)]
-struct Recent {
+struct MaxFilter {
     before: u64,
     now: u64,
     turned: u64,
 }
 
-impl Recent {
+impl MaxFilter {
     fn add(&mut self, round: u64, value: u64) {
-        if round >= self.turned + RATE_ROUNDS / 2 {
+        if round >= self.turned + MAX_FILTER_ROUNDS / 2 {
             self.before = self.now;
             self.now = 0;
             self.turned = round;
@@ -91,13 +91,13 @@ impl Recent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The window doubles each round. `flat`: rounds without growth of the rate.
-    Start { best: u64, flat: u32 },
+    Startup { best: u64, flat: u32 },
     /// A queue has begun: the window stays constant for a whole round, to measure the rate.
     Hold { rounds: u32 },
-    /// A round of [`CYCLE`]. `best`: the rate before the last probe.
-    Cycle { step: usize, best: u64 },
-    /// The deeper drain.
-    Deep,
+    /// A round of [`CYCLE_ROUNDS`]. `best`: the rate before the last probe.
+    ProbeBw { step: usize, best: u64 },
+    /// The window is small for one round, so that the queue runs empty.
+    ProbeRtt,
 }
 
 /// Measurements of the current round.
@@ -110,12 +110,12 @@ struct Round {
     lost: u64,
     rtt: Duration,
     /// Highest number of bytes in flight.
-    flight: u64,
+    max_in_flight: u64,
 }
 
 impl Round {
     fn new(number: u64, ends_at: u64) -> Self {
-        Self { number, ends_at, delivered: 0, lost: 0, rtt: Duration::MAX, flight: 0 }
+        Self { number, ends_at, delivered: 0, lost: 0, rtt: Duration::MAX, max_in_flight: 0 }
     }
 }
 
@@ -131,19 +131,19 @@ pub(super) struct Model {
     sample: Option<Burst>,
     batch: u64,
     /// Delivery rate, in bytes a second.
-    rate: Recent,
+    rate: MaxFilter,
     /// Bytes acknowledged at once, if the peer is busy or the network aggregates packets.
-    gathered: Recent,
+    ack_aggregation: MaxFilter,
     rtt_before: Duration,
     rtt: Duration,
     rtt_turned: Instant,
     epoch: Instant,
-    deep_at: Instant,
-    /// Window before the deeper drain.
-    undrained: u64,
-    cross: CrossTraffic,
+    next_probe_rtt: Instant,
+    /// Window before ProbeRTT.
+    window_before_probe_rtt: u64,
+    cross_traffic: CrossTraffic,
     /// Shortest of the recent round trips, and their number.
-    shortest_of: (Duration, u32),
+    recent_rtts: (Duration, u32),
     round: Round,
     phase: Phase,
     window: u64,
@@ -152,17 +152,17 @@ pub(super) struct Model {
     /// Upper limit of the window after a queue overflowed.
     ceiling: u64,
     /// Percent to add in the next probe.
-    probe: u64,
-    /// Packets to add to the product.
-    spare: u64,
+    probe_percent: u64,
+    /// Packets to add to the bandwidth-delay product.
+    headroom: u64,
     /// Whether a queue overflowed in this cycle.
     overflowed: bool,
 }
 
 impl Model {
-    /// A moment of the past from which the deeper drains are counted, the same for all connections. `since_epoch`: `now` by the clock.
+    /// A moment of the past from which the ProbeRTT phases are counted, the same for all connections. `since_epoch`: `now` by the clock.
     pub(super) fn epoch(now: Instant, since_epoch: Duration) -> Instant {
-        let cycle = DEEP_EVERY.as_nanos() * u128::from(DEEP_BESIDE_OTHERS);
+        let cycle = PROBE_RTT_INTERVAL.as_nanos() * u128::from(CONTENDED_PROBE_RTT_DIVISOR);
         let passed = u64::try_from(since_epoch.as_nanos() % cycle).unwrap_or_default();
         now.checked_sub(Duration::from_nanos(passed)).unwrap_or(now)
     }
@@ -178,31 +178,31 @@ impl Model {
             acked_sent: now,
             sample: None,
             batch: 0,
-            rate: Recent::default(),
-            gathered: Recent::default(),
+            rate: MaxFilter::default(),
+            ack_aggregation: MaxFilter::default(),
             rtt_before: Duration::MAX,
             rtt: Duration::MAX,
             rtt_turned: now,
             epoch,
-            deep_at: epoch + DEEP_EVERY * (drains(epoch, now) + 1),
-            undrained: 0,
-            cross: CrossTraffic::new(now),
-            shortest_of: (Duration::MAX, 0),
+            next_probe_rtt: epoch + PROBE_RTT_INTERVAL * (probe_rtt_count(epoch, now) + 1),
+            window_before_probe_rtt: 0,
+            cross_traffic: CrossTraffic::new(now),
+            recent_rtts: (Duration::MAX, 0),
             round: Round::new(0, 0),
             unpaced: 0,
-            phase: Phase::Start { best: 0, flat: 0 },
-            window: FIRST * mtu,
+            phase: Phase::Startup { best: 0, flat: 0 },
+            window: INITIAL_WINDOW * mtu,
             ceiling: u64::MAX,
-            probe: PROBE,
-            spare: SPARE,
+            probe_percent: MAX_PROBE_PERCENT,
+            headroom: MAX_HEADROOM_PACKETS,
             overflowed: false,
         }
     }
 
     /// Congestion window, in bytes.
     pub(super) fn window(&self) -> u64 {
-        let fair = if self.phase == Phase::Deep { 0 } else { self.cross.least_window() };
-        self.window.min(self.ceiling).max(fair).max(LEAST * self.mtu)
+        let fair = if self.phase == Phase::ProbeRtt { 0 } else { self.cross_traffic.least_window() };
+        self.window.min(self.ceiling).max(fair).max(MIN_WINDOW * self.mtu)
     }
 
     /// Delivery rate of the path in bytes a second; 0: unknown.
@@ -245,10 +245,10 @@ impl Model {
         }
     }
 
-    /// Notes lost packets. `everything`: persistent congestion.
-    pub(super) fn lost(&mut self, bytes: u64, everything: bool) {
+    /// Notes lost packets. `is_persistent`: persistent congestion.
+    pub(super) fn lost(&mut self, bytes: u64, is_persistent: bool) {
         self.round.lost += bytes.max(1);
-        if everything {
+        if is_persistent {
             // Nothing was delivered for several round trips: the path is down, and may be a different one afterwards.
             *self = Self {
                 rtt_turned: self.rtt_turned,
@@ -257,8 +257,8 @@ impl Model {
         }
     }
 
-    /// Updates the model after all acknowledgements in a packet. `limited`: the application had no more data to send.
-    pub(super) fn end_batch(&mut self, now: Instant, in_flight: u64, limited: bool) {
+    /// Updates the model after all acknowledgements in a packet. `app_limited`: the application had no more data to send.
+    pub(super) fn end_batch(&mut self, now: Instant, in_flight: u64, app_limited: bool) {
         let batch = std::mem::take(&mut self.batch);
         let Some(sample) = self.sample.take() else { return };
         let rtt = now.saturating_duration_since(sample.at);
@@ -276,26 +276,26 @@ impl Model {
             self.bursts.clear();
         }
 
-        if interval >= self.shortest() && !interval.is_zero() {
+        if interval >= self.min_rtt() && !interval.is_zero() {
             let delivered = u128::from(self.delivered - sample.delivered);
             let rate = u64::try_from(delivered * 1_000_000_000 / interval.as_nanos()).unwrap_or(u64::MAX);
             // A low rate of the application does not lower that of the path.
-            if !limited || rate > self.rate.get() {
+            if !app_limited || rate > self.rate.get() {
                 self.rate.add(self.round.number, rate);
             }
         }
 
-        if !limited {
-            self.gathered.add(self.round.number, batch);
+        if !app_limited {
+            self.ack_aggregation.add(self.round.number, batch);
         }
         self.round.delivered += batch;
-        self.round.flight = self.round.flight.max(in_flight + batch);
+        self.round.max_in_flight = self.round.max_in_flight.max(in_flight + batch);
         self.round.rtt = self.round.rtt.min(rtt);
 
         // In Startup the window grows with each acknowledgement, until a queue builds up.
-        let queued = self.watch(rtt);
-        if let Phase::Start { .. } = self.phase
-            && !limited
+        let queued = self.detect_queue(rtt);
+        if let Phase::Startup { .. } = self.phase
+            && !app_limited
         {
             self.window += batch;
             if queued {
@@ -305,50 +305,52 @@ impl Model {
             }
         }
 
-        if now >= self.deep_at && self.drain(now, limited) {
+        if now >= self.next_probe_rtt && self.enter_probe_rtt(now, app_limited) {
             return;
         }
         if sample.delivered >= self.round.ends_at {
-            self.end_round(now, limited);
+            self.end_round(now, app_limited);
         }
     }
 
-    /// Begins a deeper drain if there may be a queue.
-    fn drain(&mut self, now: Instant, limited: bool) -> bool {
-        let is_late = now >= self.deep_at + DEEP_LATE;
-        if limited && !is_late {
+    /// Begins ProbeRTT if there may be a queue.
+    fn enter_probe_rtt(&mut self, now: Instant, app_limited: bool) -> bool {
+        let is_late = now >= self.next_probe_rtt + MAX_PROBE_RTT_DELAY;
+        if app_limited && !is_late {
             // The application may go on at once.
             return false;
         }
 
-        let drains = drains(self.epoch, now);
-        self.deep_at = self.epoch + DEEP_EVERY * (drains + 1);
-        if limited {
-            self.cross.rest();
+        let probe_rtt_count = probe_rtt_count(self.epoch, now);
+        self.next_probe_rtt = self.epoch + PROBE_RTT_INTERVAL * (probe_rtt_count + 1);
+        if app_limited {
+            self.cross_traffic.rest();
             return false;
         }
         if is_late {
             return false;
         }
 
-        let is_alone = self.cross.competitor() == Competitor::Alike;
-        if !matches!(self.phase, Phase::Cycle { .. }) || !is_alone && u64::from(drains) % DEEP_BESIDE_OTHERS != 0 {
+        let is_alone = self.cross_traffic.competitor() == Competitor::Alike;
+        if !matches!(self.phase, Phase::ProbeBw { .. })
+            || !is_alone && u64::from(probe_rtt_count) % CONTENDED_PROBE_RTT_DIVISOR != 0
+        {
             return false;
         }
 
-        self.undrained = self.window();
-        self.phase = Phase::Deep;
+        self.window_before_probe_rtt = self.window();
+        self.phase = Phase::ProbeRtt;
         // Small enough for a queue that only our connections fill to run empty.
-        self.window = self.in_flight(self.cross.shortest()).saturating_mul(DEEP) / 100;
+        self.window = self.in_flight(self.cross_traffic.shortest()).saturating_mul(PROBE_RTT_PERCENT) / 100;
         self.round = Round::new(self.round.number, self.delivered);
         true
     }
 
     fn measure_rtt(&mut self, now: Instant, rtt: Duration) {
-        self.cross.measure_rtt(now, rtt, self.phase == Phase::Deep);
+        self.cross_traffic.measure_rtt(now, rtt, self.phase == Phase::ProbeRtt);
         // Long enough for several cycles, each of which drains the queue.
-        let kept = RTT_KEPT.max(self.shortest().saturating_mul(24).min(RTT_KEPT * 4));
-        if now.saturating_duration_since(self.rtt_turned) > kept {
+        let rtt_window = MIN_RTT_WINDOW.max(self.min_rtt().saturating_mul(24).min(MIN_RTT_WINDOW * 4));
+        if now.saturating_duration_since(self.rtt_turned) > rtt_window {
             self.rtt_before = self.rtt;
             self.rtt = rtt;
             self.rtt_turned = now;
@@ -356,14 +358,14 @@ impl Model {
         self.rtt = self.rtt.min(rtt);
     }
 
-    fn shortest(&self) -> Duration {
+    fn min_rtt(&self) -> Duration {
         let shortest = self.rtt.min(self.rtt_before);
         if shortest == Duration::MAX { Duration::ZERO } else { shortest }
     }
 
     /// Bandwidth-delay product: bytes in flight without a queue, or with that which others leave.
-    fn product(&self) -> u64 {
-        self.in_flight(self.shortest().max(self.cross.drained()))
+    fn bdp(&self) -> u64 {
+        self.in_flight(self.min_rtt().max(self.cross_traffic.drained()))
     }
 
     fn in_flight(&self, rtt: Duration) -> u64 {
@@ -372,124 +374,134 @@ impl Model {
 
     /// Whether a round trip indicates a queue.
     fn is_queued(&self, rtt: Duration) -> bool {
-        let shortest = self.shortest();
-        rtt != Duration::MAX && rtt > shortest + (shortest / 8).clamp(QUEUED, QUEUED * 4)
+        let shortest = self.min_rtt();
+        rtt != Duration::MAX && rtt > shortest + (shortest / 8).clamp(QUEUE_DELAY_THRESHOLD, QUEUE_DELAY_THRESHOLD * 4)
     }
 
     /// Whether the recent round trips indicate a queue.
-    fn watch(&mut self, rtt: Duration) -> bool {
-        let (shortest, count) = self.shortest_of;
-        self.shortest_of = (shortest.min(rtt), count + 1);
-        if count + 1 < SAMPLES {
+    fn detect_queue(&mut self, rtt: Duration) -> bool {
+        let (shortest, count) = self.recent_rtts;
+        self.recent_rtts = (shortest.min(rtt), count + 1);
+        if count + 1 < QUEUE_DETECTION_SAMPLES {
             return false;
         }
-        self.shortest_of = (Duration::MAX, 0);
+        self.recent_rtts = (Duration::MAX, 0);
         self.is_queued(shortest.min(rtt))
     }
 
-    fn end_round(&mut self, now: Instant, limited: bool) {
+    fn end_round(&mut self, now: Instant, app_limited: bool) {
         let round = self.round;
-        self.round = Round::new(round.number + u64::from(!limited), self.delivered);
+        self.round = Round::new(round.number + u64::from(!app_limited), self.delivered);
         let queued = self.is_queued(round.rtt);
-        let share = round.lost * 100 / (round.lost + round.delivered).max(1);
+        let loss_percent = round.lost * 100 / (round.lost + round.delivered).max(1);
 
         // Judge the other senders at the queue.
-        if self.phase == Phase::Deep {
-            let burst =
-                Duration::from_secs(BURST * self.mtu) / u32::try_from(self.rate.get()).unwrap_or(u32::MAX).max(1);
-            self.cross.end_drain(now, round.rtt, self.undrained, self.mtu, burst);
-        } else if !limited {
+        if self.phase == Phase::ProbeRtt {
+            let burst = Duration::from_secs(BURST_PACKETS * self.mtu)
+                / u32::try_from(self.rate.get()).unwrap_or(u32::MAX).max(1);
+            self.cross_traffic.end_drain(now, round.rtt, self.window_before_probe_rtt, self.mtu, burst);
+        } else if !app_limited {
             let Round { delivered, lost, rtt, .. } = round;
-            self.cross.end_round(now, cross_traffic::Round { delivered, lost, rtt });
+            self.cross_traffic.end_round(now, cross_traffic::Round { delivered, lost, rtt });
         }
 
         // Lower the ceiling after an overflow, and otherwise raise it slowly until it no longer matters.
-        let pushes = self.cross.competitor() == Competitor::IgnoresLoss;
-        let overflowed = (share >= LOSS_ALWAYS || share >= LOSS && queued) && !pushes;
+        let competitor_ignores_loss = self.cross_traffic.competitor() == Competitor::IgnoresLoss;
+        let overflowed = (loss_percent >= SEVERE_LOSS_PERCENT || loss_percent >= OVERFLOW_LOSS_PERCENT && queued)
+            && !competitor_ignores_loss;
         let rate = self.rate.get();
-        if overflowed && round.lost > LEAST * self.mtu {
+        if overflowed && round.lost > MIN_WINDOW * self.mtu {
             // The highest rates of several connections add up to more than the path delivers.
-            self.ceiling = (self.window().saturating_mul(85) / 100).max(self.product() / 2);
+            self.ceiling = (self.window().saturating_mul(85) / 100).max(self.bdp() / 2);
             self.overflowed = true;
         } else if self.ceiling != u64::MAX {
             self.ceiling = self.ceiling.saturating_add(self.ceiling / 32);
-            if self.ceiling > self.product().saturating_mul(2) {
+            if self.ceiling > self.bdp().saturating_mul(2) {
                 self.ceiling = u64::MAX;
             }
         }
 
         // A drain ends in any case: what follows it is not to be judged as one.
-        if limited && self.phase != Phase::Deep {
+        if app_limited && self.phase != Phase::ProbeRtt {
             return;
         }
 
         // Adapt the size of the next probe, and the additions to the window.
-        if let Phase::Cycle { step: 1, best } = self.phase {
+        if let Phase::ProbeBw { step: 1, best } = self.phase {
             // The loss caused by a probe is known a round later.
-            self.probe = match (share >= LOSS, rate > best + best * self.probe / 200) {
-                (true, _) => (self.probe / 2).max(LEAST_PROBE),
-                (false, true) => (self.probe * 2).min(PROBE),
-                (false, false) => (self.probe + 1).min(PROBE),
-            };
+            self.probe_percent =
+                match (loss_percent >= OVERFLOW_LOSS_PERCENT, rate > best + best * self.probe_percent / 200) {
+                    (true, _) => (self.probe_percent / 2).max(MIN_PROBE_PERCENT),
+                    (false, true) => (self.probe_percent * 2).min(MAX_PROBE_PERCENT),
+                    (false, false) => (self.probe_percent + 1).min(MAX_PROBE_PERCENT),
+                };
         }
-        if let Phase::Cycle { step: 2.., .. } = self.phase {
-            let usual = self.gathered.get() + SPARE * self.mtu;
-            self.unpaced =
-                self.window().saturating_sub(round.flight + usual).min(self.product().saturating_mul(MAX_UNPACED));
+        if let Phase::ProbeBw { step: 2.., .. } = self.phase {
+            let usual = self.ack_aggregation.get() + MAX_HEADROOM_PACKETS * self.mtu;
+            self.unpaced = self
+                .window()
+                .saturating_sub(round.max_in_flight + usual)
+                .min(self.bdp().saturating_mul(MAX_UNPACED_BDPS));
         }
-        if matches!(self.phase, Phase::Cycle { step, .. } if step + 1 == CYCLE) {
+        if matches!(self.phase, Phase::ProbeBw { step, .. } if step + 1 == CYCLE_ROUNDS) {
             let overflowed = std::mem::take(&mut self.overflowed);
-            self.spare = if overflowed { (self.spare / 2).max(LEAST_SPARE) } else { (self.spare + 1).min(SPARE) };
+            self.headroom = if overflowed {
+                (self.headroom / 2).max(MIN_HEADROOM_PACKETS)
+            } else {
+                (self.headroom + 1).min(MAX_HEADROOM_PACKETS)
+            };
         }
 
         // Enter the next phase.
         self.phase = match self.phase {
-            Phase::Start { best, flat } => {
+            Phase::Startup { best, flat } => {
                 // If pacing leaves much of the window unused, the sender runs late and the measurement is not that of the path: enlarge the
                 // window.
-                let is_late = round.flight < self.window() / 4 * 3 && !overflowed;
+                let is_late = round.max_in_flight < self.window() / 4 * 3 && !overflowed;
                 if is_late {
-                    let most = self.product().saturating_mul(1 + MAX_UNPACED).saturating_add(FIRST * self.mtu);
-                    self.window = (self.window / 2 * 3).min(most);
+                    let max_window =
+                        self.bdp().saturating_mul(1 + MAX_UNPACED_BDPS).saturating_add(INITIAL_WINDOW * self.mtu);
+                    self.window = (self.window / 2 * 3).min(max_window);
                 }
                 let grew = rate >= best + best / 4 || is_late && rate >= best + best / 16;
                 let flat = if grew { 0 } else { flat + 1 };
-                if flat >= FLAT_ROUNDS || overflowed {
-                    Phase::Cycle { step: 1, best: rate }
+                if flat >= STARTUP_PLATEAU_ROUNDS || overflowed {
+                    Phase::ProbeBw { step: 1, best: rate }
                 } else {
-                    Phase::Start { best: if grew { rate } else { best }, flat }
+                    Phase::Startup { best: if grew { rate } else { best }, flat }
                 }
             }
-            Phase::Hold { rounds: 0 } => Phase::Cycle { step: 1, best: rate },
+            Phase::Hold { rounds: 0 } => Phase::ProbeBw { step: 1, best: rate },
             Phase::Hold { rounds } => Phase::Hold { rounds: rounds - 1 },
-            Phase::Deep => Phase::Cycle { step: 2, best: rate },
-            // The probe found a much higher rate: return to the start phase.
-            Phase::Cycle { step: 2, best } if rate > best + best / 6 && !queued && !pushes => {
-                Phase::Start { best: rate, flat: 0 }
+            Phase::ProbeRtt => Phase::ProbeBw { step: 2, best: rate },
+            // The probe found a much higher rate: return to Startup.
+            Phase::ProbeBw { step: 2, best } if rate > best + best / 6 && !queued && !competitor_ignores_loss => {
+                Phase::Startup { best: rate, flat: 0 }
             }
-            Phase::Cycle { step, .. } if step + 1 == CYCLE => Phase::Cycle { step: 0, best: rate },
-            Phase::Cycle { step, best } => Phase::Cycle { step: step + 1, best },
+            Phase::ProbeBw { step, .. } if step + 1 == CYCLE_ROUNDS => Phase::ProbeBw { step: 0, best: rate },
+            Phase::ProbeBw { step, best } => Phase::ProbeBw { step: step + 1, best },
         };
-        if pushes {
+        if competitor_ignores_loss {
             self.ceiling = u64::MAX;
-            self.spare = SPARE;
+            self.headroom = MAX_HEADROOM_PACKETS;
         }
 
         // In ProbeBW, the window follows the bandwidth-delay product.
         let percent = match self.phase {
-            Phase::Start { .. } | Phase::Hold { .. } | Phase::Deep => return,
-            Phase::Cycle { step: 0, .. } if pushes => PUSH_PROBE,
-            Phase::Cycle { .. } if pushes => PUSH,
-            Phase::Cycle { step: 0, .. } => 100 + self.probe,
-            Phase::Cycle { step: 1, .. } => DRAIN,
-            Phase::Cycle { .. } => 100,
+            Phase::Startup { .. } | Phase::Hold { .. } | Phase::ProbeRtt => return,
+            Phase::ProbeBw { step: 0, .. } if competitor_ignores_loss => CONTENDED_PROBE_PERCENT,
+            Phase::ProbeBw { .. } if competitor_ignores_loss => CONTENDED_CRUISE_PERCENT,
+            Phase::ProbeBw { step: 0, .. } => 100 + self.probe_percent,
+            Phase::ProbeBw { step: 1, .. } => DRAIN_PERCENT,
+            Phase::ProbeBw { .. } => 100,
         };
-        let spare = if percent < 100 { 0 } else { self.gathered.get() + self.spare * self.mtu + self.unpaced };
-        self.window = self.product().saturating_mul(percent) / 100 + spare;
+        let headroom =
+            if percent < 100 { 0 } else { self.ack_aggregation.get() + self.headroom * self.mtu + self.unpaced };
+        self.window = self.bdp().saturating_mul(percent) / 100 + headroom;
     }
 }
 
-/// Deeper drains since the epoch.
-fn drains(epoch: Instant, now: Instant) -> u32 {
-    u32::try_from(now.saturating_duration_since(epoch).as_secs() / DEEP_EVERY.as_secs()).unwrap_or(u32::MAX - 1)
+/// ProbeRTT intervals since the epoch.
+fn probe_rtt_count(epoch: Instant, now: Instant) -> u32 {
+    u32::try_from(now.saturating_duration_since(epoch).as_secs() / PROBE_RTT_INTERVAL.as_secs()).unwrap_or(u32::MAX - 1)
 }

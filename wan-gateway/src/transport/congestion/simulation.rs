@@ -71,7 +71,7 @@ struct Sender {
     filled: Duration,
     srtt: Duration,
     /// When the last acknowledgement came.
-    heard: Duration,
+    last_ack: Duration,
 }
 
 /// Arrival of an acknowledgement: time, sender, packet.
@@ -116,7 +116,7 @@ impl Outcome {
 
     fn count(&self, from: usize, of: impl Fn(&Second) -> &Vec<u32>) -> Vec<u32> {
         let senders = self.seconds[0].sent.len();
-        (0..senders).map(|who| self.seconds[from..].iter().map(|second| of(second)[who]).sum()).collect()
+        (0..senders).map(|index| self.seconds[from..].iter().map(|second| of(second)[index]).sum()).collect()
     }
 }
 
@@ -139,7 +139,7 @@ fn run(path: Path, begins: &[f64], seconds: usize, seed: u64) -> Outcome {
 
 fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: u64) -> Outcome {
     let zero = Instant::now();
-    let mut chance = Random(seed);
+    let mut random = Random(seed);
     let end = Duration::from_secs(seconds as u64);
     let sender = |(at, (kind, busy)): (usize, &(Kind, Range<f64>))| Sender {
         control: match kind {
@@ -158,7 +158,7 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
         tokens: 0.0,
         filled: Duration::from_secs_f64(busy.start),
         srtt: path.rtt,
-        heard: Duration::ZERO,
+        last_ack: Duration::ZERO,
     };
     let mut senders: Vec<Sender> = senders.iter().enumerate().map(sender).collect();
     let none = vec![0; senders.len()];
@@ -173,19 +173,19 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
         let second = &mut seconds[now.as_secs() as usize];
         let rtt = if now > end / 2 { path.rtt + path.longer } else { path.rtt };
         while acks.peek().is_some_and(|e| e.0.0 <= now) {
-            let std::cmp::Reverse((_, who, packet)) = acks.pop().unwrap();
-            senders[who].inbox.push(packet);
+            let std::cmp::Reverse((_, index, packet)) = acks.pop().unwrap();
+            senders[index].inbox.push(packet);
         }
 
         // Random order, so that no sender always gets a free slot first.
-        let first = (chance.next() * senders.len() as f64) as usize;
-        for who in (first..senders.len()).chain(0..first) {
-            let sender = &mut senders[who];
+        let first = (random.next() * senders.len() as f64) as usize;
+        for index in (first..senders.len()).chain(0..first) {
+            let sender = &mut senders[index];
             if now < sender.runs_at {
                 continue;
             }
             if !path.late.is_zero() && matches!(sender.control, Control::Ours(_)) {
-                sender.runs_at = now + path.late.mul_f64(chance.next());
+                sender.runs_at = now + path.late.mul_f64(random.next());
             }
 
             let mut newest = None;
@@ -199,15 +199,15 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                 }
                 sender.srtt = (sender.srtt * 7 + (zero + now).duration_since(sent)) / 8;
                 newest = newest.max(Some(*packet));
-                second.delivered[who] += 1;
+                second.delivered[index] += 1;
             }
             if newest.is_some() || sender.flight.is_empty() {
-                sender.heard = now;
+                sender.last_ack = now;
             }
-            if now > sender.heard + (3 * sender.srtt).max(Duration::from_secs(1)) {
+            if now > sender.last_ack + (3 * sender.srtt).max(Duration::from_secs(1)) {
                 // All were lost. A probe would tell.
                 newest = Some(sender.next + 2);
-                sender.heard = now;
+                sender.last_ack = now;
             }
             if let Some(newest) = newest {
                 if let Control::Ours(model) = &mut sender.control {
@@ -248,15 +248,15 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                     Control::Cubic(_) => {}
                 }
                 sender.flight.insert(sender.next, zero + now);
-                second.sent[who] += 1;
+                second.sent[index] += 1;
                 let waits_for = idle_at.saturating_sub(now);
                 if waits_for > path.queue {
-                    second.dropped[who] += 1;
+                    second.dropped[index] += 1;
                 } else {
                     idle_at = idle_at.max(now) + Duration::from_secs_f64(MTU as f64 / path.rate);
                     second.waits.push(waits_for);
-                    if chance.next() >= path.loss {
-                        acks.push(std::cmp::Reverse((idle_at + rtt, who, sender.next)));
+                    if random.next() >= path.loss {
+                        acks.push(std::cmp::Reverse((idle_at + rtt, index, sender.next)));
                     }
                 }
                 sender.next += 1;

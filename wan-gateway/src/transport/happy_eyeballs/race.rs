@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use super::super::connection::{Tcp, TcpPeer, Transport};
-use super::super::proxy::{MAX_RESPONSE, Proxy};
+use super::super::proxy::{MAX_RESPONSE_BYTES, Proxy};
 use super::super::{DelayedTransport, TransportKind};
 use super::Guard;
 use super::fault::{DialError, Fault};
@@ -31,27 +31,27 @@ use crate::transport::tls::{TCP_ALPN, Tls};
 use crate::transport::{Settings, quic};
 
 /// TCP segment size for an MTU of 1280 bytes or less, so that links work where ICMP is dropped.
-const SEGMENT: u32 = 1160;
+const TCP_SEGMENT_BYTES: u32 = 1160;
 /// Time without an acknowledgement after which the kernel closes a connection.
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between dials of several addresses of one target.
-const STAGGER: Duration = Duration::from_millis(150);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(150);
 /// Most addresses dialled for one target.
-const MAX_DIALLED: usize = 8;
+const MAX_DIALLED_ADDRESSES: usize = 8;
 /// Interval of TCP keepalives.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unsent bytes of flows in the kernel. It would hold megabytes, and a small message of another flow would wait behind them.
 #[cfg(target_os = "linux")]
-const UNSENT: u32 = 128 << 10;
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// Backlog of the listening socket.
-const BACKLOG: u32 = 256;
+const LISTEN_BACKLOG: u32 = 256;
 
 /// Configures a TCP socket for a link.
 pub(crate) fn tune(socket: &SockRef<'_>) {
     // Optional: links work without these options too.
     let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_mss(SEGMENT);
+    let _ = socket.set_tcp_mss(TCP_SEGMENT_BYTES);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
 }
@@ -59,12 +59,13 @@ pub(crate) fn tune(socket: &SockRef<'_>) {
 /// Configures a TCP socket for flows, which have no probes: keepalives detect a dead peer or an expired NAT mapping. BBR, if available,
 /// keeps the rate under random loss.
 pub(crate) fn tune_for_flows(socket: &SockRef<'_>) {
-    let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE).with_retries(3);
+    let keep_alive =
+        TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL).with_interval(KEEP_ALIVE_INTERVAL).with_retries(3);
     let _ = socket.set_tcp_keepalive(&keep_alive);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_congestion(b"bbr");
     #[cfg(target_os = "linux")]
-    let _ = socket.set_tcp_notsent_lowat(UNSENT);
+    let _ = socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
 }
 
 /// Opens the listening TCP socket.
@@ -76,7 +77,7 @@ pub(crate) fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     tune(&SockRef::from(&socket));
     socket.bind(addr)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Dependencies of TCP transports.
@@ -94,6 +95,7 @@ pub(crate) struct DialTarget {
     pub(crate) expect: Option<String>,
     /// Gateway that must answer, if several share an address; `None`: any.
     pub(crate) gateway: Option<String>,
+    // rename-later: transports
     pub(crate) ways: Vec<DelayedTransport>,
     pub(crate) deadline: Duration,
 }
@@ -129,29 +131,31 @@ type Try<'a> = futures::future::BoxFuture<'a, (TransportKind, Result<Transport, 
 
 impl Dialler {
     /// Races all transports to all addresses of a target; returns the first connection.
-    pub(crate) async fn dial(&self, aim: &DialTarget) -> Result<DialledTransport, DialError> {
+    pub(crate) async fn dial(&self, target: &DialTarget) -> Result<DialledTransport, DialError> {
         let mut failed: BTreeMap<&'static str, DialError> = BTreeMap::new();
-        let begun = Instant::now();
+        let started = Instant::now();
         let progress = Progress::default();
-        let result = tokio::time::timeout(aim.deadline, self.race(aim, &mut failed, &progress)).await;
+        let result = tokio::time::timeout(target.deadline, self.race(target, &mut failed, &progress)).await;
         let errors = progress.errors.into_inner();
         if let Ok(Some(transport)) = result {
             let errors = errors.into_iter().map(|(kind, error)| (kind, error.text)).collect();
             let proxy = self.context.settings.proxy.is_some();
-            let ways: Vec<DelayedTransport> =
-                aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy || proxy).copied().collect();
-            let reason = super::origin(transport.kind(), &ways, begun.elapsed(), &errors, "");
+            let transports: Vec<DelayedTransport> =
+                target.ways.iter().filter(|w| w.kind != TransportKind::Proxy || proxy).copied().collect();
+            let reason = super::origin(transport.kind(), &transports, started.elapsed(), &errors, "");
             return Ok(DialledTransport { transport, reason });
         }
 
-        for way in aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy || self.context.settings.proxy.is_some()) {
-            failed.entry(way.kind.as_str()).or_insert_with(|| {
-                let at = aim.addresses.join(", ");
-                let within = aim.deadline;
-                if let Some(error) = errors.get(&way.kind) {
+        for delayed in
+            target.ways.iter().filter(|w| w.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
+        {
+            failed.entry(delayed.kind.as_str()).or_insert_with(|| {
+                let at = target.addresses.join(", ");
+                let within = target.deadline;
+                if let Some(error) = errors.get(&delayed.kind) {
                     // This transport failed while another one was still silent.
                     error.clone()
-                } else if way.kind == TransportKind::Tcp && progress.mute.load(Ordering::Relaxed) {
+                } else if delayed.kind == TransportKind::Tcp && progress.mute.load(Ordering::Relaxed) {
                     DialError::new(Fault::Mute, format!("{at}: connected, but no gateway answered within {within:?}"))
                 } else {
                     DialError::new(Fault::Silent, format!("{at}: no answer within {within:?}"))
@@ -163,13 +167,13 @@ impl Dialler {
 
     async fn race(
         &self,
-        aim: &DialTarget,
+        target: &DialTarget,
         failed: &mut BTreeMap<&'static str, DialError>,
         progress: &Progress,
     ) -> Option<Transport> {
         // Over TCP, SNI names the wanted gateway; the certificate is checked for the datacenter only.
         let domain = &self.context.settings.domain;
-        let name = match (&aim.expect, &aim.gateway) {
+        let name = match (&target.expect, &target.gateway) {
             (Some(dc), Some(gateway)) => {
                 let own = format!("{gateway}.gateway.{dc}.{domain}");
                 if ServerName::try_from(own.as_str()).is_ok() { own } else { format!("gateway.{dc}.{domain}") }
@@ -178,15 +182,15 @@ impl Dialler {
             (None, _) => format!("gateway.{domain}"),
         };
 
-        let expect = aim.expect.as_deref();
+        let expect = target.expect.as_deref();
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
         if let Some(proxy) = &self.context.settings.proxy
-            && let Some(way) = aim.ways.iter().find(|w| w.kind == TransportKind::Proxy)
+            && let Some(delayed) = target.ways.iter().find(|w| w.kind == TransportKind::Proxy)
         {
             let may = |a: &String| self.guard.is_configured(a) || self.guard.allows_by_proxy(a);
-            let served = aim.addresses.iter().filter(|a| proxy.serves(a) && may(a)).take(MAX_DIALLED);
+            let served = target.addresses.iter().filter(|a| proxy.serves(a) && may(a)).take(MAX_DIALLED_ADDRESSES);
             for (i, address) in served.enumerate() {
-                let after = way.after + STAGGER * u32::try_from(i).unwrap_or(u32::MAX);
+                let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
                 let name = name.clone();
                 tries.push(Box::pin(async move {
                     tokio::time::sleep(after).await;
@@ -196,7 +200,7 @@ impl Dialler {
         }
 
         tries.push(Box::pin(async move {
-            let direct = Box::pin(self.direct(aim, name, progress)).await;
+            let direct = Box::pin(self.direct(target, name, progress)).await;
             direct.map_or_else(|(kind, reason)| (kind, Err(reason)), |transport| (transport.kind(), Ok(transport)))
         }));
         while let Some((kind, result)) = tries.next().await {
@@ -213,14 +217,14 @@ impl Dialler {
     /// Dials all resolved addresses over QUIC and TCP.
     async fn direct(
         &self,
-        aim: &DialTarget,
+        target: &DialTarget,
         name: String,
         progress: &Progress,
     ) -> Result<Transport, (TransportKind, DialError)> {
-        let first = aim.ways.first().map_or(TransportKind::Quic, |w| w.kind);
+        let first = target.ways.first().map_or(TransportKind::Quic, |w| w.kind);
         let mut last = (first, DialError::new(Fault::Name, "no address"));
         let mut resolved: Vec<SocketAddr> = Vec::new();
-        for address in &aim.addresses {
+        for address in &target.addresses {
             let mut found = match address.parse::<SocketAddr>() {
                 Ok(addr) => vec![addr],
                 Err(_) => match resolve(address.clone()).await {
@@ -244,19 +248,19 @@ impl Dialler {
 
         let mut seen = BTreeSet::new();
         resolved.retain(|addr| seen.insert(*addr));
-        resolved.truncate(MAX_DIALLED);
+        resolved.truncate(MAX_DIALLED_ADDRESSES);
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
 
-        for way in aim.ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
+        for delayed in target.ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
             for (i, addr) in resolved.iter().copied().enumerate() {
-                let after = way.after + STAGGER * u32::try_from(i).unwrap_or(u32::MAX);
-                let kind = way.kind;
+                let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
+                let kind = delayed.kind;
                 let name = name.clone();
-                let expect = aim.expect.as_deref();
+                let expect = target.expect.as_deref();
                 tries.push(Box::pin(async move {
                     tokio::time::sleep(after).await;
                     let result = match kind {
-                        TransportKind::Quic => self.quic(addr, expect, aim.gateway.as_deref(), &name).await,
+                        TransportKind::Quic => self.quic(addr, expect, target.gateway.as_deref(), &name).await,
                         _ => self.tcp(addr, expect, name, &progress.mute).await,
                     };
                     (kind, result.map_err(|error| error.about(addr)))
@@ -338,9 +342,9 @@ impl Dialler {
             return Err(DialError::new(Fault::Protocol, "the server at this address is not a gateway"));
         }
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let made = TcpPeer { remote, kind, via: None, dialler: true, handshake_time: None, chain };
+        let peer = TcpPeer { remote, kind, via: None, dialler: true, handshake_time: None, chain };
         let context = &self.context;
-        Tcp::start(stream, made, &context.settings, &context.tasks, &context.stop)
+        Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop)
             .await
             .map(|tcp| Transport::Tcp(Box::new(tcp)))
             .map_err(|reason| DialError::new(Fault::Other, reason))
@@ -367,7 +371,7 @@ pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
     let addr = without_mapping(addr);
     let any: SocketAddr =
         if addr.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let asked = async {
+    let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(addr).await?;
         // Not a QUIC packet: a listening gateway drops it.
@@ -375,7 +379,7 @@ pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
         socket.recv(&mut [0; 16]).await
     };
     // An unreachable network or host gives other errors, which do not prove that the process is gone.
-    let answer: std::io::Result<usize> = match tokio::time::timeout(within, asked).await {
+    let answer: std::io::Result<usize> = match tokio::time::timeout(within, probe).await {
         Ok(answer) => answer,
         Err(_) => return false,
     };
@@ -386,10 +390,10 @@ pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
 /// is gone: without the limit, a dead resolver could use up the threads for disk access.
 async fn resolve(name: String) -> std::io::Result<Vec<SocketAddr>> {
     static LOOKUPS: Semaphore = Semaphore::const_new(16);
-    let place = LOOKUPS.acquire().await.map_err(std::io::Error::other)?;
+    let permit = LOOKUPS.acquire().await.map_err(std::io::Error::other)?;
     let work = async move {
         let found = tokio::net::lookup_host(name).await.map(Iterator::collect);
-        drop(place);
+        drop(permit);
         found
     };
     // Ends with the lookup, which cannot be cancelled.
@@ -408,10 +412,10 @@ async fn first_to_answer<T, F>(addrs: &[SocketAddr], dial: impl Fn(SocketAddr) -
 where
     F: Future<Output = std::io::Result<T>>,
 {
-    let dialled = (0..).zip(addrs.iter().take(MAX_DIALLED)).map(|(i, addr)| {
+    let dialled = (0..).zip(addrs.iter().take(MAX_DIALLED_ADDRESSES)).map(|(i, addr)| {
         let dialled = dial(*addr);
         async move {
-            tokio::time::sleep(STAGGER * i).await;
+            tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * i).await;
             (dialled.await, *addr)
         }
     });
@@ -426,7 +430,8 @@ where
     Err(failed)
 }
 
-/// Opens a tunnel to `host:port` through a proxy; also returns the proxy's address.
+/// Connects to `host:port` through a proxy, with HTTP CONNECT; also returns the proxy's address.
+// rename-later: connect_through_proxy
 pub(crate) async fn tunnel(proxy: &Proxy, target: &str) -> Result<(TcpStream, SocketAddr), DialError> {
     let at = |error: std::io::Error| DialError::from(error).about(format!("the proxy {}", proxy.address()));
     let request =
@@ -436,7 +441,7 @@ pub(crate) async fn tunnel(proxy: &Proxy, target: &str) -> Result<(TcpStream, So
     stream.write_all(request.as_bytes()).await.map_err(at)?;
     let mut answer = Vec::new();
     // Byte by byte: TLS begins directly after the head.
-    while !answer.ends_with(b"\r\n\r\n") && answer.len() < MAX_RESPONSE {
+    while !answer.ends_with(b"\r\n\r\n") && answer.len() < MAX_RESPONSE_BYTES {
         match stream.read_u8().await {
             Ok(byte) => answer.push(byte),
             Err(_) if !answer.is_empty() => break,

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::{Records, file_name, surplus};
 
 /// Records queued for the disk; further ones are dropped.
-const WAITING: usize = 8192;
+const MAX_QUEUED_RECORDS: usize = 8192;
 
 type Record = (Arc<File>, Vec<u8>);
 
@@ -30,7 +30,7 @@ struct Shared {
     node: String,
     dir: watch::Sender<Option<PathBuf>>,
     /// Incremented when `dir` changes, which ends the older traces.
-    turn: AtomicU64,
+    generation: AtomicU64,
     number: AtomicU64,
     /// Queue of the writer thread, which starts with the first trace and ends with this value.
     disk: Mutex<Option<mpsc::SyncSender<Record>>>,
@@ -41,7 +41,7 @@ impl Qlog {
         Self(Arc::new(Shared {
             node: node.to_owned(),
             dir: watch::Sender::new(dir),
-            turn: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             number: AtomicU64::new(0),
             disk: Mutex::new(None),
         }))
@@ -52,7 +52,7 @@ impl Qlog {
         self.0.dir.send_if_modified(|now| {
             let changed = *now != dir;
             if changed {
-                self.0.turn.fetch_add(1, Ordering::Relaxed);
+                self.0.generation.fetch_add(1, Ordering::Relaxed);
                 *now = dir;
             }
             changed
@@ -71,7 +71,7 @@ impl Qlog {
     /// Creates the trace of a connection; `None`: tracing is off, or the file cannot be created, which is logged.
     pub(crate) async fn open(&self, dialled: bool, remote: SocketAddr) -> Option<QlogStream> {
         let dir = self.0.dir.borrow().clone()?;
-        let turn = self.0.turn.load(Ordering::Relaxed);
+        let generation = self.0.generation.load(Ordering::Relaxed);
         let name = file_name(
             unix_ms(SystemTime::now()),
             self.0.number.fetch_add(1, Ordering::Relaxed) % 10_000,
@@ -79,8 +79,8 @@ impl Qlog {
             remote,
         );
         let path = dir.join(name);
-        let made = tokio::task::spawn_blocking(move || create(&dir, &path).map_err(|e| (path, e))).await.ok()?;
-        let file = match made {
+        let created = tokio::task::spawn_blocking(move || create(&dir, &path).map_err(|e| (path, e))).await.ok()?;
+        let file = match created {
             Ok(file) => file,
             Err((path, error)) => {
                 tracing::warn!(path = %path.display(), %error, "cannot create the trace of a connection (gateway.qlog_dir)");
@@ -90,7 +90,7 @@ impl Qlog {
 
         let disk = self.disk()?;
         let writer =
-            Writer { shared: Arc::clone(&self.0), turn, file: Arc::new(file), records: Records::default(), disk };
+            Writer { shared: Arc::clone(&self.0), generation, file: Arc::new(file), records: Records::default(), disk };
         let mut config = QlogConfig::default();
         config
             .writer(Box::new(writer))
@@ -105,7 +105,7 @@ impl Qlog {
         if let Some(running) = &*disk {
             return Some(running.clone());
         }
-        let (sender, records) = mpsc::sync_channel::<Record>(WAITING);
+        let (sender, records) = mpsc::sync_channel::<Record>(MAX_QUEUED_RECORDS);
         let thread = std::thread::Builder::new().name("qlog".to_owned());
         // Ends when all senders are dropped: with the gateway and its connections.
         thread.spawn(move || write(records)).ok()?;
@@ -125,12 +125,12 @@ fn create(dir: &Path, path: &Path) -> io::Result<File> {
 }
 
 fn write(records: mpsc::Receiver<Record>) {
-    let mut told = false;
+    let mut has_warned = false;
     for (file, record) in records {
         if let Err(error) = (&*file).write_all(&record)
-            && !told
+            && !has_warned
         {
-            told = true;
+            has_warned = true;
             tracing::warn!(%error, "cannot write the trace of a connection (gateway.qlog_dir); logged once");
         }
     }
@@ -139,7 +139,7 @@ fn write(records: mpsc::Receiver<Record>) {
 /// Receives a trace from quinn, which holds the connection's lock: must not block.
 struct Writer {
     shared: Arc<Shared>,
-    turn: u64,
+    generation: u64,
     file: Arc<File>,
     records: Records,
     disk: mpsc::SyncSender<Record>,
@@ -147,7 +147,7 @@ struct Writer {
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.shared.turn.load(Ordering::Relaxed) == self.turn
+        if self.shared.generation.load(Ordering::Relaxed) == self.generation
             && let Some(record) = self.records.push(bytes)
             && self.disk.try_send((Arc::clone(&self.file), record)).is_err()
         {

@@ -19,27 +19,27 @@ use crate::transport::tls::Tls;
 use crate::transport::{Congestion, Settings};
 
 /// Interval of QUIC keepalives.
-pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle timeout of a connection; must outlast a blackout of three seconds.
-const IDLE_MS: u32 = 6000;
+const IDLE_TIMEOUT_MS: u32 = 6000;
 /// Assumed round trip before the first measurement; lost first packets are retransmitted after three times this.
-const FIRST_RTT: Duration = Duration::from_millis(100);
+const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Streams that the peer may open before its greeting.
-const FIRST_STREAMS: u32 = 128;
+const MAX_STREAMS_BEFORE_GREETING: u32 = 128;
 /// Gossip messages from the peer in flight.
-const FRAMES: u32 = 16;
+const MAX_GOSSIP_STREAMS: u32 = 16;
 /// Size of the UDP socket's buffers, in bytes; the kernel may limit it.
-const SOCKET_BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Settings of a connection; `trace`: output for qlog.
 pub(crate) fn connection(settings: &Settings, trace: Option<quinn::QlogStream>) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
-        .keep_alive_interval(Some(KEEP_ALIVE))
-        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_MS))))
-        .initial_rtt(FIRST_RTT)
-        .max_concurrent_bidi_streams(VarInt::from_u32(FIRST_STREAMS))
-        .max_concurrent_uni_streams(VarInt::from_u32(FRAMES))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
+        .initial_rtt(INITIAL_RTT)
+        .max_concurrent_bidi_streams(VarInt::from_u32(MAX_STREAMS_BEFORE_GREETING))
+        .max_concurrent_uni_streams(VarInt::from_u32(MAX_GOSSIP_STREAMS))
         .stream_receive_window(VarInt::from_u32(settings.stream_window))
         .receive_window(VarInt::from_u32(settings.first_window()))
         .send_window(u64::from(settings.receive_window))
@@ -66,8 +66,8 @@ fn socket(listen: Option<SocketAddr>) -> io::Result<std::net::UdpSocket> {
             socket.set_only_v6(false)?;
         }
         // The kernel may limit it.
-        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
-        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
         socket.bind(&addr.into())?;
         Ok(socket.into())
     };

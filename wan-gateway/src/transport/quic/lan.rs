@@ -1,10 +1,10 @@
 //! Forwards QUIC packets between the gateways of one datacenter, so that each can be reached at a shared address.
 //!
 //! Behind a load balancer or port forwarding, a client's packets may arrive at any gateway. Their [`ServerId`] names the right one. The
-//! receiving gateway forwards them through a tunnel, which is a QUIC connection with datagrams. Responses return the same way, since the
+//! receiving gateway forwards them as datagrams of a QUIC connection between the two (packet forwarding). Responses return the same way, since the
 //! client accepts them from the shared address only.
 //!
-//! QUIC sees such a client under a virtual address ([`Via`]), which leads back into the tunnel.
+//! QUIC sees such a client under a virtual address ([`Via`]), which leads back to the forwarding gateway.
 
 pub(crate) mod forwarder;
 
@@ -16,9 +16,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::server_id::ServerId;
 
 /// Prefix of virtual addresses of IPv4 clients, from the range for local use (RFC 4193).
-const PREFIX: [u8; 4] = [0xfd, 0x63, 0x77, 0x73];
+const VIRTUAL_ADDRESS_PREFIX: [u8; 4] = [0xfd, 0x63, 0x77, 0x73];
 /// Flow label of virtual addresses of IPv6 clients; packets from the network have 0.
-const FLOW: u32 = 0x6377_7300;
+const VIRTUAL_FLOW_LABEL: u32 = 0x6377_7300;
 /// Most clients in [`Arrivals`].
 const MAX_CLIENTS: usize = 4096;
 
@@ -32,7 +32,7 @@ pub(crate) struct Via {
 impl Via {
     /// The client's virtual address. For an IPv6 client the scope ID holds the gateway.
     pub(crate) fn address(self) -> SocketAddr {
-        let ([p, q, r, s], [a, b, c, d]) = (PREFIX, self.gateway.0);
+        let ([p, q, r, s], [a, b, c, d]) = (VIRTUAL_ADDRESS_PREFIX, self.gateway.0);
         match self.client {
             SocketAddr::V4(client) => {
                 let [w, x, y, z] = client.ip().octets();
@@ -40,7 +40,8 @@ impl Via {
                 SocketAddr::new(ip.into(), client.port())
             }
             SocketAddr::V6(client) => {
-                SocketAddrV6::new(*client.ip(), client.port(), FLOW, u32::from_be_bytes(self.gateway.0)).into()
+                SocketAddrV6::new(*client.ip(), client.port(), VIRTUAL_FLOW_LABEL, u32::from_be_bytes(self.gateway.0))
+                    .into()
             }
         }
     }
@@ -48,13 +49,14 @@ impl Via {
     /// Decodes a virtual address; `None`: a real address.
     pub(crate) fn of(address: SocketAddr) -> Option<Self> {
         let SocketAddr::V6(address) = address else { return None };
-        if address.flowinfo() == FLOW {
+        if address.flowinfo() == VIRTUAL_FLOW_LABEL {
             let gateway = ServerId(address.scope_id().to_be_bytes());
             return Some(Self { gateway, client: SocketAddr::new((*address.ip()).into(), address.port()) });
         }
         let [p, q, r, s, a, b, c, d, _, _, _, _, w, x, y, z] = address.ip().octets();
         let client = SocketAddrV4::new(Ipv4Addr::new(w, x, y, z), address.port());
-        ([p, q, r, s] == PREFIX).then_some(Self { gateway: ServerId([a, b, c, d]), client: client.into() })
+        ([p, q, r, s] == VIRTUAL_ADDRESS_PREFIX)
+            .then_some(Self { gateway: ServerId([a, b, c, d]), client: client.into() })
     }
 
     /// Whether QUIC can validate the address by a Retry token. It compares the whole address with the token, which does not hold all of it.
@@ -88,9 +90,9 @@ impl Arrivals {
     }
 }
 
-/// A packet in a tunnel.
+/// A packet that is forwarded between two gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum TunnelPacket {
+pub(crate) enum ForwardedPacket {
     /// Received from this client, for the gateway at the other end.
     From(SocketAddr, Bytes),
     /// To be sent to this client by the gateway at the other end.
@@ -103,7 +105,7 @@ const HEAD_V6: usize = 19;
 /// Added to the direction for IPv6 addresses. Older releases drop such packets.
 const V6: u8 = 2;
 
-impl TunnelPacket {
+impl ForwardedPacket {
     pub(crate) fn encode(from: bool, client: SocketAddr, packet: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(HEAD_V6 + packet.len());
         match client.ip() {
@@ -174,16 +176,16 @@ mod tests {
     }
 
     #[test]
-    fn packets_cross_a_tunnel_whole() {
+    fn packets_are_forwarded_whole() {
         let packet = Bytes::from_static(b"packet");
         for client in CLIENTS {
             let client: SocketAddr = client.parse().unwrap();
-            let crossed = |from| TunnelPacket::decode(TunnelPacket::encode(from, client, &packet));
-            assert_eq!(crossed(true), Some(TunnelPacket::From(client, packet.clone())));
-            assert_eq!(crossed(false), Some(TunnelPacket::To(client, packet.clone())));
+            let crossed = |from| ForwardedPacket::decode(ForwardedPacket::encode(from, client, &packet));
+            assert_eq!(crossed(true), Some(ForwardedPacket::From(client, packet.clone())));
+            assert_eq!(crossed(false), Some(ForwardedPacket::To(client, packet.clone())));
         }
         for bad in [&b""[..], b"\x01short", b"\x03longer, too short", b"\x07a much longer one, of no kind"] {
-            assert_eq!(TunnelPacket::decode(Bytes::from_static(bad)), None);
+            assert_eq!(ForwardedPacket::decode(Bytes::from_static(bad)), None);
         }
     }
 }

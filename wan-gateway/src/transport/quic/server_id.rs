@@ -6,7 +6,7 @@
 /// Length of a connection ID in bytes: first octet, server ID, nonce.
 pub(crate) const LENGTH: usize = 12;
 /// First octet: configuration 0 (three bits), and the number of bytes that follow.
-const FIRST: u8 = 11;
+const FIRST_OCTET: u8 = 11;
 
 /// Identifies a gateway within its datacenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -22,7 +22,7 @@ impl ServerId {
     /// A connection ID for this gateway.
     pub(crate) fn connection_id(self, nonce: [u8; 7]) -> [u8; LENGTH] {
         let ([a, b, c, d], [e, f, g, h, i, j, k]) = (self.0, nonce);
-        [FIRST, a, b, c, d, e, f, g, h, i, j, k]
+        [FIRST_OCTET, a, b, c, d, e, f, g, h, i, j, k]
     }
 
     /// Gateway in the destination connection ID of a QUIC packet; `None`: not an ID of [`Self::connection_id`].
@@ -39,7 +39,7 @@ impl ServerId {
             rest
         };
         match id.first_chunk::<LENGTH>()? {
-            [FIRST, a, b, c, d, ..] => Some(Self([*a, *b, *c, *d])),
+            [FIRST_OCTET, a, b, c, d, ..] => Some(Self([*a, *b, *c, *d])),
             _ => None,
         }
     }

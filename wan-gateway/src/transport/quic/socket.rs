@@ -9,17 +9,17 @@ pub(crate) mod io;
 use std::time::{Duration, Instant};
 
 /// Pause between two reads. Timers round up to the next millisecond, which makes the interval about 2 ms, that of quinn's bursts.
-const PAUSE: Duration = Duration::from_millis(1);
+const READ_PAUSE: Duration = Duration::from_millis(1);
 /// Shortest round trip to which pauses at both ends add a tenth at most.
-const FAR: Duration = Duration::from_millis(40);
+const MIN_MODERATED_RTT: Duration = Duration::from_millis(40);
 /// Packets a second from which pauses save wakeups.
-const BUSY: u64 = 1500;
+const MIN_MODERATED_RATE: u64 = 1500;
 /// Period over which the rate is measured.
-const PERIOD: Duration = Duration::from_millis(25);
+const RATE_PERIOD: Duration = Duration::from_millis(25);
 /// Time for which the receive buffer must hold the packets that arrive: a pause, and a late wakeup.
-const BUFFERED: Duration = Duration::from_millis(10);
+const MIN_BUFFER_TIME: Duration = Duration::from_millis(10);
 /// Bytes of the receive buffer that a packet takes, with the kernel's overhead.
-const PACKET: usize = 2304;
+const BUFFER_BYTES_PER_PACKET: usize = 2304;
 
 /// Packets a second.
 fn rate(packets: u64, time: Duration) -> u64 {
@@ -28,19 +28,19 @@ fn rate(packets: u64, time: Duration) -> u64 {
 
 /// Whether a connection that received so many packets in this time gains by pauses.
 pub(crate) fn is_bulk(packets: u64, time: Duration) -> bool {
-    rate(packets, time) >= BUSY
+    rate(packets, time) >= MIN_MODERATED_RATE
 }
 
 /// Whether all links can afford pauses. They share the socket, and one neighbour's transfer must not slow down the calls of a near one.
 pub(crate) fn are_far(round_trips: impl Iterator<Item = Duration>) -> bool {
-    round_trips.min().is_some_and(|nearest| nearest >= FAR)
+    round_trips.min().is_some_and(|nearest| nearest >= MIN_MODERATED_RTT)
 }
 
 /// Decides whether to pause between reads.
 #[derive(Debug)]
 struct Moderation {
     /// Highest rate that the receive buffer allows.
-    most: u64,
+    max_rate: u64,
     allowed_until: Instant,
     /// Start of this period, and its packets.
     began: Instant,
@@ -52,7 +52,13 @@ struct Moderation {
 impl Moderation {
     /// `buffer`: size of the receive buffer, in bytes.
     fn new(now: Instant, buffer: usize) -> Self {
-        Self { most: rate((buffer / PACKET) as u64, BUFFERED), allowed_until: now, began: now, packets: 0, rate: 0 }
+        Self {
+            max_rate: rate((buffer / BUFFER_BYTES_PER_PACKET) as u64, MIN_BUFFER_TIME),
+            allowed_until: now,
+            began: now,
+            packets: 0,
+            rate: 0,
+        }
     }
 
     fn allow(&mut self, until: Instant) {
@@ -66,10 +72,11 @@ impl Moderation {
     /// The socket is empty. Returns when to read again; `None`: when a packet arrives.
     fn next_read(&mut self, now: Instant) -> Option<Instant> {
         let passed = now.saturating_duration_since(self.began);
-        if passed >= PERIOD {
+        if passed >= RATE_PERIOD {
             self.rate = rate(std::mem::take(&mut self.packets), passed);
             self.began = now;
         }
-        (now < self.allowed_until && (BUSY..=self.most).contains(&self.rate)).then(|| now + PAUSE)
+        (now < self.allowed_until && (MIN_MODERATED_RATE..=self.max_rate).contains(&self.rate))
+            .then(|| now + READ_PAUSE)
     }
 }

@@ -24,28 +24,28 @@ use super::{ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_PAYLOAD, PIECE, PREFIX, pars
 use crate::transport::{CloseCode, DisconnectReason, ReadError, ReceivedFrame, SendError, Settings, TransportKind};
 
 /// Buffer between HTTP/2 and the framing, in bytes.
-const PIPE: usize = 128 << 10;
+const PIPE_BUFFER_BYTES: usize = 128 << 10;
 /// Concurrent calls from the peer.
-const STREAMS: u32 = 8192;
+const MAX_STREAMS: u32 = 8192;
 /// Largest HTTP/2 header list, in bytes. It holds hardly anything, since calls carry their headers in frames. h2's default is 16 MiB.
-const MAX_HEADERS: u32 = 16 * 1024;
+const MAX_HEADER_BYTES: u32 = 16 * 1024;
 /// Streams that the peer may reset before they are accepted. More end the connection, as protection against HTTP/2 rapid reset
 /// (CVE-2023-44487). Hedged calls cause many resets at once.
-const GIVEN_UP: usize = 1024;
+const MAX_PENDING_RESET_STREAMS: usize = 1024;
 /// How long h2 keeps a stream that was reset here, and drops late responses to it. Longer than the longest round trip.
-const REMEMBERED: Duration = Duration::from_secs(10);
+const RESET_STREAM_DURATION: Duration = Duration::from_secs(10);
 /// Received gossip frames waiting to be read.
-const FRAMES: usize = 16;
+const MAX_QUEUED_FRAMES: usize = 16;
 /// Queued datagrams; further ones are dropped, as with QUIC.
-const DATAGRAMS: usize = 64;
+const MAX_QUEUED_DATAGRAMS: usize = 64;
 /// Send buffer of a stream, in bytes.
-const SEND_BUFFER: usize = 1 << 20;
+const SEND_BUFFER_BYTES: usize = 1 << 20;
 /// Time to send the last frame.
-const FAREWELL: Duration = Duration::from_millis(300);
+const CLOSE_FRAME_TIMEOUT: Duration = Duration::from_millis(300);
 /// Assumed round trip before the first measurement.
-const FIRST_RTT: Duration = Duration::from_millis(100);
-const CALL: &str = "http://gateway/call";
-const SAY: &str = "http://gateway/say";
+const INITIAL_RTT: Duration = Duration::from_millis(100);
+const CALL_URI: &str = "http://gateway/call";
+const MESSAGE_URI: &str = "http://gateway/say";
 
 type Inbox<T> = tokio::sync::Mutex<mpsc::Receiver<T>>;
 
@@ -81,7 +81,7 @@ struct Shared {
     rtt_us: AtomicU64,
     /// Whether a probe has measured `rtt_us`.
     sampled: AtomicBool,
-    asked: Mutex<Option<Instant>>,
+    probe_sent_at: Mutex<Option<Instant>>,
     /// Whether the last sample was more than three times the value before.
     was_leap: AtomicBool,
 }
@@ -111,7 +111,7 @@ impl Tcp {
     /// Starts the connection after its TLS handshake.
     pub(crate) async fn start<S>(
         io: S,
-        made: TcpPeer,
+        peer: TcpPeer,
         settings: &Settings,
         tasks: &Tasks,
         stop: &CancellationToken,
@@ -119,20 +119,20 @@ impl Tcp {
     where
         S: AsyncRead + AsyncWrite + Send + 'static,
     {
-        let (client, client_far) = tokio::io::duplex(PIPE);
-        let (server, server_far) = tokio::io::duplex(PIPE);
+        let (client, client_far) = tokio::io::duplex(PIPE_BUFFER_BYTES);
+        let (server, server_far) = tokio::io::duplex(PIPE_BUFFER_BYTES);
         let mut builder = h2::client::Builder::new();
         builder
             .enable_push(false)
             .initial_window_size(settings.stream_window)
             .initial_connection_window_size(settings.first_window())
-            .initial_max_send_streams(STREAMS as usize)
+            .initial_max_send_streams(MAX_STREAMS as usize)
             // By default h2 keeps 50 reset streams for a second, and closes the connection after 1,024 responses to forgotten ones. Both
             // ends are authenticated, and many calls that time out together are no attack.
-            .max_concurrent_reset_streams(STREAMS as usize)
-            .reset_stream_duration(REMEMBERED)
+            .max_concurrent_reset_streams(MAX_STREAMS as usize)
+            .reset_stream_duration(RESET_STREAM_DURATION)
             .max_local_error_reset_streams(None)
-            .max_send_buffer_size(SEND_BUFFER);
+            .max_send_buffer_size(SEND_BUFFER_BYTES);
         let (requests, mut connection) = builder.handshake(client).await.map_err(|e| e.to_string())?;
 
         let (window, mut wider) = watch::channel(settings.first_window());
@@ -144,16 +144,16 @@ impl Tcp {
             code: AtomicU32::new(CloseCode::Stopping as u32),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
-            rtt_us: AtomicU64::new(u64::try_from(made.handshake_time.unwrap_or(FIRST_RTT).as_micros()).unwrap_or(0)),
+            rtt_us: AtomicU64::new(u64::try_from(peer.handshake_time.unwrap_or(INITIAL_RTT).as_micros()).unwrap_or(0)),
             sampled: AtomicBool::new(false),
-            asked: Mutex::new(None),
+            probe_sent_at: Mutex::new(None),
             was_leap: AtomicBool::new(false),
         });
 
-        let (calls_tx, calls) = mpsc::channel(STREAMS as usize);
-        let (frames_tx, frames) = mpsc::channel(FRAMES);
-        let (in_tx, datagrams) = mpsc::channel(DATAGRAMS);
-        let (out, out_rx) = mpsc::channel(DATAGRAMS);
+        let (calls_tx, calls) = mpsc::channel(MAX_STREAMS as usize);
+        let (frames_tx, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let (in_tx, datagrams) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+        let (out, out_rx) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
         let (end_tx, end) = watch::channel(None);
         let ended = over.clone();
         tasks.spawn(async move {
@@ -171,13 +171,13 @@ impl Tcp {
         serve
             .initial_window_size(settings.stream_window)
             .initial_connection_window_size(settings.first_window())
-            .max_concurrent_streams(STREAMS)
-            .max_header_list_size(MAX_HEADERS)
-            .max_concurrent_reset_streams(STREAMS as usize)
-            .reset_stream_duration(REMEMBERED)
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .max_concurrent_reset_streams(MAX_STREAMS as usize)
+            .reset_stream_duration(RESET_STREAM_DURATION)
             .max_local_error_reset_streams(None)
-            .max_pending_accept_reset_streams(GIVEN_UP)
-            .max_send_buffer_size(SEND_BUFFER);
+            .max_pending_accept_reset_streams(MAX_PENDING_RESET_STREAMS)
+            .max_send_buffer_size(SEND_BUFFER_BYTES);
         let ended = over.clone();
         tasks.spawn(async move {
             tokio::select! {
@@ -186,7 +186,7 @@ impl Tcp {
             }
         });
 
-        let (mine, theirs) = if made.dialler { (DIALLER, ACCEPTOR) } else { (ACCEPTOR, DIALLER) };
+        let (mine, theirs) = if peer.dialler { (DIALLER, ACCEPTOR) } else { (ACCEPTOR, DIALLER) };
         let pump = Pump { mine, theirs, shared: Arc::clone(&shared), datagrams: in_tx };
         tasks.spawn(async move {
             let closed = Box::pin(pump.run(io, client_far, server_far, out_rx)).await;
@@ -194,7 +194,7 @@ impl Tcp {
             over.cancel();
         });
 
-        let TcpPeer { remote, kind, via, chain, dialler: dialled, .. } = made;
+        let TcpPeer { remote, kind, via, chain, dialler: dialled, .. } = peer;
         Ok(Self {
             remote,
             kind,
@@ -229,8 +229,8 @@ impl Tcp {
 
     /// Opens a stream for a call.
     pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), SendError> {
-        let (answer, send) = self.request(CALL).await?;
-        Ok((SendHalf(Arc::new(Mutex::new(send))), RecvHalf::Asked(answer)))
+        let (answer, send) = self.request(CALL_URI).await?;
+        Ok((SendHalf(Arc::new(Mutex::new(send))), RecvHalf::Requested(answer)))
     }
 
     async fn request(&self, uri: &'static str) -> Result<(ResponseFuture, SendStream<Bytes>), SendError> {
@@ -250,7 +250,7 @@ impl Tcp {
 
     /// Sends a message; completes when the peer has received it.
     pub(crate) async fn send_message(&self, bytes: Vec<u8>) -> Result<(), SendError> {
-        let (answer, send) = self.request(SAY).await?;
+        let (answer, send) = self.request(MESSAGE_URI).await?;
         let send = SendHalf(Arc::new(Mutex::new(send)));
         send.write(&mut [Bytes::from(bytes)]).await?;
         send.finish();
@@ -269,23 +269,23 @@ impl Tcp {
         };
         let read = async {
             let mut bytes = Vec::new();
-            while let Some(piece) = body.data().await {
-                let Ok(piece) = piece else { return ReceivedFrame::Broken };
+            while let Some(chunk) = body.data().await {
+                let Ok(chunk) = chunk else { return ReceivedFrame::Broken };
                 // Fails only for more bytes than were received.
-                let _ = body.flow_control().release_capacity(piece.len());
-                if bytes.len() + piece.len() > limit {
+                let _ = body.flow_control().release_capacity(chunk.len());
+                if bytes.len() + chunk.len() > limit {
                     return ReceivedFrame::TooLong;
                 }
-                bytes.extend_from_slice(&piece);
+                bytes.extend_from_slice(&chunk);
             }
             ReceivedFrame::Whole(bytes)
         };
-        let heard = tokio::time::timeout(within, read).await.unwrap_or(ReceivedFrame::Broken);
-        if matches!(heard, ReceivedFrame::Whole(_)) {
+        let frame = tokio::time::timeout(within, read).await.unwrap_or(ReceivedFrame::Broken);
+        if matches!(frame, ReceivedFrame::Whole(_)) {
             // Fails if the peer no longer waits.
             let _ = respond.send_response(http::Response::new(()), true);
         }
-        Ok(heard)
+        Ok(frame)
     }
 
     /// Sends a datagram; dropped if the connection cannot keep up.
@@ -302,13 +302,13 @@ impl Tcp {
 
     /// Notes that a probe is being sent.
     pub(crate) fn probe_sent(&self) {
-        self.shared.asked.lock().get_or_insert_with(Instant::now);
+        self.shared.probe_sent_at.lock().get_or_insert_with(Instant::now);
     }
 
     /// Updates the round trip after the answer to a probe.
     pub(crate) fn probe_answered(&self) {
-        let Some(asked) = self.shared.asked.lock().take() else { return };
-        let new = u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
+        let Some(sent_at) = self.shared.probe_sent_at.lock().take() else { return };
+        let new = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
         let old = self.shared.rtt_us.load(Ordering::Relaxed);
         let first = !self.shared.sampled.swap(true, Ordering::Relaxed);
         let (rtt, leap) = smoothed(old, new, first, self.shared.was_leap.load(Ordering::Relaxed));
@@ -401,7 +401,7 @@ impl Pump {
         tokio::select! {
             closed = self.inward(read, client_out, server_out) => closed.unwrap_or_else(DisconnectReason::failed),
             closed = self.outward(write, client_in, server_in, out) => closed.unwrap_or_else(DisconnectReason::failed),
-            () = async { self.shared.close.cancelled().await; tokio::time::sleep(FAREWELL).await } => DisconnectReason::gone("closed"),
+            () = async { self.shared.close.cancelled().await; tokio::time::sleep(CLOSE_FRAME_TIMEOUT).await } => DisconnectReason::gone("closed"),
         }
     }
 
@@ -494,14 +494,14 @@ impl Pump {
 #[derive(Debug)]
 pub(crate) struct SendHalf(Arc<Mutex<SendStream<Bytes>>>);
 
-fn off() -> io::Error {
+fn refused_by_peer() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "refused by the other gateway")
 }
 
 impl SendHalf {
-    pub(crate) async fn write(&self, pieces: &mut [Bytes]) -> io::Result<()> {
-        for piece in pieces {
-            let mut rest = std::mem::take(piece);
+    pub(crate) async fn write(&self, chunks: &mut [Bytes]) -> io::Result<()> {
+        for chunk in chunks {
+            let mut rest = std::mem::take(chunk);
             while !rest.is_empty() {
                 poll_fn(|cx| {
                     let mut stream = self.0.lock();
@@ -510,7 +510,7 @@ impl SendHalf {
                         match ready!(stream.poll_capacity(cx)) {
                             Some(Ok(_)) => {}
                             Some(Err(error)) => return Poll::Ready(Err(io::Error::other(error))),
-                            None => return Poll::Ready(Err(off())),
+                            None => return Poll::Ready(Err(refused_by_peer())),
                         }
                     }
                     let size = stream.capacity().min(rest.len());
@@ -542,7 +542,7 @@ impl SendHalf {
 #[derive(Debug)]
 pub(crate) enum RecvHalf {
     /// The peer has not accepted the stream yet.
-    Asked(ResponseFuture),
+    Requested(ResponseFuture),
     /// The peer has accepted the stream.
     Open(RecvStream),
 }
@@ -556,7 +556,7 @@ impl RecvHalf {
     pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, ReadError> {
         loop {
             match self {
-                Self::Asked(answer) => *self = Self::Open(answer.await.map_err(cut)?.into_body()),
+                Self::Requested(answer) => *self = Self::Open(answer.await.map_err(cut)?.into_body()),
                 Self::Open(body) => match body.data().await {
                     Some(Ok(bytes)) => {
                         // Fails only for more bytes than were received.
@@ -594,7 +594,7 @@ mod tests {
 
         let tasks = Tasks::new();
         let stop = CancellationToken::new();
-        let made = |dialler| TcpPeer {
+        let peer = |dialler| TcpPeer {
             remote: SocketAddr::from(([127, 0, 0, 1], 1)),
             kind: TransportKind::Tcp,
             via: None,
@@ -604,14 +604,14 @@ mod tests {
         };
 
         tokio::try_join!(
-            Tcp::start(here, made(true), &settings, &tasks, &stop),
-            Tcp::start(there, made(false), &settings, &tasks, &stop)
+            Tcp::start(here, peer(true), &settings, &tasks, &stop),
+            Tcp::start(there, peer(false), &settings, &tasks, &stop)
         )
         .unwrap()
     }
 
     async fn check_call(from: &Tcp, by: &Tcp) {
-        let asked = async {
+        let sent_at = async {
             let (send, mut recv) = from.open_bi().await.unwrap();
             send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
             send.finish();
@@ -629,11 +629,11 @@ mod tests {
                 }
             }
         };
-        let ((asked, ()), _) = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(asked, answer) })
+        let ((sent_at, ()), _) = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(sent_at, answer) })
             .await
             .map(|both| (both, ()))
             .expect("no answer");
-        assert!(matches!(&asked, Ok(Some(bytes)) if bytes == &b"a question"[..]), "{asked:?}");
+        assert!(matches!(&sent_at, Ok(Some(bytes)) if bytes == &b"a question"[..]), "{sent_at:?}");
     }
 
     #[test]
@@ -676,19 +676,19 @@ mod tests {
     async fn little_is_taken_ahead_until_a_connection_is_widened() {
         let (one, two) = pair().await;
         let writer = async {
-            let mut held = Vec::new();
+            let mut open = Vec::new();
             for _ in 0..4 {
                 let (send, recv) = one.open_bi().await.unwrap();
                 send.write(&mut [Bytes::from(vec![0; 1 << 20])]).await.unwrap();
-                held.push((send, recv));
+                open.push((send, recv));
             }
-            held
+            open
         };
 
         let reader = async {
-            let mut held = Vec::new();
+            let mut open = Vec::new();
             for _ in 0..3 {
-                held.push(two.accept_bi().await.unwrap());
+                open.push(two.accept_bi().await.unwrap());
             }
             // Everything that can make progress does: there is one thread, and no network.
             let meanwhile = async {
@@ -701,8 +701,8 @@ mod tests {
                 () = meanwhile => {}
             }
             two.widen(16 << 20);
-            held.push(two.accept_bi().await.unwrap());
-            held
+            open.push(two.accept_bi().await.unwrap());
+            open
         };
         tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(writer, reader) }).await.unwrap();
     }
@@ -756,19 +756,19 @@ mod tests {
             for _ in 0..CALLS {
                 let (send, mut recv) = one.open_bi().await.unwrap();
                 send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
-                let (answer, asked) = two.accept_bi().await.unwrap();
+                let (answer, sent_at) = two.accept_bi().await.unwrap();
                 // The response has begun: its headers have arrived.
-                if let RecvHalf::Asked(answer) = recv {
+                if let RecvHalf::Requested(answer) = recv {
                     recv = RecvHalf::Open(answer.await.unwrap().into_body());
                 }
                 calls.push((send, recv));
-                served.push((answer, asked));
+                served.push((answer, sent_at));
             }
             gate.open.send_replace(false);
             for (answer, _) in &served {
                 answer.write(&mut [Bytes::from(vec![7; 400])]).await.unwrap();
             }
-            tokio::time::timeout(Duration::from_secs(60), gate.held.wait_for(|held| *held >= CALLS * 400))
+            tokio::time::timeout(Duration::from_secs(60), gate.held.wait_for(|open| *open >= CALLS * 400))
                 .await
                 .expect("responses under way")
                 .unwrap();

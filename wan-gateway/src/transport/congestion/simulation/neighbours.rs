@@ -147,7 +147,7 @@ pub(super) struct Cubic {
     window: f64,
     slow_until: f64,
     /// Window before the last reduction.
-    most: f64,
+    max_window: f64,
     cut_at: Option<Instant>,
     /// Start of the growth, and seconds until the window regains its former size.
     since: Option<(Instant, f64)>,
@@ -158,7 +158,15 @@ pub(super) struct Cubic {
 
 impl Cubic {
     pub(super) fn new() -> Self {
-        Self { window: 10.0, slow_until: f64::MAX, most: 0.0, cut_at: None, since: None, reno: 0.0, rtt: Duration::MAX }
+        Self {
+            window: 10.0,
+            slow_until: f64::MAX,
+            max_window: 0.0,
+            cut_at: None,
+            since: None,
+            reno: 0.0,
+            rtt: Duration::MAX,
+        }
     }
 
     pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant) {
@@ -174,11 +182,11 @@ impl Cubic {
         }
         if self.since.is_none() {
             self.since = Some((now, 0.0));
-            self.most = self.window;
+            self.max_window = self.window;
         }
 
         let (since, k) = self.since.unwrap();
-        let target = 0.4 * ((now - since + rtt).as_secs_f64() - k).powi(3) + self.most;
+        let target = 0.4 * ((now - since + rtt).as_secs_f64() - k).powi(3) + self.max_window;
         self.reno += 0.53 / self.window;
         let target = target.clamp(self.window, self.window * 1.5);
         self.window += (target - self.window) / self.window;
@@ -191,8 +199,8 @@ impl Cubic {
             return;
         }
         self.cut_at = Some(now);
-        self.most = if self.window < self.most { self.window * 0.85 } else { self.window };
-        self.since = Some((now, ((self.most - self.window * 0.7) / 0.4).cbrt()));
+        self.max_window = if self.window < self.max_window { self.window * 0.85 } else { self.window };
+        self.since = Some((now, ((self.max_window - self.window * 0.7) / 0.4).cbrt()));
         self.window = (self.window * 0.7).max(2.0);
         self.slow_until = self.window;
         self.reno = self.window;

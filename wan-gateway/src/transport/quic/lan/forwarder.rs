@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "sends and receives packets, runs tunnels")]
-//! Shares the UDP socket of a gateway with the other gateways of its datacenter, through tunnels.
+#![allow(clippy::disallowed_methods, reason = "sends and receives packets, and forwards them")]
+//! Shares the UDP socket of a gateway with the other gateways of its datacenter, by packet forwarding.
 
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
@@ -16,18 +16,18 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Connection, SendDatagramError, UdpPoller};
 use tokio::sync::mpsc;
 
-use super::{Arrivals, TunnelPacket, Via};
+use super::{Arrivals, ForwardedPacket, Via};
 use crate::transport::quic::server_id::ServerId;
 
-/// Packets queued for a tunnel or for QUIC; further ones are dropped.
-const WAITING: usize = 1024;
+/// Packets queued for another gateway or for QUIC; further ones are dropped.
+const MAX_QUEUED_PACKETS: usize = 1024;
 
-type Tunnels = HashMap<ServerId, mpsc::Sender<Bytes>>;
+type Queues = HashMap<ServerId, mpsc::Sender<Bytes>>;
 
-/// Handle to the tunnels of a gateway; cheap to clone.
+/// Handle to the packet forwarding of a gateway; cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Lan {
-    tunnels: Arc<ArcSwap<Tunnels>>,
+    queues: Arc<ArcSwap<Queues>>,
     /// Packets for this gateway that arrived at another one.
     arrived: mpsc::Sender<(SocketAddr, Bytes)>,
     arrivals: Arc<Mutex<Arrivals>>,
@@ -36,23 +36,23 @@ pub(crate) struct Lan {
 
 /// Wraps the socket of a gateway.
 pub(crate) fn share(socket: Arc<dyn AsyncUdpSocket>, own: ServerId) -> (Arc<dyn AsyncUdpSocket>, Lan) {
-    let (arrived, inbox) = mpsc::channel(WAITING);
-    let tunnels = Arc::new(ArcSwap::from_pointee(Tunnels::new()));
+    let (arrived, inbox) = mpsc::channel(MAX_QUEUED_PACKETS);
+    let queues = Arc::new(ArcSwap::from_pointee(Queues::new()));
     let arrivals = Arc::<Mutex<Arrivals>>::default();
     let lan =
-        Lan { tunnels: Arc::clone(&tunnels), arrived, arrivals: Arc::clone(&arrivals), socket: Arc::clone(&socket) };
+        Lan { queues: Arc::clone(&queues), arrived, arrivals: Arc::clone(&arrivals), socket: Arc::clone(&socket) };
     let turn = AtomicBool::new(false);
-    (Arc::new(SharedSocket { socket, own, tunnels, inbox: Mutex::new(inbox), arrivals, turn }), lan)
+    (Arc::new(SharedSocket { socket, own, queues, inbox: Mutex::new(inbox), arrivals, turn }), lan)
 }
 
 impl Lan {
     /// Forwards packets to and from a gateway of our datacenter over this connection, until it is closed.
     pub(crate) async fn run(&self, gateway: ServerId, conn: &Connection) {
-        let (sender, mut packets) = mpsc::channel::<Bytes>(WAITING);
-        self.tunnels.rcu(|tunnels| {
-            let mut tunnels = Tunnels::clone(tunnels);
-            tunnels.insert(gateway, sender.clone());
-            tunnels
+        let (sender, mut packets) = mpsc::channel::<Bytes>(MAX_QUEUED_PACKETS);
+        self.queues.rcu(|queues| {
+            let mut queues = Queues::clone(queues);
+            queues.insert(gateway, sender.clone());
+            queues
         });
 
         let outward = async {
@@ -68,12 +68,12 @@ impl Lan {
         let both = self.socket.local_addr().is_ok_and(|addr| addr.is_ipv6());
         let inward = async {
             while let Ok(datagram) = conn.read_datagram().await {
-                match TunnelPacket::decode(datagram) {
-                    Some(TunnelPacket::From(client, packet)) => {
+                match ForwardedPacket::decode(datagram) {
+                    Some(ForwardedPacket::From(client, packet)) => {
                         // Dropped if QUIC cannot keep up.
                         let _ = self.arrived.try_send((Via { gateway, client }.address(), packet));
                     }
-                    Some(TunnelPacket::To(client, packet)) => {
+                    Some(ForwardedPacket::To(client, packet)) => {
                         let destination = match client.ip() {
                             IpAddr::V4(ip) if both => SocketAddr::new(ip.to_ipv6_mapped().into(), client.port()),
                             _ => client,
@@ -94,13 +94,13 @@ impl Lan {
             () = inward => {}
         }
 
-        self.tunnels.rcu(|tunnels| {
-            let mut tunnels = Tunnels::clone(tunnels);
-            // A newer tunnel may have replaced this one.
-            if tunnels.get(&gateway).is_some_and(|there| there.same_channel(&sender)) {
-                tunnels.remove(&gateway);
+        self.queues.rcu(|queues| {
+            let mut queues = Queues::clone(queues);
+            // A newer connection may have replaced this one.
+            if queues.get(&gateway).is_some_and(|there| there.same_channel(&sender)) {
+                queues.remove(&gateway);
             }
-            tunnels
+            queues
         });
     }
 }
@@ -110,7 +110,7 @@ impl Lan {
 struct SharedSocket {
     socket: Arc<dyn AsyncUdpSocket>,
     own: ServerId,
-    tunnels: Arc<ArcSwap<Tunnels>>,
+    queues: Arc<ArcSwap<Queues>>,
     inbox: Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     arrivals: Arc<Mutex<Arrivals>>,
     /// Which source to poll first; alternates, so that neither starves.
@@ -119,19 +119,19 @@ struct SharedSocket {
 
 impl SharedSocket {
     /// Removes packets for other gateways from a receive buffer, and forwards them.
-    fn forward(&self, tunnels: &Tunnels, buffer: &mut [u8], meta: &mut RecvMeta) {
+    fn forward(&self, queues: &Queues, buffer: &mut [u8], meta: &mut RecvMeta) {
         if Via::of(meta.addr).is_some() {
             // A spoofed virtual address, meant to redirect responses.
             meta.len = 0;
             return;
         }
         let client = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
-        let Some(received) = buffer.get_mut(..meta.len).filter(|_| !tunnels.is_empty()) else { return };
+        let Some(received) = buffer.get_mut(..meta.len).filter(|_| !queues.is_empty()) else { return };
 
-        let tunnel =
-            |packet: &[u8]| ServerId::of_packet(packet).filter(|id| *id != self.own).and_then(|id| tunnels.get(&id));
+        let queue =
+            |packet: &[u8]| ServerId::of_packet(packet).filter(|id| *id != self.own).and_then(|id| queues.get(&id));
         let stride = meta.stride.max(1);
-        if received.chunks(stride).all(|packet| tunnel(packet).is_none()) {
+        if received.chunks(stride).all(|packet| queue(packet).is_none()) {
             return;
         }
         if let Some(at) = meta.dst_ip {
@@ -140,10 +140,10 @@ impl SharedSocket {
 
         let mut ours = Vec::with_capacity(received.len());
         for packet in received.chunks(stride) {
-            match tunnel(packet) {
-                Some(tunnel) => {
-                    // Dropped if the tunnel cannot keep up.
-                    let _ = tunnel.try_send(TunnelPacket::encode(true, client, packet));
+            match queue(packet) {
+                Some(queue) => {
+                    // Dropped if the forwarding connection cannot keep up.
+                    let _ = queue.try_send(ForwardedPacket::encode(true, client, packet));
                 }
                 None => ours.extend_from_slice(packet),
             }
@@ -161,10 +161,10 @@ impl SharedSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             let count = std::task::ready!(self.socket.poll_recv(cx, buffers, metas))?;
-            let tunnels = self.tunnels.load();
+            let queues = self.queues.load();
             let mut any = false;
             for (buffer, meta) in buffers.iter_mut().zip(metas.iter_mut()).take(count) {
-                self.forward(&tunnels, buffer, meta);
+                self.forward(&queues, buffer, meta);
                 any |= meta.len > 0;
             }
             if any {
@@ -200,11 +200,11 @@ impl AsyncUdpSocket for SharedSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(via) = Via::of(transmit.destination) else { return self.socket.try_send(transmit) };
-        if let Some(tunnel) = self.tunnels.load().get(&via.gateway) {
+        if let Some(queue) = self.queues.load().get(&via.gateway) {
             let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
             for packet in transmit.contents.chunks(size) {
-                // Dropped if the tunnel cannot keep up.
-                let _ = tunnel.try_send(TunnelPacket::encode(false, via.client, packet));
+                // Dropped if the forwarding connection cannot keep up.
+                let _ = queue.try_send(ForwardedPacket::encode(false, via.client, packet));
             }
         }
         Ok(())

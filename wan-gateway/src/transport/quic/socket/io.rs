@@ -19,7 +19,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::{Moderation, PAUSE};
+use super::{Moderation, READ_PAUSE};
 
 /// The UDP socket of a gateway.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Socket {
             (Some(at), wait) => *wait = Wait::Pause(Box::pin(sleep_until(at.into()))),
             (None, Wait::Packet(_)) => {}
             // Fails for lack of kernel memory, and is tried again after the pause.
-            (None, wait) => *wait = register(&self.udp).unwrap_or_else(|_| Wait::Pause(Box::pin(sleep(PAUSE)))),
+            (None, wait) => *wait = register(&self.udp).unwrap_or_else(|_| Wait::Pause(Box::pin(sleep(READ_PAUSE)))),
         }
     }
 }
@@ -149,7 +149,7 @@ struct Writer {
 impl UdpPoller for Writer {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.socket.is_full.load(Ordering::Relaxed) {
-            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE))).as_mut().poll(cx));
+            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(READ_PAUSE))).as_mut().poll(cx));
         }
         self.pause = None;
         Poll::Ready(Ok(()))
@@ -162,10 +162,10 @@ mod tests {
 
     use futures::FutureExt;
 
-    use super::super::{BUSY, PERIOD, are_far, is_bulk};
+    use super::super::{MIN_MODERATED_RATE, RATE_PERIOD, are_far, is_bulk};
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(600);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
     #[test]
     fn pauses_need_many_packets_and_no_near_neighbour() {
@@ -183,21 +183,21 @@ mod tests {
         let mut moderation = Moderation::new(now, 416 << 10);
         let mut pauses = |allowed: Duration, packets_a_ms: usize| {
             moderation.allow(now + allowed);
-            moderation.received(packets_a_ms * usize::try_from(PERIOD.as_millis()).unwrap());
-            now += PERIOD;
+            moderation.received(packets_a_ms * usize::try_from(RATE_PERIOD.as_millis()).unwrap());
+            now += RATE_PERIOD;
             moderation.next_read(now).is_some()
         };
         assert!(!pauses(Duration::ZERO, 8));
-        assert!(pauses(PERIOD * 2, 8));
+        assert!(pauses(RATE_PERIOD * 2, 8));
         assert!(!pauses(Duration::ZERO, 8), "no longer allowed");
-        assert_eq!([0, 1, 8, 80, 8].map(|packets| pauses(LONG, packets)), [false, false, true, false, true]);
+        assert_eq!([0, 1, 8, 80, 8].map(|packets| pauses(TEST_TIMEOUT, packets)), [false, false, true, false, true]);
     }
 
     /// Unlike `timeout`, it does not poll again at the deadline, which would hide a lost wakeup.
     async fn woken<T>(work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
-            () = sleep(LONG) => panic!("never woken"),
+            () = sleep(TEST_TIMEOUT) => panic!("never woken"),
             done = work => done,
         }
     }
@@ -213,13 +213,13 @@ mod tests {
     async fn packets_arrive_before_during_and_after_pauses() {
         let socket = Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.moderate(LONG);
-        for (number, rate) in (0..).zip([0, BUSY, BUSY, 0, BUSY, 0]) {
+        socket.moderate(TEST_TIMEOUT);
+        for (number, rate) in (0..).zip([0, MIN_MODERATED_RATE, MIN_MODERATED_RATE, 0, MIN_MODERATED_RATE, 0]) {
             {
                 let mut reader = socket.reader();
                 // A period that does not end during the test.
                 reader.moderation.rate = rate;
-                reader.moderation.began = (Instant::now() + LONG).into_std();
+                reader.moderation.began = (Instant::now() + TEST_TIMEOUT).into_std();
                 socket.drained(&mut reader);
                 assert_eq!(matches!(reader.wait, Wait::Pause(_)), rate > 0);
             }
