@@ -6,8 +6,9 @@ use causeway_util::backoff;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::{Effect, End};
-use crate::transport::{DelayedTransport, TransportKind};
+use super::event::{Effect, Target};
+use super::timeouts::GREETING_TIMEOUT;
+use crate::transport::{DelayedTransport, End, TransportKind};
 
 /// Backoff after the first failure; doubles up to [`MAX_BACKOFF`].
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -52,29 +53,6 @@ const TRANSPORT_RESTART_INTERVAL: Duration = Duration::from_millis(1200);
 const TCP_RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Head start of QUIC and TCP over a proxy, unless the last attempt failed.
 const PROXY_DIAL_DELAY: Duration = Duration::from_millis(500);
-
-/// A target to dial while it is not linked.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Target {
-    /// Unique key.
-    pub key: String,
-    /// Addresses, `host:port`, dialled in parallel.
-    pub addresses: Vec<String>,
-    /// Datacenter and gateway, if known from gossip.
-    // rename-later: discovered
-    pub learnt: Option<(String, String)>,
-    /// Whether to delay the first dial, as the other end is to dial.
-    // rename-later: peer_dials_first
-    pub patient: bool,
-    /// Whether another gateway of its datacenter reports it alive.
-    pub seen: bool,
-}
-
-/// [`Target::key`] of a gateway known from gossip.
-// rename-later: discovered_key
-pub fn learnt_key(datacenter: &str, gateway: &str) -> String {
-    format!("{datacenter}/{gateway}")
-}
 
 /// State of a dial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -349,7 +327,7 @@ impl Dialing {
         if let DialState::Attempt { number, until } = &mut self.state
             && *number == attempt
         {
-            *until = now + super::GREETING_TIMEOUT + DIAL_RESULT_GRACE;
+            *until = now + GREETING_TIMEOUT + DIAL_RESULT_GRACE;
         }
     }
 

@@ -1,0 +1,95 @@
+//! Queries of the link state machine: which links there are, and why others are missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::timeouts::REDIAL_TIMEOUT;
+use super::{ConnId, Links, State};
+
+impl Links {
+    /// Keys of the gateways known from gossip that were ever linked.
+    pub fn answered(&self) -> Vec<String> {
+        let answered = self.dialings.values().filter(|d| d.target.learnt.is_some() && d.answered());
+        answered.map(|d| d.target.key.clone()).collect()
+    }
+
+    /// Established connections: number, datacenter, gateway, round trip.
+    pub fn up(&self) -> impl Iterator<Item = (ConnId, &str, &str, Duration)> {
+        self.conns
+            .iter()
+            .filter(|(_, c)| c.state == State::Up)
+            .filter_map(|(id, c)| Some((*id, c.datacenter.as_str(), c.gateway.as_deref()?, c.rtt)))
+    }
+
+    /// State of a connection.
+    pub fn state(&self, conn: ConnId) -> State {
+        self.conns.get(&conn).map_or(State::Closed, |c| c.state)
+    }
+
+    /// Datacenters with an established direct link. Relayed links are left out, so that no relay path leads over another one.
+    pub fn neighbours(&self) -> BTreeSet<String> {
+        let direct = self.conns.values().filter(|c| c.state == State::Up && c.gateway.is_some() && !c.relayed());
+        direct.map(|c| c.datacenter.clone()).collect()
+    }
+
+    /// Whether an established connection has missed a probe.
+    pub fn silent(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| c.state == State::Up && c.misses > 0)
+    }
+
+    /// The peer's gateway, once it sent its greeting.
+    pub fn gateway(&self, conn: ConnId) -> Option<&str> {
+        self.conns.get(&conn)?.gateway.as_deref()
+    }
+
+    /// Whether this end dialled the connection.
+    pub fn dialled(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| c.dialled.is_some())
+    }
+
+    /// When a connection entered its state.
+    pub fn since(&self, conn: ConnId) -> Option<Instant> {
+        self.conns.get(&conn).map(|c| c.since)
+    }
+
+    /// Datacenters with a suspected link.
+    pub fn suspected(&self) -> BTreeSet<String> {
+        self.conns.values().filter(|c| c.state == State::Suspected).map(|c| c.datacenter.clone()).collect()
+    }
+
+    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]), and until when to wait for it.
+    pub fn redialled(&mut self, now: Instant) -> BTreeMap<String, Instant> {
+        self.broken.retain(|_, at| now < *at + REDIAL_TIMEOUT);
+        self.broken.iter().map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL_TIMEOUT)).collect()
+    }
+
+    /// Last error of dialling a datacenter, or `""`.
+    pub fn last_error(&self, datacenter: &str) -> &str {
+        self.dialings
+            .values()
+            .filter(|w| w.datacenter() == Some(datacenter) && !w.error.is_empty())
+            .max_by_key(|w| w.explained)
+            .map_or("", |w| w.error.as_str())
+    }
+
+    /// Last error of dialling a configured address that never answered, or `""`. `is_placed`: whether a known gateway advertises it.
+    pub fn unplaced_error(&self, is_placed: impl Fn(&str) -> bool) -> &str {
+        self.dialings
+            .values()
+            .find(|w| w.datacenter().is_none() && !w.error.is_empty() && !is_placed(&w.target.key))
+            .map_or("", |w| w.error.as_str())
+    }
+
+    /// Last error of dialling this target, or `""`.
+    pub fn target_error(&self, key: &str) -> &str {
+        self.dialings.get(key).map_or("", |w| w.error.as_str())
+    }
+
+    /// Last error of dialling this gateway or its standby connection, or `""`.
+    pub fn gateway_error(&self, datacenter: &str, gateway: &str) -> &str {
+        let identity = (datacenter.to_owned(), gateway.to_owned());
+        let dialings = self.dialings.values().filter(|w| w.identity() == Some((datacenter, gateway)));
+        let standby = self.standbys.get(&identity).map(|s| s.error.as_str());
+        dialings.map(|w| w.error.as_str()).chain(standby).find(|e| !e.is_empty()).unwrap_or("")
+    }
+}

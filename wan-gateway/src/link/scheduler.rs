@@ -1,0 +1,157 @@
+//! Scheduling of dials: which targets and standby connections are dialled now, within the limits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use super::dial::{Dialing, MAX_UNPROVEN_ADDRESSES};
+use super::standby::Standby;
+use super::{Conn, Effect, Links, State, Target};
+
+/// Concurrent dials to gateways known from gossip. Configured targets are not limited.
+pub const MAX_DIALS: usize = 32;
+/// Concurrent dials to one datacenter.
+pub const MAX_DIALS_PER_DATACENTER: usize = 2;
+/// Concurrent dials to gateways that never answered: gossip may have invented them, and they must not delay others.
+pub const MAX_UNPROVEN_DIALS: usize = 16;
+
+/// A standby connection to be dialled.
+#[derive(Default)]
+struct MissingLink {
+    addresses: Vec<String>,
+    /// Whether the other end is to dial first.
+    peer_dials_first: bool,
+    /// Whether QUIC is missing; else TCP.
+    quic: bool,
+}
+
+impl Links {
+    pub(super) fn set_targets(&mut self, now: Instant, targets: Vec<Target>) {
+        let keys: BTreeSet<String> = targets.iter().map(|t| t.key.clone()).collect();
+        self.dialings.retain(|key, _| keys.contains(key));
+        for target in targets {
+            match self.dialings.get_mut(&target.key) {
+                Some(dialing) => dialing.update(now, target),
+                None => {
+                    let answered = self.remembered.contains(&target.key);
+                    self.dialings.insert(target.key.clone(), Dialing::new(now, target, answered, &mut self.rng));
+                }
+            }
+        }
+    }
+
+    /// Whether a dial is due.
+    pub(super) fn dials_due(&self, now: Instant) -> bool {
+        let mut due = self.dialings.values().filter_map(Dialing::due).chain(self.standbys.values().map(Standby::due));
+        due.any(|due| due <= now)
+    }
+
+    /// Starts the dials that are due, within the limits.
+    pub(super) fn schedule_dials(&mut self, now: Instant) {
+        let mut ready = Vec::new();
+        for (key, dialing) in &mut self.dialings {
+            let direct = || self.conns.values().filter(|c| !c.relayed());
+            let own = |c: &&Conn| c.dialled.as_ref() == Some(key) && matches!(c.state, State::Up | State::Greeting);
+            let same = |c: &Conn| {
+                let to = |(dc, gw): (&str, &str)| c.datacenter == dc && c.gateway.as_deref() == Some(gw);
+                c.state == State::Up && !c.renew && dialing.identity().is_some_and(to)
+            };
+            // A connection to be replaced is dialled anew even while another one to the gateway is up.
+            let linked =
+                direct().filter(own).any(|c| !c.renew) || (direct().filter(own).count() == 0 && direct().any(same));
+            if linked {
+                dialing.set_connected(direct().filter(own).all(|c| c.state == State::Up));
+                continue;
+            }
+
+            dialing.advance(now, &mut self.rng);
+            if let Some((answered, since)) = dialing.ready(now) {
+                ready.push((!answered, since, key.clone()));
+            }
+        }
+
+        if !ready.is_empty() {
+            // Gateways that answered before come first, then those that have waited longest.
+            ready.sort();
+            self.start_dials(now, ready.into_iter().map(|(.., key)| key));
+        }
+        self.dial_standbys(now);
+    }
+
+    /// Starts attempts in this order; those beyond a limit stay queued.
+    fn start_dials(&mut self, now: Instant, ready: impl Iterator<Item = String>) {
+        // Count the attempts in flight against each limit.
+        let mut all = 0;
+        let mut new = 0;
+        let mut each = BTreeMap::<String, usize>::new();
+        let mut new_addresses = BTreeMap::<String, usize>::new();
+        for dialing in self.dialings.values() {
+            let Some((datacenter, answered)) = dialing.attempt_in_flight() else { continue };
+            *new_addresses.entry(datacenter.to_owned()).or_default() += dialing.new_addresses();
+            all += 1;
+            new += usize::from(!answered);
+            *each.entry(datacenter.to_owned()).or_default() += 1;
+        }
+
+        for key in ready {
+            let Some(dialing) = self.dialings.get_mut(&key) else { continue };
+            if let Some((datacenter, _)) = dialing.target.learnt.clone() {
+                let addresses = new_addresses.entry(datacenter.clone()).or_default();
+                let there = each.entry(datacenter).or_default();
+                let unproven_addresses = dialing.new_addresses();
+                let is_full = *there >= MAX_DIALS_PER_DATACENTER
+                    || unproven_addresses > 0 && *addresses + unproven_addresses > MAX_UNPROVEN_ADDRESSES;
+                let answered = dialing.ready(now).is_some_and(|(answered, _)| answered);
+                if all >= MAX_DIALS || is_full || !answered && new >= MAX_UNPROVEN_DIALS {
+                    if dialing.queue()
+                        && is_full
+                        && let Some(datacenter) = dialing.datacenter()
+                    {
+                        self.effects.push(Effect::Queued(datacenter.to_owned()));
+                    }
+                    continue;
+                }
+
+                all += 1;
+                new += usize::from(!answered);
+                *there += 1;
+                *addresses += unproven_addresses;
+            }
+
+            dialing.start(now, &mut self.attempts);
+            self.effects.push(dialing.effect());
+        }
+    }
+
+    /// Dials a TCP standby beside QUIC, and QUIC to return to beside TCP.
+    fn dial_standbys(&mut self, now: Instant) {
+        let up: BTreeSet<(&str, &str, bool)> = self
+            .conns
+            .values()
+            .filter(|c| !c.relayed() && c.state == State::Up && !c.renew)
+            .filter_map(|c| Some((c.datacenter.as_str(), c.gateway.as_deref()?, c.kind.is_quic())))
+            .collect();
+
+        // Find the gateways that are linked over only one of QUIC and TCP.
+        let mut missing: BTreeMap<(String, String), MissingLink> = BTreeMap::new();
+        for dialing in self.dialings.values() {
+            let Some((dc, gateway)) = dialing.identity() else { continue };
+            let quic = match (up.contains(&(dc, gateway, true)), up.contains(&(dc, gateway, false))) {
+                (true, false) => false,
+                (false, true) => true,
+                _ => continue,
+            };
+            let link = missing.entry((dc.to_owned(), gateway.to_owned())).or_default();
+            link.quic = quic;
+            link.addresses.extend(dialing.target.addresses.iter().cloned());
+            link.peer_dials_first |= dialing.target.patient;
+        }
+
+        self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|link| link.quic == standby.quic));
+        for (identity, MissingLink { addresses, peer_dials_first, quic }) in missing {
+            let rng = &mut self.rng;
+            let standby =
+                self.standbys.entry(identity.clone()).or_insert_with(|| Standby::new(now, quic, peer_dials_first, rng));
+            self.effects.extend(standby.start(now, &identity, addresses, &mut self.attempts, &mut self.rng));
+        }
+    }
+}
