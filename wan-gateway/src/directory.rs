@@ -1,8 +1,50 @@
-//! Records of all gateways of all datacenters, exchanged by gossip.
+//! The directory: records of all gateways of all datacenters, exchanged by gossip.
 //!
-//! Each gateway publishes a record about itself, which one with a higher (incarnation, version) replaces. Records are forwarded from
-//! gateway to gateway, so that a datacenter learns of others without a link, and dials them. A forwarded record without a signature adds to
-//! the gateway's own and replaces nothing (`merge`). Links detect silent gateways; records do not expire while a gateway is linked.
+//! Each gateway publishes one record about itself, with its addresses, servers and neighbours.
+//! Gateways forward the records that they receive, so that a datacenter learns of others without a
+//! link to them, dials them, and finds relay paths ([`path`]).
+//!
+//! [`Directory`] is sans-IO: the caller passes the time, and sends what it returns. The gateway's
+//! control loop verifies signatures, calls [`Directory::merge`] or [`Directory::merge_signed`] for
+//! each gossip frame, and forwards the updates in the [`MergeResult`]. Updates may be lost. So
+//! probes carry the [`Directory::digest`], and peers whose digests keep differing exchange their
+//! whole directories (anti-entropy).
+//!
+//! # Merging a record
+//!
+//! 1. A malformed record is rejected, and lists that are too long are truncated.
+//! 2. Its origin is determined. It is *signed* if a gateway of its datacenter signed it, and
+//!    *first-hand* if it is signed or came over a link to its datacenter. Any other record is
+//!    *hearsay*, which is needed because gateways of older releases do not sign.
+//! 3. Hearsay must stay within the limits for the peer that sent it. Hearsay of an unknown gateway
+//!    is ignored if its datacenter signs.
+//! 4. A record about this gateway is never stored. If it would win over our current one, as after a
+//!    clock was set back, we raise our incarnation above it and announce that.
+//! 5. A record is ignored if another datacenter is the rightful holder of its datacenter's name.
+//! 6. The record is merged into the entry of its gateway. The higher (incarnation, version) wins,
+//!    but hearsay only adds to a first-hand record; the module `merge` has the states of an entry.
+//!
+//! # Limits and expiry
+//!
+//! A peer may be faulty or hostile, so everything that it can add has a limit: [`MAX_RECORDS`] in
+//! all, [`MAX_GATEWAYS`] for each datacenter, and [`MAX_SECOND_HAND`], [`MAX_HEARSAY_EDGES`] and
+//! [`MAX_UNSIGNED`] for hearsay. To make room, hearsay can evict only other hearsay. What is
+//! rejected is counted in the result, and does not fail the rest of the frame.
+//!
+//! The directory does not detect failures; links do. A record is dropped when the validity that it
+//! states has ended. An unsigned one is also dropped after [`UNSIGNED_RECORD_TTL`] without an
+//! update or a link, or after a day if its gateway left: until then this tombstone keeps late
+//! gossip from restoring the gateway.
+//!
+//! # Invariants
+//!
+//! [`Directory::check_invariants`] asserts these, and those of each entry:
+//!
+//! - Each entry is stored under the datacenter and gateway of its record, and none is about this
+//!   gateway.
+//! - There are at most [`MAX_RECORDS`] entries, and [`MAX_GATEWAYS`] for each datacenter.
+//! - The record that we announce has the incarnation and version of our complete record.
+//! - The cached digest is that of the current records.
 
 pub(crate) mod catalog_summary;
 mod merge;
@@ -604,8 +646,38 @@ impl Directory {
 
     /// Equal for directories with the same records, in whatever order these arrived.
     pub fn digest(&self) -> u64 {
-        let all = || std::iter::once(&self.own).chain(self.records.values().map(Entry::newest));
-        *self.digest.get_or_init(|| all().fold(0, |sum, s| sum ^ fingerprint(s)))
+        *self.digest.get_or_init(|| self.compute_digest())
+    }
+
+    fn compute_digest(&self) -> u64 {
+        let all = std::iter::once(&self.own).chain(self.records.values().map(Entry::newest));
+        all.fold(0, |sum, record| sum ^ fingerprint(record))
+    }
+
+    /// Checks the invariants of the module comment. Simulations call it after every change; the product never does.
+    ///
+    /// # Panics
+    ///
+    /// If an invariant is violated.
+    pub fn check_invariants(&self) {
+        let mut gateways = BTreeMap::<&str, usize>::new();
+        for ((datacenter, gateway), entry) in &self.records {
+            let is_about = |record: &GatewayRecord| record.datacenter == *datacenter && record.gateway == *gateway;
+            assert!(is_about(entry.newest()) && is_about(&entry.combined), "{datacenter}/{gateway} holds {entry:?}");
+            assert!(!is_about(&self.own), "a received record about this gateway is stored: {entry:?}");
+            entry.check_invariants();
+            *gateways.entry(datacenter).or_default() += 1;
+        }
+
+        assert!(self.records.len() <= MAX_RECORDS, "the directory has {} records", self.records.len());
+        for (datacenter, count) in gateways {
+            assert!(count <= MAX_GATEWAYS, "{datacenter} has {count} gateways");
+        }
+
+        assert_eq!(order(&self.own), order(&self.whole), "the announced record is outdated");
+        if let Some(cached) = self.digest.get() {
+            assert_eq!(*cached, self.compute_digest(), "the cached digest is outdated");
+        }
     }
 }
 

@@ -1,7 +1,103 @@
-//! State machine of links: the life of connections from handshake to close, and repeated dialling of targets that are not linked.
+//! The link state machine: which gateways to dial, and which connections calls may use.
 //!
-//! [`Links`] handles both, since each decision concerns both: a silent connection starts a dial in parallel, an accepted connection ends
-//! one. Every state has a timer. `driver.rs` carries out the effects.
+//! A *link* is a connection to a gateway of another datacenter. Two gateways usually have one over
+//! QUIC, and a *standby* over TCP that takes over if UDP fails. A link may also be relayed by other
+//! datacenters; `calls::relay` dials those, and this machine watches them like any other. [`Links`]
+//! decides about both dials and connections, since each depends on the other: a silent connection
+//! starts a dial, and an accepted connection makes one unnecessary.
+//!
+//! The machine is sans-IO: it has no socket and reads no clock. The gateway's control loop passes
+//! each [`Event`] with the current time to [`Links::handle`], carries out the [`Effect`]s that
+//! [`Links::effects`] returns, and sends [`Event::Tick`] at [`Links::next_wakeup`]. The module
+//! `connection` runs the real connections. The gateway simulation drives the same machine in
+//! virtual time.
+//!
+//! # States of a connection
+//!
+//! ```text
+//! handshake --> Greeting --> Up <--> Suspected --> Lost --> Closed
+//!                            | ^                    |         ^
+//!                            | +--------------------+         |
+//!                            +----------> Draining -----------+
+//! ```
+//!
+//! Every connection is probed. A *sign of life* is the answer to a probe, or an acknowledgement of
+//! data.
+//!
+//! - **Greeting.** The certificate has proved the peer's datacenter. The peer's first gossip frame,
+//!   its *greeting*, names its gateway and makes the connection Up. It is closed after
+//!   [`GREETING_TIMEOUT`] (5 s), or after two missed probes if this end dialled.
+//! - **Up.** This is the only state in which new calls use the connection. It becomes Suspected
+//!   after two missed probes in a row.
+//! - **Suspected.** New calls avoid the connection, calls in flight go on waiting, and the gateway
+//!   is dialled again unless another direct link to it is Up. A sign of life makes the connection
+//!   Up. After [`SUSPECT_TIMEOUT`] (3 s) it is Lost.
+//! - **Lost.** Calls in flight fail. A sign of life still makes the connection Up. After
+//!   [`LOST_TIMEOUT`] (10 s) it is closed.
+//! - **Draining.** A newer connection has replaced this one, or the peer has asked for no new
+//!   calls, which it may do in any state. Calls in flight may finish. The connection is closed once
+//!   it is empty, after [`DRAIN_IDLE_TIMEOUT`] (10 s) without a bulk transfer, or after
+//!   [`MAX_DRAIN_TIME`] (10 min). It never becomes Up again.
+//! - **Closed.** The machine forgets the connection. This also happens in any state when the
+//!   transport reports the end.
+//!
+//! A probe is sent [`PROBE_INTERVAL`] (300 ms) after the last answer, and is missed after
+//! [`PROBE_TIMEOUT`] (500 ms) or three round trips, whichever is longer. So a silent link is
+//! Suspected after 1.3 s, and Lost after 4.3 s. That outlasts a blackout of three seconds, yet a
+//! call with a deadline of five seconds learns the cause. Standbys and idle relayed links are
+//! probed less often, and busy relayed links more often.
+//!
+//! # States of a target
+//!
+//! A [`Target`] is a configured address, or a gateway that is known from gossip.
+//!
+//! ```text
+//! Backoff --> Attempt --> Linked --> Backoff     (the link is suspected or closed)
+//!                +-----------------> Backoff     (the attempt fails)
+//! ```
+//!
+//! An attempt races all transports. The backoff stays below 250 ms during the first hour of an
+//! outage, so that a healed link is back within a second. It is longer if the peer refused us, and
+//! for an *unproven* gateway: one that has never answered, and that gossip may have invented. Once
+//! only one of QUIC and TCP is Up to a gateway, the other is dialled as a standby.
+//!
+//! # Failures
+//!
+//! - **The network fails.** A missed probe has the other connections to that gateway probed at
+//!   once. Right after a direct one has become Suspected, one missed probe is enough for the
+//!   others.
+//! - **The peer's process dies.** Its kernel closes TCP at once. QUIC is then probed with a shorter
+//!   timeout, is Suspected after one missed probe, and can be Lost sooner. That does not apply
+//!   behind a shared address, where a load balancer may have closed TCP.
+//! - **This process is paused.** If timers fire a second late or more, the delay is not counted as
+//!   silence of the peers.
+//! - **Two connections lead to one gateway.** A new one replaces an older one of the same transport
+//!   class that was dialled from the same end, and any of that class that is silent. The old one
+//!   drains if it still works, and is closed otherwise. If both ends dialled at once, both
+//!   connections stay: if each end chose one, both might be closed.
+//! - **A certificate is renewed.** The end that dialled opens a new connection first, and then
+//!   drains the old one.
+//! - **A dial reports late or never.** Attempts are numbered, so a late failure is ignored, and an
+//!   attempt without a result counts as failed soon after its deadline.
+//!
+//! # Invariants
+//!
+//! [`Links::check_invariants`] asserts these:
+//!
+//! - No connection is kept that is Closed, or that leads to our own datacenter.
+//! - A connection knows the peer's gateway if it is Up, Suspected or Lost, and does not while it is
+//!   Greeting.
+//! - A connection that is Suspected or Lost has missed a probe since its last sign of life.
+//! - Only a connection that this end dialled expects a certain gateway, or is due for renewal.
+//! - Of the connections that this end dialled to a gateway in one transport class, at most one is
+//!   Up, Suspected or Lost.
+//! - Attempts to gateways known from gossip stay within [`MAX_DIALS`], [`MAX_DIALS_PER_DATACENTER`]
+//!   and [`MAX_UNPROVEN_DIALS`].
+//!
+//! # Files
+//!
+//! `event` has the input and output, `lifecycle` opens, replaces and closes connections, and
+//! `liveness` probes them. `scheduler` starts dials, whose backoff is in `dial` and `standby`.
 
 pub(crate) mod connection;
 mod dial;
@@ -253,6 +349,42 @@ impl Links {
         if self.conns.remove(&id).is_some() {
             self.effects.push(Effect::State(id, State::Closed));
             self.effects.push(Effect::Close(id, code));
+        }
+    }
+
+    /// Checks the invariants of the module comment. Simulations call it after every step; the product never does.
+    ///
+    /// # Panics
+    ///
+    /// If an invariant is violated.
+    pub fn check_invariants(&self) {
+        let mut dialled_links = BTreeSet::new();
+        for (id, conn) in &self.conns {
+            assert_ne!(conn.datacenter, self.own, "connection {id} leads to our own datacenter");
+            assert_ne!(conn.state, State::Closed, "connection {id} is kept although it is closed");
+
+            let is_silent = matches!(conn.state, State::Suspected | State::Lost);
+            let is_established = is_silent || conn.state == State::Up;
+            if conn.state != State::Draining {
+                assert_eq!(conn.gateway.is_some(), is_established, "the state contradicts the greeting: {conn:?}");
+            }
+            assert!(!is_silent || conn.misses > 0, "suspected without a missed probe: {conn:?}");
+
+            if conn.dialled.is_none() {
+                assert!(conn.expected.is_none() && !conn.renew, "accepted, but treated as dialled: {conn:?}");
+            } else if is_established {
+                let is_first = dialled_links.insert((&conn.datacenter, &conn.gateway, conn.kind.class()));
+                assert!(is_first, "a second dialled link of one class to a gateway: {conn:?}");
+            }
+        }
+
+        let attempts: Vec<(&str, bool)> = self.dialings.values().filter_map(Dialing::attempt_in_flight).collect();
+        let unproven = attempts.iter().filter(|(_, answered)| !answered).count();
+        assert!(attempts.len() <= MAX_DIALS, "too many dials: {attempts:?}");
+        assert!(unproven <= MAX_UNPROVEN_DIALS, "too many dials to unproven gateways: {attempts:?}");
+        for (datacenter, _) in &attempts {
+            let count = attempts.iter().filter(|(other, _)| other == datacenter).count();
+            assert!(count <= MAX_DIALS_PER_DATACENTER, "{count} dials to {datacenter}");
         }
     }
 }

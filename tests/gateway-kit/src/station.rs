@@ -217,6 +217,7 @@ impl SimGateway {
         let source = self.source(now, &frame.from_datacenter);
         let merged = self.directory.merge(now, source, records);
         self.directory.linked(now, &frame.from_datacenter, &frame.from_gateway);
+        self.directory.check_invariants();
         if merged.ways {
             self.touched();
             self.directory_changed = now;
@@ -285,6 +286,7 @@ impl SimGateway {
     pub fn settle(&mut self, now: Instant) {
         if self.stale {
             self.stale = false;
+            self.directory.check_invariants();
             let own = (self.plan.datacenter.as_str(), self.plan.gateway.as_str());
             let dialable = !self.plan.addresses.is_empty();
             let targets = gossip::targets(own, dialable, &self.plan.peers, &self.directory, &self.membership.removed());
@@ -297,6 +299,8 @@ impl SimGateway {
         if self.links.next_wakeup().is_some_and(|due| due <= now) {
             self.links.handle(now, Event::Tick);
         }
+        self.links.check_invariants();
+
         let effects = self.links.effects();
         if effects.iter().any(|e| matches!(e, Effect::State(..))) {
             self.table_stale = true;

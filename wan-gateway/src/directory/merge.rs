@@ -1,8 +1,47 @@
-//! Combines a gateway's own record with reports of it by other datacenters.
+//! Merging of the records of one gateway: its own record, and what other datacenters report of it.
 //!
-//! A record is trusted if its gateway signed it, whoever forwarded it, or if it came over a link to its own datacenter, which the
-//! certificate proves. Gateways of older releases do not sign: others may add to their records, but remove nothing. So no datacenter can
+//! A record is trusted (*first-hand*) if its gateway signed it, whoever forwarded it, or if it came
+//! over a link to its own datacenter, which the certificate proves. Gateways of older releases do
+//! not sign: others may add to their records (*hearsay*), but remove nothing. So no datacenter can
 //! declare another one as left, or redirect its links.
+//!
+//! An [`Entry`] is sans-IO, and only the directory changes it. It keeps the *newest* record, which
+//! is forwarded and counts for the digest, and the *combined* record, which is used for dials and
+//! paths.
+//!
+//! # States of an entry
+//!
+//! | state | newest record | combined record |
+//! |---|---|---|
+//! | hearsay | hearsay | the newest |
+//! | first-hand | first-hand, without a signature | the newest |
+//! | extended | hearsay | the last first-hand one, with the newest added |
+//! | signed | signed | the newest |
+//!
+//! Records are ordered by [`rank`]. A first-hand record is ignored unless it outranks the last
+//! first-hand one, or brings the signature of the same one. Hearsay is ignored unless it outranks
+//! the newest record. A record that is not ignored has this effect:
+//!
+//! - A signed record makes the entry *signed*, even if hearsay had a higher rank.
+//! - An unsigned first-hand record makes it *first-hand*, or *extended* if hearsay still outranks
+//!   the record.
+//! - Hearsay makes a *first-hand* entry *extended*, and never changes a *signed* one.
+//!
+//! # Failures
+//!
+//! - A record whose incarnation lies more than an hour in the future ranks lowest, so that a wrong
+//!   clock or a forged number cannot block later updates.
+//! - When the certificate of a signature expires, the entry becomes *hearsay* with an empty name as
+//!   its source. That name records that the datacenter was once confirmed.
+//! - When a datacenter that forwarded the newest record is removed from the federation, an
+//!   *extended* entry becomes *first-hand* again, and a *hearsay* entry is dropped.
+//!
+//! # Invariants
+//!
+//! - A signed entry has no sources, and only an entry with sources keeps a separate first-hand
+//!   record.
+//! - The combined record is the one that the table names.
+//! - Hearsay never marks a gateway as left whose first-hand record is kept and says otherwise.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -221,6 +260,18 @@ impl Entry {
         self.sources = Vec::new();
         self.combined = own;
         true
+    }
+
+    /// Panics if an invariant of the module comment is violated.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.proof.is_none() || self.sources.is_empty(), "a signed record counts as hearsay: {self:?}");
+
+        let Some(own) = &self.own else {
+            return assert_eq!(self.combined, self.newest, "the record in use is not the newest");
+        };
+        assert!(!self.sources.is_empty(), "two first-hand records are kept: {self:?}");
+        assert_eq!(self.combined, with_reports(own, &self.newest), "the record in use is outdated");
+        assert!(own.left || !self.combined.left, "hearsay made a gateway leave: {self:?}");
     }
 }
 

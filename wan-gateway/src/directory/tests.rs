@@ -92,9 +92,43 @@ fn the_higher_record_wins_in_any_order() {
         let mut other = Directory::new("own", "g", 1, vec![]);
         for chunk in reported.chunks(7) {
             other.merge(now, HUB, chunk.to_vec());
+            other.check_invariants();
         }
         assert_eq!(other.sites(), first.sites(), "seed {seed}");
         assert_eq!(other.digest(), first.digest(), "seed {seed}");
+    }
+}
+
+/// The gateway simulation has no signatures, so this test mixes all origins, with expiry and removal.
+#[test]
+fn invariants_hold_for_records_of_any_origin() {
+    let now = Instant::now_for_tests();
+    for seed in 0..20 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut directory = Directory::new("own", "g0", 1, vec![]);
+        for step in 0..300 {
+            let mut any_datacenter = || ["own", "a", "b", "c"][rng.random_range(0..4)];
+            let datacenter = any_datacenter();
+            let peer = any_datacenter();
+            let gateway = format!("g{}", rng.random_range(0..2));
+            let record = GatewayRecord {
+                left: rng.random_bool(0.2),
+                neighbours: vec![format!("n{step}")],
+                ..gateway_record(datacenter, &gateway, 1, step / 10 + rng.random_range(1..5))
+            };
+
+            match rng.random_range(0..20) {
+                0 => _ = directory.distrust(&BTreeSet::from([Vec::new()])),
+                1 => _ = directory.forget_hearsay_from(&BTreeSet::from([peer.to_owned()])),
+                2 => _ = directory.expire(now + TOMBSTONE, |_| false),
+                3..6 => _ = directory.merge_signed(now, HUB.unix_ms, vec![(record, SignedRecord::default())]),
+                _ => _ = directory.merge(now, Source { datacenter: peer, ..HUB }, vec![record]),
+            }
+
+            // Fills the cache if the step cleared it, so that a step that wrongly keeps it is noticed.
+            directory.digest();
+            directory.check_invariants();
+        }
     }
 }
 

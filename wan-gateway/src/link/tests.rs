@@ -30,8 +30,10 @@ fn run(links: &mut Links, mut now: Instant, until: Instant, mut see: impl FnMut(
     while let Some(next) = links.next_wakeup().filter(|n| *n <= until) {
         now = next.max(now);
         links.handle(now, Event::Tick);
+        links.check_invariants();
         for effect in links.effects() {
             see(links, now, effect);
+            links.check_invariants();
         }
     }
 }

@@ -1,4 +1,12 @@
-//! Dials other gateways: races the transports, and checks which addresses may be dialled.
+//! The Happy Eyeballs dialler, which connects to other gateways.
+//!
+//! As in Happy Eyeballs (RFC 8305), connection attempts start one after another without waiting for
+//! the earlier ones to fail, and the first to complete its handshake wins. Here the race is between
+//! the transports (QUIC, TCP, an HTTP proxy) as well as between the addresses of a gateway. The
+//! link state machine chooses the delay of each transport, and [`race`] runs the attempts.
+//!
+//! This module decides which addresses may be dialled ([`Guard`]), and describes the outcome of a
+//! race for operators.
 
 pub(crate) mod race;
 

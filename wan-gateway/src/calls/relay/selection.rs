@@ -1,15 +1,51 @@
-//! Selects the relay for each datacenter without a direct link, and decides when to change it.
+//! Relay selection: which neighbour relays the link to a datacenter without a direct one, and when
+//! to change it.
 //!
-//! [`Relays::next_actions`] takes the existing links and possible paths, and returns what to dial and close. One relayed link to a
-//! datacenter is enough. The end with the lesser name dials it, the other end only if that fails. If both did, the end with the lesser name
-//! decides which link stays; by measuring separately, the ends might close both or neither. A new path is dialled at once when the current
-//! one breaks, or when another is cheaper by a margin; such changes back off as they repeat. A stable direct link replaces the relayed one.
+//! [`Relays`] is sans-IO. The gateway's control loop passes the possible paths and the existing
+//! relayed links to [`Relays::next_actions`], dials and closes what that returns, and reports the
+//! result of each dial. The link state machine probes relayed links like any others.
 //!
-//! To reroute within a second, the machine does not wait until a link is certainly broken. When a probe is overdue on a relayed link, or on
-//! the only direct one, it opens a second path that avoids the silent one. If that turns out to be unnecessary, it is closed as surplus.
+//! One relayed link to a datacenter is enough, and the two ends must agree on it without talking.
+//! So the end with the lesser name dials first, changes to cheaper paths, and decides which of
+//! several links stays: by measuring separately, the ends might close both or neither.
 //!
-//! With more than [`MAX_EAGER_TARGETS`] such datacenters, as between the spokes of a large hub, links are opened on demand, and closed after [`IDLE_TIMEOUT`]
-//! without calls: all pairs of fifty datacenters would need 1,225 links.
+//! # States of a target datacenter
+//!
+//! Each call of `next_actions` derives the state from its input.
+//!
+//! - **Missing.** No relayed link is up whose path still exists. The cheapest path that is not in
+//!   backoff is dialled. The end with the greater name waits 300 ms for the other, unless its own
+//!   link broke or a call waits for a link on demand.
+//! - **Linked.** A link works. Another path is dialled if it is [`cheaper`] by a margin. A
+//!   hold-down of 2 s to 60 s grows with each change, so that paths do not flap.
+//! - **Silent.** A probe is overdue on every relayed link, or on the direct ones. To reroute within
+//!   a second, the machine does not wait until they are certainly broken: it dials a path that
+//!   avoids them, with a hold-down of its own.
+//! - **Redundant.** Several links have been up for a second, and all but one are closed. The oldest
+//!   stays of those that are about as near as the nearest.
+//! - **Direct.** There is a direct link. Once it has answered for three seconds, each end closes
+//!   the relayed links that it dialled.
+//! - **Idle.** With more than [`MAX_EAGER_TARGETS`] datacenters to relay to, as between the spokes
+//!   of a large hub, links are opened on demand, and closed after [`IDLE_TIMEOUT`] without calls:
+//!   all pairs of fifty datacenters would need 1,225 links.
+//!
+//! # Failures
+//!
+//! A path goes into backoff, from 200 ms to 10 s, when its dial fails or has no result in time, or
+//! when the peer closes the new link. Other paths are tried meanwhile. The next dial of that path
+//! has a longer timeout, so that a slow datacenter is linked in the end. A link of ours that works
+//! ends the backoff of its path. A dial is forgotten once its path is gone, and late results are
+//! recognised by the number of their attempt.
+//!
+//! # Invariants
+//!
+//! [`Relays::check_invariants`] asserts these:
+//!
+//! - At most [`MAX_TARGETS`] datacenters are tracked, each with at most one dial.
+//! - Each dial is over a path of at least two links. Its number is unique, and differs from those
+//!   of direct dials.
+//! - A datacenter with a direct link does not count as reachable through relays only.
+//! - A path in backoff has failed at least once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -344,6 +380,28 @@ impl Relays {
             [Some(polite), again].into_iter().flatten().filter(|at| *at > now).min()
         };
         self.targets.values().filter(|entry| entry.attempt.is_none()).filter_map(next_dial).min()
+    }
+
+    /// Checks the invariants of the module comment. Simulations call it after every step; the product never does.
+    ///
+    /// # Panics
+    ///
+    /// If an invariant is violated.
+    pub fn check_invariants(&self) {
+        assert!(self.targets.len() <= MAX_TARGETS, "{} datacenters are tracked", self.targets.len());
+
+        let mut numbers = BTreeSet::new();
+        for (target, entry) in &self.targets {
+            if let Some(Attempt { number, hops, .. }) = entry.attempt {
+                let was_issued = number > FIRST_ATTEMPT && number <= self.attempts;
+                assert!(was_issued && numbers.insert(number), "the dial to {target} has no number of its own");
+                assert!(hops > 1, "the dial to {target} is not relayed");
+            }
+            assert!(!entry.relayed || entry.direct_since.is_none(), "{target} is both direct and relayed only");
+            for (via, (_, failures, _)) in &entry.avoid {
+                assert!(*failures > 0, "the path to {target} through {via} is avoided without a failure");
+            }
+        }
     }
 }
 

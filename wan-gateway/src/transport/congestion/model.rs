@@ -1,8 +1,60 @@
-//! Congestion control by a model of the path: its delivery rate and its shortest round trip.
+//! Congestion control by a model of the path, a variant of BBR (draft-ietf-ccwg-bbr).
 //!
-//! The window is about the product of the two, which keeps queues in routers short; random loss does not shrink it. As in BBR
-//! (draft-ietf-ccwg-bbr), a round probes for a higher rate and the next one drains the queue that it caused. Unlike BBR, the model sets
-//! only the window: quinn derives its pacing from that. Beside senders that fill the queue, [`cross_traffic`] says how much to claim.
+//! The model measures the highest delivery rate and the shortest round trip of the recent past.
+//! Their product is the bandwidth-delay product (BDP). The window stays near it, which keeps queues
+//! in routers short; random loss does not shrink it. Unlike BBR, the model sets only the window:
+//! quinn derives its pacing from that.
+//!
+//! [`Model`] is sans-IO. quinn drives it through the controller in the parent module, and the
+//! simulation does so in virtual time: they report sent, acknowledged and lost packets, and read
+//! [`Model::window`]. Time is counted in *rounds*, each of which ends when a packet is acknowledged
+//! that was sent in it.
+//!
+//! # Phases
+//!
+//! ```text
+//! Startup --> Hold --> ProbeBw <--> ProbeRtt
+//!   ^  |                ^  |
+//!   |  +----------------+  |
+//!   +----------------------+
+//! ```
+//!
+//! - **Startup.** The window begins with [`INITIAL_WINDOW`] packets, and doubles each round. If
+//!   round trips show a queue, Hold follows. If the rate has not grown for
+//!   [`STARTUP_PLATEAU_ROUNDS`], or a queue overflows, ProbeBw follows.
+//! - **Hold.** The window goes back to what it was when the delayed packet was sent, and stays
+//!   there for a whole round, to measure the rate.
+//! - **ProbeBw.** In a cycle of [`CYCLE_ROUNDS`], one round probes for a higher rate with up to 125
+//!   % of the BDP, the next drains the resulting queue with 90 %, and the others cruise at 100 %.
+//!   Except while draining, there is headroom for aggregated acknowledgements and for a sender that
+//!   wakes late. If a probe finds a much higher rate and no queue, Startup follows.
+//! - **ProbeRtt.** Every [`PROBE_RTT_INTERVAL`], the window is 60 % of the BDP for one round. The
+//!   times follow the wall clock, so that all connections through a queue let it run empty
+//!   together, and each sees the shortest round trip.
+//!
+//! Rounds in which the application had too little data neither lower the rate nor advance the
+//! phase, except that they end ProbeRtt.
+//!
+//! # Loss and competition
+//!
+//! - A queue has overflowed if a round loses [`OVERFLOW_LOSS_PERCENT`] of its packets while the
+//!   round trip is raised, or [`SEVERE_LOSS_PERCENT`] in any case. Unless only a few packets were
+//!   lost, the window then gets a ceiling of 85 % of its size, or half the BDP if that is more. The
+//!   ceiling rises with each round until it no longer matters.
+//! - If a probe causes loss, the queue is short, and the next probe is halved.
+//! - After persistent congestion the path may be a different one, so the model starts anew.
+//! - If the queue does not run empty in ProbeRtt, other senders fill it, and [`cross_traffic`] says
+//!   how much to claim beside them.
+//!
+//! # Invariants
+//!
+//! The simulation calls `check_invariants`, which asserts these:
+//!
+//! - The window is at least [`MIN_WINDOW`] packets.
+//! - The remembered bursts are in the order of their send times, by which acknowledgements find
+//!   them.
+//! - No burst or round refers to more bytes than were delivered.
+//! - The step of the cycle, the size of the probe and the headroom stay within their bounds.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -498,6 +550,24 @@ impl Model {
         let headroom =
             if percent < 100 { 0 } else { self.ack_aggregation.get() + self.headroom * self.mtu + self.unpaced };
         self.window = self.bdp().saturating_mul(percent) / 100 + headroom;
+    }
+
+    /// Panics if an invariant of the module comment is violated.
+    #[cfg(test)]
+    pub(super) fn check_invariants(&self) {
+        assert!(self.window() >= MIN_WINDOW * self.mtu, "the window is too small: {self:?}");
+
+        let is_ordered = self.bursts.iter().is_sorted_by(|a, b| a.at < b.at && a.delivered <= b.delivered);
+        assert!(is_ordered, "the bursts are out of order: {self:?}");
+        let last_burst = self.bursts.back().map_or(0, |burst| burst.delivered);
+        assert!(last_burst.max(self.round.ends_at) <= self.delivered, "undelivered bytes are counted: {self:?}");
+
+        if let Phase::ProbeBw { step, .. } = self.phase {
+            assert!(step < CYCLE_ROUNDS, "the cycle has no step {step}");
+        }
+        let Self { probe_percent, headroom, .. } = self;
+        assert!((MIN_PROBE_PERCENT..=MAX_PROBE_PERCENT).contains(probe_percent), "a probe adds {probe_percent} %");
+        assert!((MIN_HEADROOM_PACKETS..=MAX_HEADROOM_PACKETS).contains(headroom), "the headroom is {headroom} packets");
     }
 }
 

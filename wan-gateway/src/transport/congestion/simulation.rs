@@ -220,6 +220,9 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                     Control::Cubic(cubic) => lost.values().for_each(|sent| cubic.lost(zero + now, *sent)),
                     Control::Ours(_) | Control::Bbr(_) => {}
                 }
+                if let Control::Ours(model) = &sender.control {
+                    model.check_invariants();
+                }
             }
 
             if !sender.busy.contains(&now) {

@@ -356,3 +356,71 @@ fn a_path_is_made_beside_a_direct_link_that_is_silent() {
     assert_eq!(a.next_actions(now + ms(3000), &routes, &relayed, &nobody()), [], "it must last");
     assert_eq!(a.next_actions(now + ms(3300), &routes, &relayed, &nobody()), [RelayAction::Retire(2)]);
 }
+
+/// Simulates one end for some minutes, while paths come and go, links fall silent or break, and dials succeed, fail or get no result.
+fn simulate(seed: u64, own: &str) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut machine = relays(own);
+    let mut now = start();
+    let mut routes = Table::new();
+    let mut links: Vec<Relay> = Vec::new();
+    let mut dial_count = 0;
+
+    for step in 0..1000 {
+        now += ms(rng.random_range(10..500));
+        if rng.random_bool(0.1) {
+            let mut paths = vec![("b", rng.random_range(10..200), 2), ("c", rng.random_range(10..200), 3)];
+            paths.retain(|_| rng.random_bool(0.8));
+            paths.sort_by_key(|(_, cost, _)| *cost);
+            if rng.random_bool(0.2) {
+                paths.insert(0, ("m", 5, 1));
+            }
+            routes = table(&paths);
+        }
+        links.retain(|_| rng.random_bool(0.97));
+        if rng.random_bool(0.02) {
+            links.push(relay(step * 2, "c", false, rng.random_range(10..200)));
+        }
+        for link in &mut links {
+            link.silent = rng.random_bool(0.05);
+        }
+        let silent = ["b", "c", "m"].into_iter().filter(|_| rng.random_bool(0.05)).map(str::to_owned).collect();
+
+        let actions = machine.next_actions(now, &routes, &links, &silent);
+        machine.check_invariants();
+        assert!(dials(&actions).len() <= 1, "seed {seed}: {actions:?}");
+
+        for action in actions {
+            match action {
+                RelayAction::Dial { via, attempt, .. } => {
+                    let is_relay = routes["m"].iter().any(|route| route.via == via && route.hops > 1);
+                    assert!(is_relay, "seed {seed}: {via} does not relay");
+                    assert_eq!(machine.error(now, "m", &via), None, "seed {seed}: {via} is in backoff");
+                    dial_count += 1;
+                    match rng.random_range(0..4) {
+                        0 => machine.failed(now, "m", attempt, "refused".into()),
+                        1 => {}
+                        _ => {
+                            assert!(machine.connected("m", attempt).is_some(), "seed {seed}");
+                            links.push(relay(step * 2 + 1, &via, true, rng.random_range(10..200)));
+                        }
+                    }
+                }
+                RelayAction::Retire(conn) => {
+                    let link = links.remove(links.iter().position(|link| link.conn == conn).unwrap());
+                    assert!(link.ours || own < "m", "seed {seed}: the greater end closed a link of the other");
+                }
+            }
+            machine.check_invariants();
+        }
+    }
+    assert!(dial_count > 10, "seed {seed}: only {dial_count} dials");
+}
+
+#[test]
+fn invariants_hold_while_paths_and_links_change_at_random() {
+    for seed in 0..20 {
+        simulate(seed, "a");
+        simulate(seed, "z");
+    }
+}
