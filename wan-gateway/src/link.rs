@@ -107,8 +107,6 @@ mod liveness;
 pub(crate) mod peer_limits;
 mod queries;
 mod scheduler;
-#[cfg(test)]
-mod simulation;
 mod standby;
 #[cfg(test)]
 mod tests;

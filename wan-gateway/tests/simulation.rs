@@ -266,3 +266,56 @@ fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
     });
     println!("{datacenters} sites, {} happenings in {:?}, {suspicions} false deaths", world.count, began.elapsed());
 }
+
+/// Twenty datacenters form a full mesh at 5 % loss. Five of them stop or start every two seconds, among them the only configured peers.
+#[test]
+fn flapping_datacenters_disturb_no_links_of_the_others() {
+    const COUNT: usize = 20;
+    const FLAPPING: usize = 5;
+    const RESTARTS: usize = 5;
+
+    let assert_full_mesh = |world: &World, members: std::ops::Range<usize>| {
+        for i in members.clone() {
+            let neighbours = world.gateways[i].links.neighbours();
+            for j in members.clone().filter(|j| *j != i) {
+                assert!(
+                    neighbours.contains(&world.gateways[j].plan.datacenter),
+                    "{}: {i} has no link to {j}",
+                    world.at()
+                );
+            }
+        }
+    };
+
+    for seed in seeds(1) {
+        let peers = |i: usize| (0..2).filter(|peer| *peer != i).collect::<Vec<_>>();
+        let plans = (0..COUNT).map(|i| plan(i, &peers(i), true)).collect();
+        let mut world = World::new(seed, plans, BTreeSet::new());
+        world.loss = 0.05;
+        world.run(Duration::from_secs(15), |_| false);
+        assert_full_mesh(&world, 0..COUNT);
+
+        let made_before = world.quic_connections_made();
+        for _ in 0..RESTARTS {
+            for i in 0..FLAPPING {
+                world.kill(i, Some(Duration::from_secs(2)));
+            }
+            world.run(Duration::from_secs(4), |world| {
+                assert_full_mesh(world, FLAPPING..COUNT);
+                false
+            });
+        }
+        let per_restart = (world.quic_connections_made() - made_before) / (FLAPPING * RESTARTS);
+        assert!(per_restart < 3 * COUNT, "{}: {per_restart} connections for each restart", world.at());
+
+        world.run(Duration::from_secs(15), |_| false);
+        world.loss = 0.0;
+        world.run(Duration::from_secs(3), |_| false);
+        assert_full_mesh(&world, 0..COUNT);
+        assert_eq!(world.unsettled(), None, "{}", world.at());
+        for i in 0..COUNT {
+            let open = world.quic_connections_at(i);
+            assert!(open <= 2 * COUNT + 2, "{}: {open} connections are open at {i}", world.at());
+        }
+    }
+}

@@ -249,6 +249,16 @@ impl World {
         self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].held.values().any(leads)
     }
 
+    /// Number of QUIC connections that were ever made.
+    pub fn quic_connections_made(&self) -> usize {
+        self.wires.iter().filter(|wire| wire.kind.is_quic()).count()
+    }
+
+    /// Number of QUIC connections that are open at a gateway.
+    pub fn quic_connections_at(&self, i: usize) -> usize {
+        self.gateways[i].held.values().filter(|link| self.wires[link.wire].kind.is_quic()).count()
+    }
+
     /// Whether a gateway's process is running.
     pub fn runs(&self, i: usize) -> bool {
         self.gateways[i].alive && self.paused[i].0 <= self.now
