@@ -94,9 +94,9 @@ struct Gateways {
 
 impl Gateways {
     async fn start(federation: &Federation) -> Self {
-        let mut sites: Vec<(Runtime, Gateway)> = Vec::new();
+        let mut datacenters: Vec<(Runtime, Gateway)> = Vec::new();
         for dc in ["dc2", "dc1"] {
-            let dialled: Vec<SocketAddr> = sites.iter().map(|(_, gateway)| gateway.local_addr()).collect();
+            let dialled: Vec<SocketAddr> = datacenters.iter().map(|(_, gateway)| gateway.local_addr()).collect();
             let plan = federation.site(dc).dials(&dialled);
             let servers = Channel::from_fn(|request: Request| async move { Ok(echo(request).await) });
             let members = watch::channel(Members::default()).1;
@@ -105,11 +105,11 @@ impl Gateways {
             let config = plan.config;
             let start = runtime.spawn(async move { Gateway::start(config, world, CancellationToken::new()).await });
             let gateway = start.await.unwrap().unwrap();
-            sites.push((runtime, gateway));
+            datacenters.push((runtime, gateway));
         }
-        let mut known = sites[1].1.sites();
-        known.wait_for(|sites| sites.iter().any(|s| !s.local && s.path == "quic")).await.unwrap();
-        Self { channel: sites[1].1.channel(), sites }
+        let mut known = datacenters[1].1.sites();
+        known.wait_for(|datacenters| datacenters.iter().any(|s| !s.local && s.path == "quic")).await.unwrap();
+        Self { channel: datacenters[1].1.channel(), sites: datacenters }
     }
 
     async fn call(channel: Channel, message: Bytes) -> usize {

@@ -170,10 +170,10 @@ async fn measure(yielding: &Runtime) {
             let rogue = Neighbours::at(limit, other, &four, silent.port, &federation, yielding).await;
             elsewhere.push(p99(watched(&one, &two, time).await));
             drop(rogue);
-            let held = memory();
+            let memory_before = memory();
             let rogue = Neighbours::at(limit, greedy, &two, silent.port, &federation, yielding).await;
             during.push(p99(watched(&one, &two, time).await));
-            grown.push(memory() - held);
+            grown.push(memory() - memory_before);
             drop(rogue);
         }
 

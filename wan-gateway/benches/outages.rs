@@ -93,11 +93,11 @@ async fn alone() {
 }
 
 /// Median of some sequential calls.
-async fn median(site: &Site, datacenter: &str) -> Duration {
+async fn median(dc: &Site, datacenter: &str) -> Duration {
     let mut took = Vec::new();
     for _ in 0..25 {
         let started = Instant::now();
-        ask(&site.channel(), GET, datacenter, "x").await.unwrap();
+        ask(&dc.channel(), GET, datacenter, "x").await.unwrap();
         took.push(started.elapsed());
     }
     took.sort();
@@ -170,14 +170,14 @@ async fn crowd() {
     let plans = names[1..].iter().map(|name| federation.site(name).outbound_only().dials(&[hub.addr()]));
     let plans: Vec<Plan> = plans.collect();
     let link = async |plan: &Plan| {
-        let site = plan.start().await;
+        let datacenter = plan.start().await;
         let started = Instant::now();
-        site.linked("dc0").await;
-        (site, started.elapsed())
+        datacenter.linked("dc0").await;
+        (datacenter, started.elapsed())
     };
 
     let before = usage::cpu();
-    let (sites, mut took): (Vec<Site>, Vec<Duration>) =
+    let (datacenters, mut took): (Vec<Site>, Vec<Duration>) =
         futures::future::join_all(plans.iter().map(link)).await.into_iter().unzip();
     took.sort();
     row("24 64 gateways dial one at once: linked, p99", took[COUNT * 99 / 100], ms(250));
@@ -188,7 +188,7 @@ async fn crowd() {
     let started = Instant::now();
     all_linked(&hub, COUNT).await;
     row("the hub of 64 datacenters restarts: all are linked", started.elapsed(), ms(3000));
-    drop(sites);
+    drop(datacenters);
 }
 
 /// Calls when the only path is cut, and when the gateway at its end is killed.

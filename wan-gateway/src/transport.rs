@@ -33,7 +33,6 @@ pub enum CloseCode {
     /// A newer connection between the same two gateways replaced it.
     Superseded = 1,
     /// Both ends are of the same datacenter.
-    // rename-later: OwnDatacenter
     OwnSite = 2,
     /// The peer's messages contradict its certificate.
     Identity = 3,
@@ -59,7 +58,6 @@ pub enum End {
     /// The peer has a newer connection to this gateway. Dial again later only, or the two would replace each other forever.
     Superseded,
     /// The peer is of our own datacenter, which is not linked.
-    // rename-later: OwnDatacenter
     OwnSite,
     /// The peer refuses our datacenter: dial rarely.
     Refused,

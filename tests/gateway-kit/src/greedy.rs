@@ -244,7 +244,7 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
     let to = [("causeway-dc", prey.datacenter), ("grpc-timeout", "300S")];
     let own = name.as_str();
     let relay = |target| [("causeway-relay-to", target), ("causeway-relay-passed", own)];
-    let mut held = tokio::task::JoinSet::new();
+    let mut retained = tokio::task::JoinSet::new();
     let mut links = Vec::<Peer>::new();
     let mut linked_again = None::<Peer>;
     let material = prey.federation.material(own);
@@ -268,14 +268,14 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             }
             ANSWER_BYTES => {
                 // Those that are refused end.
-                while held.len() >= 8 {
-                    held.join_next().await;
+                while retained.len() >= 8 {
+                    retained.join_next().await;
                 }
-                held.spawn(read_most(prey.agent.clone(), name.clone(), Arc::clone(&refusals)));
+                retained.spawn(read_most(prey.agent.clone(), name.clone(), Arc::clone(&refusals)));
                 None
             }
             "calls_out" => {
-                held.spawn(call(prey.agent.clone(), NEVER, name.clone(), Arc::clone(&refusals)));
+                retained.spawn(call(prey.agent.clone(), NEVER, name.clone(), Arc::clone(&refusals)));
                 None
             }
             "view_bytes" => {
@@ -366,9 +366,9 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             other => panic!("{other} is no limit"),
         };
         if let Some(stream) = stream {
-            held.spawn(hold(stream, Arc::clone(&refusals)));
+            retained.spawn(hold(stream, Arc::clone(&refusals)));
         }
-        while held.try_join_next().is_some() {}
+        while retained.try_join_next().is_some() {}
         if turn > prey.at_once {
             tokio::time::sleep(prey.pause).await;
         }

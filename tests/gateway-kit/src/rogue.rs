@@ -112,10 +112,10 @@ impl Silent {
         });
 
         let connections = tokio::spawn(async move {
-            let mut held = Vec::new();
+            let mut open = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
                 opened.fetch_add(1, Ordering::SeqCst);
-                held.push(stream);
+                open.push(stream);
             }
         });
         Self { port, quic, tcp, tasks: [packets, connections] }

@@ -138,23 +138,23 @@ pub async fn gateway_killed() -> Figures {
     let federation = Federation::new(&["dc1", "dc2"]);
     let mut far = Vec::new();
     for name in ["a", "b"] {
-        let site = federation
+        let datacenter = federation
             .site("dc2")
             .with(|c| c.node_name = name.into())
             .with(|c| c.advertise = vec!["127.0.0.1:1".into()])
             .start()
             .await;
-        let wan = Wan::to(site.addr()).await;
+        let wan = Wan::to(datacenter.addr()).await;
         wan.delay(RTT / 2, Duration::ZERO);
-        far.push((site, wan));
+        far.push((datacenter, wan));
     }
 
     let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
-    for (site, _) in &far {
-        standby(&one, site).await;
+    for (datacenter, _) in &far {
+        standby(&one, datacenter).await;
     }
     let load = Load::start(vec![(one.channel(), "dc2")], ms(10));
-    until("calls at both", || far.iter().all(|(site, _)| site.toy.begun.load(Ordering::SeqCst) > 20)).await;
+    until("calls at both", || far.iter().all(|(datacenter, _)| datacenter.toy.begun.load(Ordering::SeqCst) > 20)).await;
     let (dies, _wan) = far.pop().unwrap();
     dies.kill().await;
     pass(ms(2500)).await;
@@ -167,15 +167,15 @@ pub async fn flapping(count: usize, times: usize) -> [Figures; 2] {
     let names: Vec<String> = (0..=count).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let hub = federation.site("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await;
-    let mut sites = Vec::new();
+    let mut datacenters = Vec::new();
     for name in &names[1..] {
-        let site = federation.site(name).outbound_only().dials(&[hub.addr()]).start().await;
-        site.linked("dc0").await;
-        sites.push(site);
+        let datacenter = federation.site(name).outbound_only().dials(&[hub.addr()]).start().await;
+        datacenter.linked("dc0").await;
+        datacenters.push(datacenter);
     }
 
-    let mut flaps = sites.pop().unwrap();
-    let load = || Load::start(vec![(hub.channel(), "dc1"), (sites[0].channel(), "dc0")], ms(10));
+    let mut flaps = datacenters.pop().unwrap();
+    let load = || Load::start(vec![(hub.channel(), "dc1"), (datacenters[0].channel(), "dc0")], ms(10));
     let quiet = load();
     pass(ms(2000) * u32::try_from(times).unwrap()).await;
     let quiet = quiet.end().await;

@@ -225,12 +225,12 @@ impl Plan {
         if let Some(listen) = &mut plan.config.listen {
             *listen = gateway.local_addr();
         }
-        // rename-later: TestDatacenter
         Site { gateway: Some(gateway), runtime: Some(runtime), toy, members, plan }
     }
 }
 
 /// A running datacenter.
+// rename-later: TestDatacenter
 pub struct Site {
     pub gateway: Option<Gateway>,
     runtime: Option<Runtime>,
@@ -269,26 +269,26 @@ impl Site {
 
     /// Transport or relay of the path to a datacenter; `""`: there is no path.
     pub fn path(&self, datacenter: &str) -> String {
-        let sites = self.gateway().sites();
-        let sites = sites.borrow();
+        let datacenters = self.gateway().sites();
+        let datacenters = datacenters.borrow();
         let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter);
-        sites.iter().find(of).map_or_else(String::new, |s| s.path.clone())
+        datacenters.iter().find(of).map_or_else(String::new, |s| s.path.clone())
     }
 
     /// Whether a link to this gateway is up over this transport.
     pub fn is_up(&self, gateway: &str, transport: &str) -> bool {
-        let sites = self.gateway().sites();
-        let sites = sites.borrow();
-        let mut links = sites.iter().flat_map(|site| &site.links);
+        let datacenters = self.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.any(|link| link.gateway == gateway && link.transport == transport && link.state == "up")
     }
 
     pub async fn state(&self, datacenter: &str, expected: Option<SiteState>, within: Duration) -> Vec<SiteStatus> {
-        let mut sites = self.gateway().sites();
+        let mut datacenters = self.gateway().sites();
         let found = tokio::time::timeout(
             within,
-            sites.wait_for(|sites| {
-                let state = sites
+            datacenters.wait_for(|datacenters| {
+                let state = datacenters
                     .iter()
                     .find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter))
                     .map(SiteStatus::state);
@@ -464,16 +464,16 @@ pub async fn read(response: Response) -> Answer {
 }
 
 /// Retries until the datacenter answers, and returns how long that took.
-pub async fn answered(site: &Site, datacenter: &str) -> Duration {
+pub async fn answered(dc: &Site, datacenter: &str) -> Duration {
     let started = Instant::now();
     loop {
-        match ask(&site.channel(), GET, datacenter, "x").await {
+        match ask(&dc.channel(), GET, datacenter, "x").await {
             Ok((by, _)) => {
                 assert_eq!(by, datacenter, "who answered");
                 return started.elapsed();
             }
             Err(reason) => {
-                assert!(started.elapsed() < SOON, "{datacenter} from {}: {reason:?}", site.plan.config.datacenter)
+                assert!(started.elapsed() < SOON, "{datacenter} from {}: {reason:?}", dc.plan.config.datacenter)
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -499,11 +499,11 @@ pub async fn wait_for_saved_address(dir: &Path, address: SocketAddr) {
 
 /// Waits until a hub is linked with this many datacenters.
 pub async fn all_linked(hub: &Site, count: usize) {
-    let linked = |sites: &Arc<Vec<SiteStatus>>| {
-        sites.iter().filter(|s| !s.local && s.state() == SiteState::Linked).count() == count
+    let linked = |datacenters: &Arc<Vec<SiteStatus>>| {
+        datacenters.iter().filter(|s| !s.local && s.state() == SiteState::Linked).count() == count
     };
-    let mut sites = hub.gateway().sites();
-    drop(tokio::time::timeout(SOON, sites.wait_for(linked)).await.expect("not all are linked").unwrap());
+    let mut datacenters = hub.gateway().sites();
+    drop(tokio::time::timeout(SOON, datacenters.wait_for(linked)).await.expect("not all are linked").unwrap());
 }
 
 pub fn gateway_of(toy: &Toy, datacenter: &str) -> bool {

@@ -43,7 +43,7 @@ enum SimEvent {
     /// A handshake reaches the other end.
     Handshake {
         from: usize,
-        life: u32,
+        incarnation: u32,
         key: String,
         attempt: u64,
         to: usize,
@@ -52,7 +52,7 @@ enum SimEvent {
     /// A dial ends at the dialling gateway.
     Dialled {
         at: usize,
-        life: u32,
+        incarnation: u32,
         key: String,
         attempt: u64,
         wire: Option<usize>,
@@ -100,9 +100,9 @@ enum SimEvent {
 #[derive(Debug)]
 struct WireEnd {
     station: usize,
-    life: u32,
+    incarnation: u32,
     conn: Option<ConnId>,
-    heard: Instant,
+    last_heard: Instant,
     chain: u64,
     pinging: bool,
 }
@@ -295,7 +295,8 @@ impl World {
         let e = &self.wires[wire].ends[end];
         let station = &self.gateways[e.station];
         let conn = e.conn?;
-        (station.alive && station.life == e.life && station.held.contains_key(&conn)).then_some((e.station, conn))
+        (station.alive && station.life == e.incarnation && station.held.contains_key(&conn))
+            .then_some((e.station, conn))
     }
 
     /// The gateway that answers at this address. If several share it, any may receive the packets, and forwards them while it knows the
@@ -323,7 +324,7 @@ impl World {
     ) {
         let incarnation = self.gateways[i].life;
         let mut best: Option<(Duration, usize, TransportKind)> = None;
-        for route in routes.iter().filter(|w| w.kind != TransportKind::Proxy) {
+        for route in routes.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for address in addresses {
                 let to = self.gateway_at(address, expected);
                 let fits = expect.is_none_or(|dc| self.gateways[to].plan.datacenter == dc);
@@ -346,11 +347,9 @@ impl World {
         let now = self.now;
         match best {
             Some((time, to, kind)) => {
-                self.schedule(now + time, SimEvent::Handshake { from: i, life: incarnation, key, attempt, to, kind })
+                self.schedule(now + time, SimEvent::Handshake { from: i, incarnation, key, attempt, to, kind })
             }
-            None => {
-                self.schedule(now + deadline, SimEvent::Dialled { at: i, life: incarnation, key, attempt, wire: None })
-            }
+            None => self.schedule(now + deadline, SimEvent::Dialled { at: i, incarnation, key, attempt, wire: None }),
         }
     }
 
@@ -371,7 +370,7 @@ impl World {
         let conn = station.next;
         station.next += 1;
         self.wires[wire].ends[end].conn = Some(conn);
-        self.wires[wire].ends[end].heard = now;
+        self.wires[wire].ends[end].last_heard = now;
         let sync = causeway_gateway::gateway::control::peer_sync::PeerSync::default();
         station.held.insert(conn, SimLink { wire, end, datacenter: datacenter.clone(), sync, rtt });
         station.links.handle(now, Event::Connected { conn, dialled, datacenter, kind });
@@ -424,9 +423,9 @@ impl World {
         }
     }
 
-    fn heard(&mut self, wire: usize, end: usize) {
+    fn on_sign_of_life(&mut self, wire: usize, end: usize) {
         let e = &mut self.wires[wire].ends[end];
-        e.heard = self.now;
+        e.last_heard = self.now;
         e.chain += 1;
         e.pinging = false;
         let (other, at, _) = self.route(wire, end);
@@ -440,11 +439,11 @@ impl World {
     fn arrive(&mut self, wire: usize, to: usize, load: Payload) {
         let now = self.now;
         let (_, at, kind) = self.route(wire, to);
-        self.wires[wire].ends[to].heard = now;
+        self.wires[wire].ends[to].last_heard = now;
         let Some((i, conn)) = self.conn(wire, to) else {
             // A restarted gateway answers with a reset, one that closed the connection repeats that, and a dead one is silent.
             let here = &self.gateways[at];
-            let reset = here.life != self.wires[wire].ends[to].life;
+            let reset = here.life != self.wires[wire].ends[to].incarnation;
             let known = reset || self.wires[wire].ends[to].conn.is_some();
             if here.alive && known && !matches!(load, Payload::Gone(_)) {
                 self.send_once(wire, 1 - to, Payload::Gone(None));
@@ -464,7 +463,7 @@ impl World {
                     self.send(wire, 1 - to, Payload::Pong, 0);
                 }
             }
-            Payload::Pong => return self.heard(wire, to),
+            Payload::Pong => return self.on_sign_of_life(wire, to),
             Payload::Drain => self.gateways[i].links.handle(now, Event::Drain { conn }),
             Payload::Gone(code) => {
                 self.gateways[i].held.remove(&conn);
@@ -557,20 +556,19 @@ impl World {
             return self.paused[i].1.push(what);
         }
         match what {
-            SimEvent::Handshake { from, life: incarnation, key, attempt, to, kind } => {
+            SimEvent::Handshake { from, incarnation, key, attempt, to, kind } => {
                 let there = self.gateways[from].alive && self.gateways[from].life == incarnation;
                 // A paused gateway answers too late.
                 if !there || !self.runs(to) || !self.open_both_ways(from, to, kind) {
                     let when = self.now + Duration::from_secs(1);
-                    return self
-                        .schedule(when, SimEvent::Dialled { at: from, life: incarnation, key, attempt, wire: None });
+                    return self.schedule(when, SimEvent::Dialled { at: from, incarnation, key, attempt, wire: None });
                 }
                 let wire = self.wires.len();
                 let end = |station: usize, incarnation: u32| WireEnd {
                     station,
-                    life: incarnation,
+                    incarnation,
                     conn: None,
-                    heard: self.now,
+                    last_heard: self.now,
                     chain: 0,
                     pinging: false,
                 };
@@ -580,9 +578,9 @@ impl World {
                 let when = self.now + Duration::from_millis(1);
                 self.connected(wire, 1, None);
                 self.settle(to);
-                self.schedule(when, SimEvent::Dialled { at: from, life: incarnation, key, attempt, wire: Some(wire) });
+                self.schedule(when, SimEvent::Dialled { at: from, incarnation, key, attempt, wire: Some(wire) });
             }
-            SimEvent::Dialled { at, life: incarnation, key, attempt, wire } => {
+            SimEvent::Dialled { at, incarnation, key, attempt, wire } => {
                 if !self.gateways[at].alive || self.gateways[at].life != incarnation {
                     return;
                 }
@@ -630,7 +628,7 @@ impl World {
             SimEvent::Acked { wire, to } => {
                 let (from, at, kind) = self.route(wire, to);
                 if self.open(from, at, kind) {
-                    self.heard(wire, to);
+                    self.on_sign_of_life(wire, to);
                 }
             }
             SimEvent::Heal { a, b } => drop_one(&mut self.cut, (a, b)),
@@ -654,7 +652,7 @@ impl World {
             let silent: Vec<ConnId> = self.gateways[i]
                 .held
                 .iter()
-                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].heard > IDLE_TIMEOUT)
+                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].last_heard > IDLE_TIMEOUT)
                 .map(|(id, _)| *id)
                 .collect();
             for conn in &silent {

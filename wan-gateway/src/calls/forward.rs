@@ -85,6 +85,7 @@ pub(crate) async fn call(
     if !tracing::enabled!(tracing::Level::DEBUG) {
         return attempt_all(routes, own, request_limit, request).await.unwrap_or_else(Status::into_http);
     }
+
     let start = Instant::now();
     let trace = trace::renew(request.headers_mut(), rand::random(), rand::random());
     let to = Meta::read(request.headers()).datacenter.unwrap_or_default();
@@ -95,6 +96,7 @@ pub(crate) async fn call(
         method = request.uri().path(),
         to
     );
+
     let result = attempt_all(routes, own, request_limit, request).instrument(span.clone()).await;
     let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     span.in_scope(|| match &result {
@@ -163,7 +165,7 @@ async fn attempt_all(
 
     let is_blocking_query = meta.min_index > 0;
     let sent = AtomicUsize::new(0);
-    let begun = Arc::default();
+    let response_begun = Arc::default();
     let call = OutboundCall {
         target,
         parts: &parts,
@@ -173,16 +175,17 @@ async fn attempt_all(
         request_limit,
         class,
         is_blocking_query,
-        begun,
+        response_begun,
     };
+
     let first = Box::pin(first_response(routes, &call, rest));
-    let begun = Instant::now();
+    let started = Instant::now();
     let outcome = match within(until, first).await {
         Some(outcome) => outcome,
         None => Err(deadline_exceeded(target)),
     };
     if outcome.as_ref().is_err_and(|status| Reason::of(status) == Reason::Unreachable)
-        && begun.elapsed() >= LONG_WAIT_THRESHOLD
+        && started.elapsed() >= LONG_WAIT_THRESHOLD
     {
         // All calls that waited for a link fail at once. Spread them, so that local calls are not delayed by hundreds of refusals.
         let crowd = REFUSAL_DELAY_PER_CALL * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
@@ -210,14 +213,14 @@ struct OutboundCall<'a> {
     /// Whether it is a blocking query, for which a late response is normal.
     is_blocking_query: bool,
     /// Whether a response has begun.
-    begun: Arc<AtomicBool>,
+    response_begun: Arc<AtomicBool>,
 }
 
 impl OutboundCall<'_> {
     /// For calls that may be hedged when late: whether the response has begun. Large requests are not sent twice.
-    fn late(&self) -> Option<Arc<AtomicBool>> {
+    fn late_response(&self) -> Option<Arc<AtomicBool>> {
         let size: usize = self.buffered_body.iter().map(Bytes::len).sum();
-        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES).then(|| Arc::clone(&self.begun))
+        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES).then(|| Arc::clone(&self.response_begun))
     }
 }
 
@@ -288,7 +291,7 @@ async fn first_response(
             };
             tried.push(link.id);
             attempts += 1;
-            hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late()));
+            hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late_response()));
             attempts_in_flight.push(attempt(link, call, rest.take()));
         }
 
@@ -315,14 +318,14 @@ async fn first_response(
                             .increment(1);
                         tried.push(link.id);
                         attempts += 1;
-                        hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late()));
+                        hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late_response()));
                         attempts_in_flight.push(attempt(link, call, None));
                     }
                     // Hedge later: when there is another link, or this one works again.
                     None => {
                         let last = tried.last().and_then(|id| table.link(target, *id));
                         let is_blocking_query = call.is_blocking_query;
-                        let late = call.late();
+                        let late = call.late_response();
                         hedge_trigger = Box::pin(async move {
                             table.replaced().await;
                             // If the link is still silent, it may have been replaced, and nothing will suspect it any more. If it works
@@ -370,7 +373,7 @@ async fn should_hedge(link: Arc<Link>, is_blocking_query: bool, late: Option<Arc
         tokio::time::sleep((rtt * 3 / 2).max(rtt + HEDGE_DELAY)).await;
         if link.conn.progress() == before {
             link.doubt(before);
-        } else if late.is_none_or(|begun| begun.load(Ordering::Relaxed)) || !link.take_hedge() {
+        } else if late.is_none_or(|response_begun| response_begun.load(Ordering::Relaxed)) || !link.take_hedge() {
             // The link works. Either the other datacenter is slow, or the response was lost, which QUIC detects by timers only if nothing
             // follows it.
             std::future::pending::<()>().await;
@@ -482,7 +485,7 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
         ResponseError::Frame(reason) => Failure::Status(Reason::Internal.status(reason)),
     };
     let head = answer.next_item().await.map_err(broken)?;
-    call.begun.store(true, Ordering::Relaxed);
+    call.response_begun.store(true, Ordering::Relaxed);
 
     match head {
         Some(Item::Head { status, headers, .. }) => {

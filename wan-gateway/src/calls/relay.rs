@@ -153,7 +153,7 @@ impl RelayRequest {
 mod tests {
     use super::*;
 
-    fn ask(target: &str, passed: &[&str]) -> RelayRequest {
+    fn relay_request(target: &str, passed: &[&str]) -> RelayRequest {
         RelayRequest { target: target.into(), passed: passed.iter().map(|s| (*s).to_owned()).collect() }
     }
 
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn read_as_written_and_nothing_else() {
-        assert_eq!(RelayRequest::read(&headers("c", "a,b")), Ok(ask("c", &["a", "b"])));
+        assert_eq!(RelayRequest::read(&headers("c", "a,b")), Ok(relay_request("c", &["a", "b"])));
         for (to, passed) in [("c", ""), ("", "a"), ("c", "a,,b"), ("C", "a"), ("c", "a b"), ("c/", "a")] {
             assert_eq!(RelayRequest::read(&headers(to, passed)), Err(Refusal::Malformed), "{to:?} {passed:?}");
         }
@@ -175,13 +175,16 @@ mod tests {
 
     #[test]
     fn handed_on_once_by_each_datacenter() {
-        assert_eq!(ask("c", &["a"]).decide("c", "a", false), Ok(RelayDecision::Ours));
-        assert_eq!(ask("c", &["a"]).decide("b", "a", true), Ok(RelayDecision::Onward(ask("c", &["a", "b"]))));
-        assert_eq!(ask("c", &["a"]).decide("b", "a", false), Err(Refusal::Closed("b".into())));
-        assert_eq!(ask("d", &["a", "b", "c"]).decide("b", "c", true), Err(Refusal::Loop("b".into())));
-        assert_eq!(ask("a", &["a", "c"]).decide("b", "c", true), Err(Refusal::Loop("a".into())));
-        assert_eq!(ask("c", &["a"]).decide("b", "x", true), Err(Refusal::Forged));
-        assert_eq!(ask("z", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Err(Refusal::TooFar));
-        assert_eq!(ask("g", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Ok(RelayDecision::Ours));
+        assert_eq!(relay_request("c", &["a"]).decide("c", "a", false), Ok(RelayDecision::Ours));
+        assert_eq!(
+            relay_request("c", &["a"]).decide("b", "a", true),
+            Ok(RelayDecision::Onward(relay_request("c", &["a", "b"])))
+        );
+        assert_eq!(relay_request("c", &["a"]).decide("b", "a", false), Err(Refusal::Closed("b".into())));
+        assert_eq!(relay_request("d", &["a", "b", "c"]).decide("b", "c", true), Err(Refusal::Loop("b".into())));
+        assert_eq!(relay_request("a", &["a", "c"]).decide("b", "c", true), Err(Refusal::Loop("a".into())));
+        assert_eq!(relay_request("c", &["a"]).decide("b", "x", true), Err(Refusal::Forged));
+        assert_eq!(relay_request("z", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Err(Refusal::TooFar));
+        assert_eq!(relay_request("g", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Ok(RelayDecision::Ours));
     }
 }

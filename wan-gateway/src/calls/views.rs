@@ -25,7 +25,7 @@ pub(crate) struct ViewKey {
     /// Its permissions when the stream was requested. Once they change, the token gets nothing that was read before.
     version: TokenVersion,
     /// The encoded request, which names the topic.
-    ask: Bytes,
+    request: Bytes,
 }
 
 impl ViewKey {
@@ -36,7 +36,7 @@ impl ViewKey {
             datacenter,
             token: meta.token.clone(),
             version: TokenVersion::Unchecked,
-            ask: request_body.clone(),
+            request: request_body.clone(),
         })
     }
 }

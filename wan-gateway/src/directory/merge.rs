@@ -187,7 +187,7 @@ impl Entry {
         };
 
         // The signature belongs to the newest record.
-        if news != RecordChange::Here || self.own.is_none() {
+        if change != RecordChange::Here || self.own.is_none() {
             self.proof = proof;
         }
         self.combined = self.own.as_ref().map_or_else(|| self.newest.clone(), |own| with_reports(own, &self.newest));

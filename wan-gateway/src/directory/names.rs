@@ -147,13 +147,13 @@ impl Directory {
     /// of any, since a datacenter may have many, or invent them.
     pub fn questions(&self, is_current: impl Fn(&GatewayRecord) -> bool) -> Vec<u32> {
         let mut turns: BTreeMap<&str, usize> = BTreeMap::new();
-        let mut request = BTreeSet::new();
+        let mut questions = BTreeSet::new();
         for record in self.current(is_current).filter(|record| record.question != 0) {
             let turn = turns.entry(&record.datacenter).or_default();
             *turn += 1;
-            request.insert((*turn, record.question));
+            questions.insert((*turn, record.question));
         }
-        request.into_iter().map(|(_, question)| question).take(MAX_ANSWERS).collect()
+        questions.into_iter().map(|(_, question)| question).take(MAX_ANSWERS).collect()
     }
 
     /// Claims of disputed names, each with the datacenter that reports it.
@@ -189,7 +189,7 @@ mod tests {
     fn two_datacenters_of_one_name_are_noticed_wherever_they_are_linked() {
         let now = Instant::now();
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
-        let mut hear = |records: Vec<GatewayRecord>| {
+        let mut receive = |records: Vec<GatewayRecord>| {
             let signed = records.into_iter().map(|record| (record, SignedRecord::default())).collect();
             directory.merge_signed(now, 1, signed);
             let disputed = Vec::from_iter(directory.disputed(|record| record.datacenter != "gone"));
@@ -199,17 +199,17 @@ mod tests {
         };
 
         let quiet = (String::new(), String::new());
-        assert_eq!(hear(vec![gateway_record("dc1", "x", &[("dc2", "one")])]), quiet, "dc2 did not say so");
+        assert_eq!(receive(vec![gateway_record("dc1", "x", &[("dc2", "one")])]), quiet, "dc2 did not say so");
         let one = gateway_record("dc2", "one", &[("dc1", "x")]);
-        assert_eq!(hear(vec![one]), (String::new(), "one dc1".into()));
+        assert_eq!(receive(vec![one]), (String::new(), "one dc1".into()));
 
         // A datacenter that is unreachable may report outdated links.
-        assert_eq!(hear(vec![gateway_record("gone", "y", &[("dc2", "zero")])]).0, "");
+        assert_eq!(receive(vec![gateway_record("gone", "y", &[("dc2", "zero")])]).0, "");
         let two = vec![gateway_record("dc3", "z", &[("dc2", "two")]), gateway_record("dc2", "two", &[("dc3", "z")])];
-        assert_eq!(hear(two), ("dc2".into(), "one dc1; two dc3".into()));
+        assert_eq!(receive(two), ("dc2".into(), "one dc1; two dc3".into()));
 
         let refuses = GatewayRecord { contested: vec!["dc4".into()], ..gateway_record("dc5", "v", &[]) };
-        assert_eq!(hear(vec![refuses]).0, "dc2; dc4");
+        assert_eq!(receive(vec![refuses]).0, "dc2; dc4");
     }
 
     #[test]
@@ -217,7 +217,7 @@ mod tests {
     fn records_of_a_datacenter_without_a_right_to_its_name_are_not_kept() {
         let now = Instant::now();
         let mut directory = Directory::new("dc4", "g", 1, vec![]);
-        let hear = |directory: &mut Directory| {
+        let receive = |directory: &mut Directory| {
             // Two clusters may also have gateways with the same name.
             let two = GatewayRecord { incarnation: 2, gateway: "dc2-one".into(), ..gateway_record("dc2", "two", &[]) };
             let old = GatewayRecord { gateway: "old".into(), ..gateway_record("dc2", "", &[]) };
@@ -226,14 +226,14 @@ mod tests {
             let known = directory.sites().into_iter().skip(1);
             known.map(|record| format!("{} {}", record.gateway, record.identity)).collect::<Vec<_>>()
         };
-        assert_eq!(hear(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
+        assert_eq!(receive(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
 
         let holders = BTreeMap::from([("dc2".to_owned(), "one".to_owned())]);
         assert!(directory.assign_names(holders.clone()) && !directory.assign_names(holders));
         assert_eq!(directory.sites().len(), 3, "what the second said is gone");
-        assert_eq!(hear(&mut directory), ["dc2-one one", "old ", "dc3-two two"]);
+        assert_eq!(receive(&mut directory), ["dc2-one one", "old ", "dc3-two two"]);
         assert!(directory.assign_names(BTreeMap::new()));
-        assert_eq!(hear(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
+        assert_eq!(receive(&mut directory), ["dc2-one two", "old ", "dc3-two two"]);
 
         // Records of another datacenter with our own name are rejected too.
         directory.set_identity("ours".into());

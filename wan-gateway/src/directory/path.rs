@@ -134,7 +134,7 @@ impl Topology {
         }
 
         for routes in table.values_mut() {
-            routes.sort_by_key(|w| (w.hops > 1, w.cost, w.hops, w.conn));
+            routes.sort_by_key(|route| (route.hops > 1, route.cost, route.hops, route.conn));
         }
         table
     }
@@ -216,7 +216,7 @@ mod tests {
             DirectLink { conn: 3, datacenter: "c", rtt: ms(10) },
         ];
         let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["a", "b"])]));
-        let b: Vec<_> = table["b"].iter().map(|w| (w.conn, w.hops)).collect();
+        let b: Vec<_> = table["b"].iter().map(|route| (route.conn, route.hops)).collect();
         assert_eq!(b, [(2, 1), (1, 1), (3, 2)]);
     }
 
@@ -243,7 +243,7 @@ mod tests {
         ];
         let graph = measured(&[("a", "b", 10), ("a", "c", 20), ("b", "z", 200), ("c", "d", 20), ("d", "z", 20)]);
         let table = paths("a", &links, &graph, &[]);
-        let z: Vec<_> = table["z"].iter().map(|w| (w.via.as_str(), w.cost, w.hops)).collect();
+        let z: Vec<_> = table["z"].iter().map(|route| (route.via.as_str(), route.cost, route.hops)).collect();
         assert_eq!(z, [("c", ms(60), 3), ("b", ms(210), 2)]);
     }
 
@@ -256,7 +256,7 @@ mod tests {
         let mut graph = measured(&[("a", "b", 10), ("a", "c", 20), ("b", "z", 10), ("c", "z", 10)]);
         let vias = |graph: &Graph, avoid: &[String]| -> Vec<String> {
             let table = paths("a", &links, graph, avoid);
-            table.get("z").into_iter().flatten().map(|w| w.via.clone()).collect()
+            table.get("z").into_iter().flatten().map(|route| route.via.clone()).collect()
         };
         assert_eq!(vias(&graph, &[]), ["b", "c"]);
         assert_eq!(vias(&graph, &["b".to_owned()]), ["c"]);

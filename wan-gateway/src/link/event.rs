@@ -152,7 +152,7 @@ pub enum Event {
     Tick,
 }
 
-/// Output of the state machine, for the driver to carry out.
+/// Output of the state machine, for the control loop to carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Dial these addresses, and report the result within the deadline.

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::learnt_key;
 use super::timeouts::{PROBE_INTERVAL, SIMULTANEOUS_DIAL_WINDOW};
-use super::{Conn, ConnId, Effect, Links, State};
+use super::{Conn, ConnId, Effect, Links, State, learnt_key};
 use crate::transport::{CloseCode, End, TransportKind};
 
 impl Links {
@@ -125,7 +124,7 @@ impl Links {
             .collect();
 
         for other in older {
-            let works = |c: &&Conn| c.state == State::Up && c.incarnation == incarnation && life != 0;
+            let works = |c: &&Conn| c.state == State::Up && c.incarnation == incarnation && incarnation != 0;
             let Some(old) = self.conns.get(&other).filter(works) else {
                 self.drop_conn(other, CloseCode::Superseded);
                 continue;

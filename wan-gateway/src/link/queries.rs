@@ -67,29 +67,31 @@ impl Links {
     pub fn last_error(&self, datacenter: &str) -> &str {
         self.dialings
             .values()
-            .filter(|w| w.datacenter() == Some(datacenter) && !w.error.is_empty())
-            .max_by_key(|w| w.explained)
-            .map_or("", |w| w.error.as_str())
+            .filter(|dialing| dialing.datacenter() == Some(datacenter) && !dialing.error.is_empty())
+            .max_by_key(|dialing| dialing.explained)
+            .map_or("", |dialing| dialing.error.as_str())
     }
 
     /// Last error of dialling a configured address that never answered, or `""`. `is_placed`: whether a known gateway advertises it.
     pub fn unplaced_error(&self, is_placed: impl Fn(&str) -> bool) -> &str {
         self.dialings
             .values()
-            .find(|w| w.datacenter().is_none() && !w.error.is_empty() && !is_placed(&w.target.key))
-            .map_or("", |w| w.error.as_str())
+            .find(|dialing| {
+                dialing.datacenter().is_none() && !dialing.error.is_empty() && !is_placed(&dialing.target.key)
+            })
+            .map_or("", |dialing| dialing.error.as_str())
     }
 
     /// Last error of dialling this target, or `""`.
     pub fn target_error(&self, key: &str) -> &str {
-        self.dialings.get(key).map_or("", |w| w.error.as_str())
+        self.dialings.get(key).map_or("", |dialing| dialing.error.as_str())
     }
 
     /// Last error of dialling this gateway or its standby connection, or `""`.
     pub fn gateway_error(&self, datacenter: &str, gateway: &str) -> &str {
         let identity = (datacenter.to_owned(), gateway.to_owned());
-        let dialings = self.dialings.values().filter(|w| w.identity() == Some((datacenter, gateway)));
+        let dialings = self.dialings.values().filter(|dialing| dialing.identity() == Some((datacenter, gateway)));
         let standby = self.standbys.get(&identity).map(|s| s.error.as_str());
-        dialings.map(|w| w.error.as_str()).chain(standby).find(|e| !e.is_empty()).unwrap_or("")
+        dialings.map(|dialing| dialing.error.as_str()).chain(standby).find(|e| !e.is_empty()).unwrap_or("")
     }
 }

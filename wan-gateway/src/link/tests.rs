@@ -164,10 +164,10 @@ fn a_newer_connection_takes_the_place_of_the_old() {
 fn a_connection_that_came_back_while_we_dialled_may_finish_its_calls() {
     let (mut links, t0) = start();
     links.handle(t0, Event::Targets(["b:1", "b:2", "b:3"].map(target).to_vec()));
-    for (conn, life) in [(1, 7), (2, 7), (3, 8)] {
+    for (conn, incarnation) in [(1, 7), (2, 7), (3, 8)] {
         let dialled = Some((format!("b:{conn}"), conn));
         links.handle(t0, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
-        links.handle(t0, Event::Hello { conn, gateway: "g".into(), life });
+        links.handle(t0, Event::Hello { conn, gateway: "g".into(), life: incarnation });
     }
     assert_eq!(
         (links.state(1), links.state(2), links.state(3)),
@@ -546,12 +546,12 @@ fn dials(targets: Vec<Target>, time: Duration) -> (usize, usize, Vec<Duration>) 
                 ends.entry(now + deadline).or_default().push((key, attempt));
             }
         }
-        let mut sites: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut datacenters: BTreeMap<&str, usize> = BTreeMap::new();
         for (key, _) in ends.values().flatten() {
-            *sites.entry(key.split('/').next().unwrap()).or_default() += 1;
+            *datacenters.entry(key.split('/').next().unwrap()).or_default() += 1;
         }
-        all = all.max(sites.values().sum());
-        each = each.max(sites.values().copied().max().unwrap_or(0));
+        all = all.max(datacenters.values().sum());
+        each = each.max(datacenters.values().copied().max().unwrap_or(0));
     }
     (all, each, began)
 }
@@ -569,7 +569,7 @@ fn gateways_that_never_answer_are_dialled_a_few_at_a_time_and_ever_less_often() 
     // A single one: soon at first, every few minutes in the end. A configured one is dialled on and on.
     let (.., began) = dials(vec![learnt("b", "g")], hour);
     let pauses: Vec<Duration> = began.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert!(pauses[..5].iter().all(|pause| *pause < ms(6000)), "{pauses:?}");
-    assert!(pauses.last().unwrap() > &ms(100_000) && pauses.iter().all(|pause| *pause < ms(310_000)), "{pauses:?}");
+    assert!(pauses[..5].iter().all(|backoff| *backoff < ms(6000)), "{pauses:?}");
+    assert!(pauses.last().unwrap() > &ms(100_000) && pauses.iter().all(|backoff| *backoff < ms(310_000)), "{pauses:?}");
     assert!(dials(vec![target("b:1")], ms(600_000)).2.len() > 200);
 }

@@ -110,7 +110,7 @@ pub(crate) fn origin(
     before: &str,
 ) -> String {
     let name = if won == TransportKind::Quic { "UDP" } else { won.as_str() };
-    let after = |kind| transports.iter().find(|w| w.kind == kind).map(|w| w.after);
+    let after = |kind| transports.iter().find(|t| t.kind == kind).map(|t| t.after);
     let text = match (won, after(TransportKind::Quic), after(TransportKind::Tcp)) {
         (TransportKind::Quic, _, None) => format!("UDP answers again, in {}", format_time(took)),
         (TransportKind::Quic, ..) => format!("UDP answered first, in {}", format_time(took)),
@@ -118,10 +118,10 @@ pub(crate) fn origin(
         _ => {
             // During an outage there are several starts of each transport.
             let first = |(i, transport): &(usize, &DelayedTransport)| {
-                transports.iter().position(|w| w.kind == transport.kind) == Some(*i)
+                transports.iter().position(|t| t.kind == transport.kind) == Some(*i)
             };
             let better =
-                transports.iter().enumerate().filter(first).map(|(_, transport)| transport).filter(|w| w.kind < won);
+                transports.iter().enumerate().filter(first).map(|(_, transport)| transport).filter(|t| t.kind < won);
             let reason = better.map(|transport| match errors.get(&transport.kind) {
                 Some(error) => format!("{}: {error}", transport.kind.as_str()),
                 None => {

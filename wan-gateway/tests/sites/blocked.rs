@@ -9,8 +9,8 @@ use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
 use http_body_util::BodyExt;
 
-async fn on(site: &Site, datacenter: &str, expected: &str) {
-    until(&format!("{datacenter} by {expected}"), || site.path(datacenter) == expected).await;
+async fn on(dc: &Site, datacenter: &str, expected: &str) {
+    until(&format!("{datacenter} by {expected}"), || dc.path(datacenter) == expected).await;
 }
 
 async fn both_ways(one: &Site, two: &Site) {
@@ -113,10 +113,10 @@ async fn a_flow_that_begins_as_udp_dies_is_carried_over_tcp() {
         let (_federation, wan, one, two) = through(|_| {}).await;
         on(&one, "dc2", "quic").await;
         standby(&one, &two).await;
-        let (site, to) = if from == "dc1" { (&one, "dc2") } else { (&two, "dc1") };
+        let (datacenter, to) = if from == "dc1" { (&one, "dc2") } else { (&two, "dc1") };
         let since = Instant::now();
         wan.block_udp(true);
-        let answer = tokio::time::timeout(SOON, flow(site, to)).await.expect("an answer");
+        let answer = tokio::time::timeout(SOON, flow(datacenter, to)).await.expect("an answer");
         assert!(answer.is_ok() || longest_stall(since) > STILL, "from {from}: {answer:?}");
     }
 }
@@ -189,7 +189,7 @@ async fn a_wrong_password_is_named_and_not_shown() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let proxy = ConnectProxy::start(Some("am9lOnNAY3JldA=="), "127.0.0.1:9".parse().unwrap()).await;
     let url = format!("http://joe:wrongone@{}", proxy.addr);
-    let site = federation
+    let datacenter = federation
         .site("dc1")
         .outbound_only()
         // Nothing listens there.
@@ -197,10 +197,12 @@ async fn a_wrong_password_is_named_and_not_shown() {
         .with(|c| c.proxy = Some(Proxy::parse(&url, "").unwrap()))
         .start()
         .await;
-    let mut sites = site.gateway().sites();
+    let mut datacenters = datacenter.gateway().sites();
     let reported = tokio::time::timeout(
         SOON,
-        sites.wait_for(|sites| sites.iter().any(|s| s.local && s.last_error.contains("refuses the user or password"))),
+        datacenters.wait_for(|datacenters| {
+            datacenters.iter().any(|s| s.local && s.last_error.contains("refuses the user or password"))
+        }),
     )
     .await;
     let listed = format!("{:?}", reported.expect("no word of the password").unwrap());

@@ -177,16 +177,16 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
     one.linked("dc2").await;
     one.linked("dc3").await;
 
-    let mut held = tokio::task::JoinSet::new();
+    let mut open = tokio::task::JoinSet::new();
     for _ in 0..8 {
         let channel = one.channel();
-        held.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
+        open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("eight calls wait", || two.toy.begun.load(Ordering::SeqCst) == 8).await;
     assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
     assert!(ask(&one.channel(), GET, "dc3", "").await.is_ok());
 
-    held.abort_all();
+    open.abort_all();
     until("their end is seen", || two.toy.dropped.load(Ordering::SeqCst) == 8).await;
     assert!(ask(&one.channel(), GET, "dc2", "").await.is_ok());
 }
@@ -214,10 +214,10 @@ async fn the_other_end_bounds_calls_too() {
     wan.block_tcp(true);
     let one = federation.site("dc1").outbound_only().dials(&[wan.addr]).start().await;
     one.linked("dc2").await;
-    let mut held = tokio::task::JoinSet::new();
+    let mut open = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let channel = one.channel();
-        held.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
+        open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
     until("four calls wait", || two.toy.begun.load(Ordering::SeqCst) == 4).await;
     assert_eq!(ask(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);

@@ -7,9 +7,9 @@ use causeway_proto::rejection::Reason;
 use tokio::task::JoinSet;
 
 /// Starts ten calls at once, which all return their refusal.
-fn ask_all(calls: &mut JoinSet<(Reason, String)>, site: &Site) {
+fn ask_all(calls: &mut JoinSet<(Reason, String)>, datacenter: &Site) {
     for _ in 0..10 {
-        let channel = site.channel();
+        let channel = datacenter.channel();
         calls.spawn(async move { ask(&channel, GET, "dc2", "x").await.unwrap_err() });
     }
 }

@@ -23,13 +23,13 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Advice of the doctor of one datacenter about another.
-async fn advice(site: &Site, about: &str) -> Vec<String> {
-    advised(site, Some(about)).await
+async fn advice(datacenter: &Site, about: &str) -> Vec<String> {
+    advised(datacenter, Some(about)).await
 }
 
 /// Advice about one datacenter or about all.
-async fn advised(site: &Site, about: Option<&str>) -> Vec<String> {
-    let found = site.gateway().doctor(about.map(str::to_owned)).await.unwrap();
+async fn advised(datacenter: &Site, about: Option<&str>) -> Vec<String> {
+    let found = datacenter.gateway().doctor(about.map(str::to_owned)).await.unwrap();
     let failed = found.into_iter().filter(|f| f.verdict == CheckResult::Fail);
     failed.map(|f| format!("{} {}: {} -> {}", f.check, f.subject, f.found, f.advice)).collect()
 }
@@ -57,15 +57,15 @@ async fn nowhere() -> (SocketAddr, impl Sized) {
 }
 
 /// Runs the doctor until its advice contains these words, and returns all of it. A link counts as up until it has been silent for a moment.
-async fn advised_of(site: &Site, about: &str, check: &str, words: &str) -> Vec<String> {
-    advised_until(site, Some(about), check, words).await
+async fn advised_of(datacenter: &Site, about: &str, check: &str, words: &str) -> Vec<String> {
+    advised_until(datacenter, Some(about), check, words).await
 }
 
 /// The same for one datacenter or for all.
-async fn advised_until(site: &Site, about: Option<&str>, check: &str, words: &str) -> Vec<String> {
+async fn advised_until(datacenter: &Site, about: Option<&str>, check: &str, words: &str) -> Vec<String> {
     let end = Instant::now() + SOON;
     loop {
-        let advice = advised(site, about).await;
+        let advice = advised(datacenter, about).await;
         if advice.iter().any(|text| text.starts_with(check) && text.contains(words)) {
             return advice;
         }
@@ -87,9 +87,12 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     let (nowhere, _full) = nowhere().await;
     first.gateway().move_to(vec![nowhere.to_string()]).await;
     until("b to know where a says it is", || {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        let mut reported = sites.iter().filter_map(|site| site.site.as_ref()).flat_map(|site| &site.gateways);
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let mut reported = datacenters
+            .iter()
+            .filter_map(|datacenter| datacenter.site.as_ref())
+            .flat_map(|datacenter| &datacenter.gateways);
         reported.any(|gateway| gateway.addresses == [nowhere.to_string()])
     })
     .await;
@@ -102,9 +105,11 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     let at = second.addr();
     let b = b.stop().await.dials(&[wan.addr, at]).start().await;
     until("links to both", || {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        let up = |name: &str| sites.iter().flat_map(|site| &site.links).any(|l| l.gateway == name && l.state == "up");
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let up = |name: &str| {
+            datacenters.iter().flat_map(|datacenter| &datacenter.links).any(|l| l.gateway == name && l.state == "up")
+        };
         up("g1") && up("g2")
     })
     .await;
@@ -278,9 +283,11 @@ async fn a_wrong_clock_is_named() {
     let probe = Probe { reply: false, digest: 0, unix_ms: unix_ms(SystemTime::now()) + 20 * 60_000 };
     until("the difference of the clocks", || {
         b.conn().send_datagram(probe.encode_to_vec().into()).unwrap();
-        let sites = a.gateway().sites();
-        let sites = sites.borrow();
-        sites.iter().any(|site| !site.local && site.rtt_us > 0 && site.clock_skew_ms > 15 * 60_000)
+        let datacenters = a.gateway().sites();
+        let datacenters = datacenters.borrow();
+        datacenters
+            .iter()
+            .any(|datacenter| !datacenter.local && datacenter.rtt_us > 0 && datacenter.clock_skew_ms > 15 * 60_000)
     })
     .await;
     let found = advice(&a, "b").await;

@@ -15,8 +15,8 @@ use tokio::io::AsyncReadExt;
 const UNREACHABLE: &str = "Remote DC has no server currently reachable: no link to dc2 for ";
 
 /// Waits until a gateway shows why it has no link.
-async fn is_refused(site: &Site) {
-    until("a refusal", || site.gateway().sites().borrow().iter().any(|s| !s.last_error.is_empty())).await;
+async fn is_refused(datacenter: &Site) {
+    until("a refusal", || datacenter.gateway().sites().borrow().iter().any(|s| !s.last_error.is_empty())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,9 +72,9 @@ async fn a_gateway_without_room_for_another_link_says_so() {
     let one = federation.site("dc1").dials(&[two.addr(), three.addr()]).with(|c| c.limits.connections = 1);
     let one = one.start().await;
     until("the limit as the reason", || {
-        let sites = one.gateway().sites();
-        let sites = sites.borrow();
-        sites.iter().any(|s| s.last_error.contains("as many links as it may have"))
+        let datacenters = one.gateway().sites();
+        let datacenters = datacenters.borrow();
+        datacenters.iter().any(|s| s.last_error.contains("as many links as it may have"))
     })
     .await;
 }
@@ -145,10 +145,10 @@ async fn who_does_not_belong_is_refused() {
         is_refused(bad).await;
         assert_eq!(ask(&bad.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::NoPath);
     }
-    let sites = two.gateway().sites().borrow().clone();
-    let known: Vec<_> = sites.iter().filter_map(|s| s.site.as_ref().map(|s| s.datacenter.as_str())).collect();
+    let datacenters = two.gateway().sites().borrow().clone();
+    let known: Vec<_> = datacenters.iter().filter_map(|s| s.site.as_ref().map(|s| s.datacenter.as_str())).collect();
     assert_eq!(known, ["dc2", "dc1"]);
-    let gateways = &sites[1].site.as_ref().unwrap().gateways;
+    let gateways = &datacenters[1].site.as_ref().unwrap().gateways;
     assert_eq!(gateways.len(), 1, "{gateways:?}");
 }
 
@@ -189,7 +189,7 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
     let client = |tls| quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let good = client(causeway_certs::tls_config::wan_client(&federation.material("dc1"), Some("dc2")));
     let conn = endpoint.connect_with(good, two.addr(), "gateway.dc2.consul").unwrap().await.unwrap();
-    let mut held = Vec::new();
+    let mut open = Vec::new();
 
     // QUIC's stream limit holds up the next stream.
     while let Ok(Ok((mut send, recv))) = tokio::time::timeout(Duration::from_secs(1), conn.open_bi()).await {
@@ -197,8 +197,8 @@ async fn a_flood_of_streams_and_handshakes_keeps_nobody() {
         if send.write_all(&[1]).await.is_err() {
             break;
         }
-        held.push((send, recv));
-        assert!(held.len() < 20_000, "streams without end");
+        open.push((send, recv));
+        assert!(open.len() < 20_000, "streams without end");
     }
 
     let mut unis = Vec::new();

@@ -14,15 +14,15 @@ async fn a_gateway_that_is_gone_is_forgotten_everywhere() {
     let one = federation.site("dc1").dials(&[a.addr(), b.addr()]).start().await;
     // dc3 knows both from dc1 only.
     let three = federation.site("dc3").outbound_only().dials(&[one.addr()]).start().await;
-    let known = |site: &Site| -> Vec<String> {
-        let sites = site.gateway().sites().borrow().clone();
-        let two = sites.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc2");
+    let known = |datacenter: &Site| -> Vec<String> {
+        let datacenters = datacenter.gateway().sites().borrow().clone();
+        let two = datacenters.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc2");
         two.map_or_else(Vec::new, |s| s.gateways.iter().map(|g| g.name.clone()).collect())
     };
-    eventually("both are known", || [&a, &one, &three].iter().all(|site| known(site) == ["a", "b"])).await;
+    eventually("both are known", || [&a, &one, &three].iter().all(|datacenter| known(datacenter) == ["a", "b"])).await;
     b.kill().await;
     let unknown = a.gateway().remove_gateway("c".into()).await;
     assert!(matches!(unknown, Err(GatewayError::Unknown(_))), "{unknown:?}");
     a.gateway().remove_gateway("b".into()).await.unwrap();
-    eventually("b is forgotten", || [&a, &one, &three].iter().all(|site| known(site) == ["a"])).await;
+    eventually("b is forgotten", || [&a, &one, &three].iter().all(|datacenter| known(datacenter) == ["a"])).await;
 }

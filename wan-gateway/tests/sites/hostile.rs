@@ -11,15 +11,15 @@ use prost::Message;
 use crate::limits::CallingPair;
 
 /// Whether a gateway lists this datacenter.
-fn knows(site: &Site, datacenter: &str) -> bool {
-    site.gateway().sites().borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter)
+fn knows(dc: &Site, datacenter: &str) -> bool {
+    dc.gateway().sites().borrow().iter().filter_map(|s| s.site.as_ref()).any(|s| s.datacenter == datacenter)
 }
 
 /// Waits until a gateway has processed everything that the rogue sent so far. Frames are processed in order.
 async fn seen(rogue: &Rogue, by: &Site) {
     let server = Server { name: "last".into(), address: String::new() };
     rogue.tell(vec![GatewayRecord { servers: vec![server.clone()], version: 99, ..rogue.record() }]).await;
-    let is_told = |s: &SiteStatus| s.site.as_ref().is_some_and(|site| site.servers.contains(&server));
+    let is_told = |s: &SiteStatus| s.site.as_ref().is_some_and(|datacenter| datacenter.servers.contains(&server));
     eventually("the last record is known", || by.gateway().sites().borrow().iter().any(is_told)).await;
 }
 
@@ -82,10 +82,10 @@ async fn datacenters_and_gateways_that_others_make_up_are_shown_nowhere() {
     rogue.tell(vec![GatewayRecord { neighbours: names, version: 2, ..rogue.record() }]).await;
     rogue.tell(vec![linked(record("made-up", "g", 1)), linked(gateway)]).await;
     eventually("dc2 asks dc3 for a link to the made-up one", || rogue.has_heard(b"made-up")).await;
-    for site in [&one, &two] {
-        let listed = format!("{:?}", site.gateway().sites().borrow());
-        assert!(!knows(site, "made-up") && !listed.contains("name: \"made-up\""), "{listed}");
-        assert!(ask(&site.channel(), GET, "made-up", "x").await.is_err());
+    for datacenter in [&one, &two] {
+        let listed = format!("{:?}", datacenter.gateway().sites().borrow());
+        assert!(!knows(datacenter, "made-up") && !listed.contains("name: \"made-up\""), "{listed}");
+        assert!(ask(&datacenter.channel(), GET, "made-up", "x").await.is_err());
     }
     answered(&one, "dc2").await;
 }
@@ -165,8 +165,8 @@ async fn nobody_has_us_look_through_our_own_network() {
     let gateways = vec![Gateway { name: rogue.gateway.clone(), addresses: addresses.clone() }];
     rogue.tell(vec![GatewayRecord { gateways, version: 2, ..rogue.record() }]).await;
     let reported = || {
-        let sites = two.gateway().sites().borrow().clone();
-        sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.gateways.iter().any(|g| g.addresses == addresses)))
+        let datacenters = two.gateway().sites().borrow().clone();
+        datacenters.iter().any(|s| s.site.as_ref().is_some_and(|s| s.gateways.iter().any(|g| g.addresses == addresses)))
     };
     eventually("the addresses are known", reported).await;
 
@@ -230,9 +230,9 @@ async fn nobody_speaks_for_another_datacenter() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     let soon = u64::try_from(now.as_millis()).unwrap() + 60_000;
     rogue.tell(vec![GatewayRecord { incarnation: soon, ..highest }]).await;
-    let mut sites = one.gateway().sites();
+    let mut datacenters = one.gateway().sites();
     let left = |s: &SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == "dc4") && s.state() == SiteState::Left;
-    let gone = sites.wait_for(|sites| sites.iter().any(left));
+    let gone = datacenters.wait_for(|datacenters| datacenters.iter().any(left));
     assert!(tokio::time::timeout(Duration::from_secs(2), gone).await.is_err(), "dc4 is taken for one that left");
 
     answered(&one, "dc4").await;

@@ -19,23 +19,27 @@ async fn cluster(federation: &Federation, name: &str, dials: &Site) -> Site {
     Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await
 }
 
-fn status(site: &Site, datacenter: &str) -> SiteStatus {
-    let sites = site.gateway().sites().borrow().clone();
-    sites.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter)).cloned().unwrap_or_default()
+fn status(dc: &Site, datacenter: &str) -> SiteStatus {
+    let datacenters = dc.gateway().sites().borrow().clone();
+    datacenters
+        .iter()
+        .find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter))
+        .cloned()
+        .unwrap_or_default()
 }
 
 /// Identity of the dc2 that a gateway knows.
-fn identity(site: &Site) -> String {
-    status(site, "dc2").site.unwrap_or_default().identity
+fn identity(datacenter: &Site) -> String {
+    status(datacenter, "dc2").site.unwrap_or_default().identity
 }
 
 /// Waits until a gateway reports this about the name dc2, also among its warnings.
-async fn says(site: &Site, words: &str) {
+async fn says(datacenter: &Site, words: &str) {
     let text = || {
-        let status = status(site, "dc2");
+        let status = status(datacenter, "dc2");
         status.name_taken.contains(words) && status.warnings.contains(&status.name_taken)
     };
-    eventually(&format!("{} says {words:?}", site.plan.config.node_name), text).await;
+    eventually(&format!("{} says {words:?}", datacenter.plan.config.node_name), text).await;
 }
 
 /// Two clusters with certificates for one name: the second is refused, and all gateways say why.
@@ -93,12 +97,12 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     says(&second, "dc3 refuses").await;
     // Other datacenters that met the second one may report it as well.
     says(&first, "another datacenter answers to the name dc2 of this one, as seen from dc").await;
-    for site in [&one, &four] {
-        says(site, "two datacenters answer to the name dc2").await;
+    for datacenter in [&one, &four] {
+        says(datacenter, "two datacenters answer to the name dc2").await;
     }
     // The name belongs to the first cluster everywhere, and the records of the second are dropped.
-    for site in [&one, &three, &four] {
-        eventually("the name is the first one's", || identity(site) == identity(&first)).await;
+    for datacenter in [&one, &three, &four] {
+        eventually("the name is the first one's", || identity(datacenter) == identity(&first)).await;
     }
     assert_ne!(identity(&second), identity(&first));
     eventually("these stay linked", || first.path("dc1") == "quic" && old.path("dc3") == "quic").await;
@@ -126,20 +130,20 @@ async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
     let second = cluster(&federation, "second", &b).await;
     eventually("b knows the identity of the second", || !identity(&b).is_empty()).await;
     // Now each cluster learns of the other gateway of dc1, and dials it.
-    let member = |site: &Site| Member {
-        name: site.plan.config.node_name.clone(),
-        addr: site.addr(),
-        tags: [(tag::GATEWAY, site.addr().port().to_string()), (tag::GATEWAY_WAN, site.addr().to_string())]
+    let member = |datacenter: &Site| Member {
+        name: datacenter.plan.config.node_name.clone(),
+        addr: datacenter.addr(),
+        tags: [(tag::GATEWAY, datacenter.addr().port().to_string()), (tag::GATEWAY_WAN, datacenter.addr().to_string())]
             .map(|(name, value)| (name.to_owned(), value))
             .into(),
         status: MemberStatus::Alive,
     };
     let members = Arc::new(vec![member(&a), member(&b)]);
-    for site in [&a, &b] {
-        site.members.send_replace(Arc::clone(&members));
+    for datacenter in [&a, &b] {
+        datacenter.members.send_replace(Arc::clone(&members));
     }
     eventually("the name is the first one's at both", || {
-        [&a, &b].iter().all(|site| identity(site) == identity(&first))
+        [&a, &b].iter().all(|datacenter| identity(datacenter) == identity(&first))
     })
     .await;
     says(&second, "dc1 refuses").await;
@@ -270,7 +274,9 @@ async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
         GatewayRecord { incarnation: at * 1000, servers: vec![server], until: time + HOUR, ..record("dc2", "g", 1) }
     };
     let of_before = started("old", time - 24 * HOUR);
-    let shows = |name: &str| status(&one, "dc2").site.is_some_and(|site| site.servers.iter().any(|s| s.name == name));
+    let shows = |name: &str| {
+        status(&one, "dc2").site.is_some_and(|datacenter| datacenter.servers.iter().any(|s| s.name == name))
+    };
     tell_with(&federation, &three, vec![of_before], Some(name.clone())).await;
     eventually("the old record is known", || shows("old")).await;
     tell_with(&federation, &three, vec![started("new", time - HOUR / 2)], Some(name)).await;
@@ -328,9 +334,9 @@ async fn tell_with(federation: &Federation, rogue: &Rogue, records: Vec<GatewayR
 }
 
 /// Signs a record as a gateway of that datacenter does.
-fn signed(federation: &Federation, datacenter: &str, site: &GatewayRecord) -> SignedRecord {
+fn signed(federation: &Federation, datacenter: &str, record: &GatewayRecord) -> SignedRecord {
     let material = federation.material(datacenter);
-    let body = site.encode_to_vec();
+    let body = record.encode_to_vec();
     let certificate = ring::digest::digest(&ring::digest::SHA256, &material.chain()[0]).as_ref().to_vec();
     let signature = sign_as_self(&material, "gateway record", &body).unwrap();
     SignedRecord { site: body, certificate, scheme: u32::from(signature.scheme), signature: signature.bytes }

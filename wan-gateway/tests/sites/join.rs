@@ -166,9 +166,9 @@ async fn another_gateway_of_the_issuers_datacenter_dials_the_others() {
     let b = federation.site("b").dials(&[issuer.gateway.local_addr()]).start().await;
     let address = b.addr().to_string();
     until("the gateway to be told where b is", || {
-        let sites = issuer.gateway.sites();
-        let sites = sites.borrow();
-        let gateways = sites.iter().filter_map(|s| s.site.as_ref()).flat_map(|s| &s.gateways);
+        let datacenters = issuer.gateway.sites();
+        let datacenters = datacenters.borrow();
+        let gateways = datacenters.iter().filter_map(|s| s.site.as_ref()).flat_map(|s| &s.gateways);
         gateways.flat_map(|g| &g.addresses).any(|reported| *reported == address)
     })
     .await;

@@ -38,10 +38,10 @@ fn authority(federation: &Federation) -> Arc<Authority> {
 }
 
 fn state(gateway: &Gateway, datacenter: &str) -> Option<SiteState> {
-    let sites = gateway.sites();
-    let sites = sites.borrow();
+    let datacenters = gateway.sites();
+    let datacenters = datacenters.borrow();
     let of = |s: &&SiteStatus| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter);
-    sites.iter().find(of).map(SiteStatus::state)
+    datacenters.iter().find(of).map(SiteStatus::state)
 }
 
 async fn becomes(what: &str, gateway: &Gateway, datacenter: &str, expected: Option<SiteState>) {
@@ -84,9 +84,9 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     assert!(ask(&b.channel(), GET, "c", "x").await.is_err());
     // c learns why, and stays out.
     until("c to be told", || {
-        let sites = c.gateway().sites();
-        let sites = sites.borrow();
-        sites.iter().any(|s| s.last_error.contains("removed from the federation"))
+        let datacenters = c.gateway().sites();
+        let datacenters = datacenters.borrow();
+        datacenters.iter().any(|s| s.last_error.contains("removed from the federation"))
     })
     .await;
     // b has no configured peers after its restart, and still knows of the removal.
@@ -103,9 +103,9 @@ async fn a_removed_datacenter_is_cut_off_everywhere_and_stays_out_over_restarts(
     assert!(second.gateway.readmit("c".into(), Readmission::NewCertificates).await.is_err());
     assert!(a.gateway.readmit("c".into(), Readmission::NewCertificates).await.unwrap());
     until("c to be told of its certificate", || {
-        let sites = c.gateway().sites();
-        let sites = sites.borrow();
-        sites.iter().any(|s| s.last_error.contains("before c was readmitted"))
+        let datacenters = c.gateway().sites();
+        let datacenters = datacenters.borrow();
+        datacenters.iter().any(|s| s.last_error.contains("before c was readmitted"))
     })
     .await;
     let b = again(b).await;
@@ -144,9 +144,9 @@ async fn old_certificates_are_accepted_again_after_a_readmission_without_them() 
     until("certificates to be from before", || created.elapsed().is_ok_and(|age| age > Duration::from_secs(1))).await;
     assert!(readmit(Readmission::NewCertificates).await.unwrap());
     until("b to be told of its certificate", || {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        sites.iter().any(|s| s.last_error.contains("before b was readmitted"))
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        datacenters.iter().any(|s| s.last_error.contains("before b was readmitted"))
     })
     .await;
     assert!(a.readmitted("b").is_some());
@@ -194,10 +194,10 @@ async fn a_datacenter_that_was_away_learns_of_a_removal_when_it_is_back() {
 }
 
 /// Whether a datacenter is linked at any moment within this time.
-async fn stays(site: &Site, datacenter: &str, within: Duration) -> bool {
+async fn stays(dc: &Site, datacenter: &str, within: Duration) -> bool {
     let end = Instant::now() + within;
     while Instant::now() < end {
-        if state(site.gateway(), datacenter) == Some(SiteState::Linked) {
+        if state(dc.gateway(), datacenter) == Some(SiteState::Linked) {
             return true;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -316,8 +316,9 @@ async fn authorities_are_exchanged_without_a_break_and_one_that_is_dropped_cuts_
     let created = || (wan.handshakes() as u64, wan.tcp_connections());
 
     // The standby link over TCP follows a second or two after the link.
-    let links = |site: &SiteStatus| site.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
-    until("a link and its standby", || b.gateway().sites().borrow().iter().any(|site| links(site) == 2)).await;
+    let links = |datacenter: &SiteStatus| datacenter.candidates.iter().filter(|c| !c.gateway.is_empty()).count();
+    until("a link and its standby", || b.gateway().sites().borrow().iter().any(|datacenter| links(datacenter) == 2))
+        .await;
     let first = created();
     let stop = Arc::new(AtomicBool::new(false));
     let calls = tokio::spawn(load(b.channel(), GET, "a", Arc::default(), Arc::clone(&stop)));
@@ -483,9 +484,10 @@ async fn readmitted(is_dialled: bool) {
 
     // `causeway federation why c` shows these reasons.
     until("a to say why there is no link", || {
-        let sites = a.gateway.sites();
-        let sites = sites.borrow();
-        let ways = sites.iter().filter(|site| !site.local).flat_map(|site| &site.candidates);
+        let datacenters = a.gateway.sites();
+        let datacenters = datacenters.borrow();
+        let ways =
+            datacenters.iter().filter(|datacenter| !datacenter.local).flat_map(|datacenter| &datacenter.candidates);
         let mut direct = ways.filter(|way| way.path == "direct");
         direct.any(|way| way.reason.contains("it dials this gateway") && way.reason.contains("before c was readmitted"))
     })

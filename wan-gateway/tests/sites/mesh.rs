@@ -90,9 +90,12 @@ async fn servers_are_told_and_the_directory_is_served() {
 
     // Gateways announce servers only once these have allowed it by a summary.
     two.toy.catalog.send_replace(SummaryReply { index: 1, ..SummaryReply::default() });
-    let mut sites = one.gateway().sites();
-    let reported = sites.wait_for(|sites| {
-        sites.iter().filter_map(|s| s.site.as_ref()).any(|s| s.servers.iter().any(|s| s.address == "10.0.0.1:8300"))
+    let mut datacenters = one.gateway().sites();
+    let reported = datacenters.wait_for(|datacenters| {
+        datacenters
+            .iter()
+            .filter_map(|s| s.site.as_ref())
+            .any(|s| s.servers.iter().any(|s| s.address == "10.0.0.1:8300"))
     });
     tokio::time::timeout(SOON, reported).await.unwrap().unwrap();
 
@@ -120,11 +123,11 @@ async fn catalogs_are_told_through_the_middle() {
     let one = federation.site("dc1").outbound_only().dials(&[two.addr()]).start().await;
     let three = federation.site("dc3").outbound_only().dials(&[two.addr()]).start().await;
     one.linked("dc3").await;
-    let reported = |site: &Site, index: u64| {
-        let sites = site.gateway().sites();
-        let sites = sites.borrow();
-        let site = sites.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc1");
-        site.and_then(|s| s.catalog).is_some_and(|c| c.index == index && c.services == 3 && c.critical == 1)
+    let reported = |datacenter: &Site, index: u64| {
+        let datacenters = datacenter.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let datacenter = datacenters.iter().filter_map(|s| s.site.as_ref()).find(|s| s.datacenter == "dc1");
+        datacenter.and_then(|s| s.catalog).is_some_and(|c| c.index == index && c.services == 3 && c.critical == 1)
     };
     for index in [7, 9] {
         let summary = SummaryReply { index, digest: index, services: 3, critical: 1, ..SummaryReply::default() };

@@ -9,18 +9,18 @@ use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
 use causeway_proto::federation::v1::{Candidate, SiteState, SiteStatus};
 
-fn status(site: &Site, datacenter: &str) -> SiteStatus {
-    let sites = site.gateway().sites().borrow().clone();
-    let found = sites.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
+fn status(dc: &Site, datacenter: &str) -> SiteStatus {
+    let datacenters = dc.gateway().sites().borrow().clone();
+    let found = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
     found.cloned().unwrap_or_default()
 }
 
 /// Waits until the condition holds for the status of a datacenter.
-async fn shows(site: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatus) -> bool) {
-    let own = &site.plan.config.datacenter;
+async fn shows(dc: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatus) -> bool) {
+    let own = &dc.plan.config.datacenter;
     let end = Instant::now() + SOON;
     loop {
-        let status = status(site, datacenter);
+        let status = status(dc, datacenter);
         if so(&status) {
             return;
         }
@@ -30,19 +30,19 @@ async fn shows(site: &Site, datacenter: &str, what: &str, so: impl Fn(&SiteStatu
 }
 
 /// Waits until a datacenter is linked by this path.
-async fn path(site: &Site, datacenter: &str, expected: &str) {
-    shows(site, datacenter, expected, |s| s.path == expected && s.state() == SiteState::Linked).await;
+async fn path(dc: &Site, datacenter: &str, expected: &str) {
+    shows(dc, datacenter, expected, |s| s.path == expected && s.state() == SiteState::Linked).await;
 }
 
 /// Waits until calls take the path through this neighbour, with this number of links.
-async fn way(site: &Site, datacenter: &str, via: &str, links: u32) {
+async fn way(dc: &Site, datacenter: &str, via: &str, links: u32) {
     let what = format!("{links} links by {via}");
     let chosen = |c: &Candidate| c.chosen && c.via == via && c.links == links;
-    shows(site, datacenter, &what, |s| s.candidates.first().is_some_and(chosen)).await;
+    shows(dc, datacenter, &what, |s| s.candidates.first().is_some_and(chosen)).await;
 }
 
-async fn asks(site: &Site, datacenter: &str) {
-    let answer = ask(&site.channel(), GET, datacenter, "x").await;
+async fn asks(dc: &Site, datacenter: &str) {
+    let answer = ask(&dc.channel(), GET, datacenter, "x").await;
     assert_eq!(answer.map(|(by, body)| (by, body.to_vec())), Ok((datacenter.to_owned(), b"x".to_vec())));
 }
 
@@ -67,10 +67,11 @@ async fn two_spokes_are_linked_through_their_hub() {
     assert_eq!(two.toy.begun.load(Ordering::SeqCst), 0, "the hub's servers see none of it");
 
     // Gossip does not list relayed links as edges. Links take a moment to be gossiped.
-    for site in [&one, &two, &three] {
+    for datacenter in [&one, &two, &three] {
         for dc in ["dc1", "dc3"] {
-            let neighbours = |s: &SiteStatus| s.site.as_ref().is_some_and(|site| site.neighbours == ["dc2"]);
-            shows(site, dc, "dc2 is its neighbour, and no other", neighbours).await;
+            let neighbours =
+                |s: &SiteStatus| s.site.as_ref().is_some_and(|datacenter| datacenter.neighbours == ["dc2"]);
+            shows(datacenter, dc, "dc2 is its neighbour, and no other", neighbours).await;
         }
     }
 
@@ -109,9 +110,9 @@ async fn a_line_of_four() {
     let three = federation.site("dc3").with(nowhere).dials(&[two.addr()]).start().await;
     let one = spoke(&federation, "dc1", &[two.addr()]).await;
     let four = spoke(&federation, "dc4", &[three.addr()]).await;
-    let sites = [&one, &two, &three, &four];
-    for (i, from) in sites.into_iter().enumerate() {
-        for (j, to) in sites.into_iter().enumerate().filter(|(j, _)| *j != i) {
+    let datacenters = [&one, &two, &three, &four];
+    for (i, from) in datacenters.into_iter().enumerate() {
+        for (j, to) in datacenters.into_iter().enumerate().filter(|(j, _)| *j != i) {
             let dc = &to.plan.config.datacenter;
             from.linked(dc).await;
             // A relayed link is made on demand, and the first dial may fail.
@@ -209,8 +210,8 @@ async fn a_direct_link_wins() {
     wan.blackout(false);
     path(&one, "dc3", "quic").await;
     asks(&one, "dc3").await;
-    let relayed = |site: &Site, dc: &str| {
-        status(site, dc).candidates.iter().filter(|c| !c.gateway.is_empty() && !c.via.is_empty()).count()
+    let relayed = |datacenter: &Site, dc: &str| {
+        status(datacenter, dc).candidates.iter().filter(|c| !c.gateway.is_empty() && !c.via.is_empty()).count()
     };
     until("the relayed link goes", || relayed(&one, "dc3") + relayed(&three, "dc1") == 0).await;
     wan.blackout(true);

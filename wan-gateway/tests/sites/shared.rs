@@ -34,9 +34,9 @@ async fn one_that_moved_behind_the_address_of_another_is_reached(any: SocketAddr
     gossip(&second, second.addr());
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     let linked = |at: SocketAddr| {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        let mut links = sites.iter().flat_map(|site| &site.links);
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.any(|l| l.gateway == "g2" && l.transport == "quic" && l.state == "up" && l.remote == at.to_string())
     };
     until("a link to the second at its own address", || linked(second.addr())).await;
@@ -87,9 +87,9 @@ async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
 
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     let states = |name: &str| -> Vec<String> {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        let links = sites.iter().flat_map(|site| &site.links);
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
         links.filter(|l| l.gateway == name && l.transport == "quic").map(|l| l.state.clone()).collect()
     };
     until("links to both", || ["g1", "g2"].iter().all(|name| states(name) == ["up"])).await;
@@ -119,21 +119,21 @@ async fn gateways_are_reached_at_an_anycast_address() {
         plan.start().await
     };
     let gateways = [start("g1", shared.port()).await, start("g2", 0).await];
-    let members = gateways.each_ref().map(|site| {
-        let lan = SocketAddr::from((Ipv4Addr::LOCALHOST, site.addr().port()));
-        member(&site.plan.config.node_name, lan, shared)
+    let members = gateways.each_ref().map(|datacenter| {
+        let lan = SocketAddr::from((Ipv4Addr::LOCALHOST, datacenter.addr().port()));
+        member(&datacenter.plan.config.node_name, lan, shared)
     });
     let members = Arc::new(Vec::from(members));
-    for site in &gateways {
-        site.members.send_replace(Arc::clone(&members));
+    for datacenter in &gateways {
+        datacenter.members.send_replace(Arc::clone(&members));
     }
 
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     until("links to both by QUIC", || {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
         let up = |name: &str| {
-            let mut links = sites.iter().flat_map(|site| &site.links);
+            let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
             links.any(|l| l.gateway == name && l.transport == "quic" && l.state == "up")
         };
         up("g1") && up("g2")
@@ -176,10 +176,11 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
             .push(federation.site("a").with(|c| (c.node_name, c.advertise) = (name.into(), advertise)).start().await);
     }
     let addresses: Vec<SocketAddr> = gateways.iter().map(Site::addr).collect();
-    let members = gateways.iter().map(|site| member(&site.plan.config.node_name, site.addr(), shared));
+    let members =
+        gateways.iter().map(|datacenter| member(&datacenter.plan.config.node_name, datacenter.addr(), shared));
     let members = Arc::new(members.collect::<Vec<_>>());
-    for site in &gateways {
-        site.members.send_replace(Arc::clone(&members));
+    for datacenter in &gateways {
+        datacenter.members.send_replace(Arc::clone(&members));
     }
     let mut command = command(&federation.dir.0, &documented(program, shared.port(), &addresses));
     let log = federation.dir.0.join("balancer.log");
@@ -190,9 +191,12 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
     let b = federation.site("b").outbound_only().dials(&[shared]).start().await;
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     until("links to all three", || {
-        let sites = b.gateway().sites();
-        let sites = sites.borrow();
-        let links = sites.iter().flat_map(|site| &site.links).filter(|l| l.transport == transport && l.state == "up");
+        let datacenters = b.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let links = datacenters
+            .iter()
+            .flat_map(|datacenter| &datacenter.links)
+            .filter(|l| l.transport == transport && l.state == "up");
         let linked = links.map(|l| l.gateway.as_str()).collect::<std::collections::BTreeSet<_>>();
         assert!(!text().contains("emerg") && !text().contains("ALERT"), "{}", text());
         linked.len() == 3

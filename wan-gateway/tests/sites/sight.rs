@@ -7,27 +7,27 @@ use causeway_gateway_testkit::load::through;
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
 
-fn links(site: &Site, datacenter: &str) -> Vec<LinkStatus> {
-    let sites = site.gateway().sites();
-    let sites = sites.borrow();
-    let of = sites.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
+fn links(dc: &Site, datacenter: &str) -> Vec<LinkStatus> {
+    let datacenters = dc.gateway().sites();
+    let datacenters = datacenters.borrow();
+    let of = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == datacenter));
     of.map_or_else(Vec::new, |s| s.links.clone())
 }
 
 /// The link that carries calls.
-fn chosen(site: &Site, datacenter: &str) -> Option<LinkStatus> {
-    links(site, datacenter).into_iter().find(|l| l.chosen)
+fn chosen(dc: &Site, datacenter: &str) -> Option<LinkStatus> {
+    links(dc, datacenter).into_iter().find(|l| l.chosen)
 }
 
-async fn chosen_is(site: &Site, datacenter: &str, what: &str, so: impl Fn(&LinkStatus) -> bool) -> LinkStatus {
+async fn chosen_is(dc: &Site, datacenter: &str, what: &str, so: impl Fn(&LinkStatus) -> bool) -> LinkStatus {
     let end = Instant::now() + SOON;
     while Instant::now() < end {
-        if let Some(link) = chosen(site, datacenter).filter(|l| so(l)) {
+        if let Some(link) = chosen(dc, datacenter).filter(|l| so(l)) {
             return link;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("never {what}: {:#?}", links(site, datacenter));
+    panic!("never {what}: {:#?}", links(dc, datacenter));
 }
 
 fn bytes(traffic: Option<LinkTraffic>) -> (u64, u64) {

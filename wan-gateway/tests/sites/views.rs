@@ -104,11 +104,11 @@ async fn pair(padding: usize) -> Pair {
 
 impl Pair {
     async fn state(&self, expected: SiteState) {
-        let mut sites = self.near.sites();
-        let of = |sites: &Arc<Vec<causeway_proto::federation::v1::SiteStatus>>| {
-            sites.iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
+        let mut datacenters = self.near.sites();
+        let of = |datacenters: &Arc<Vec<causeway_proto::federation::v1::SiteStatus>>| {
+            datacenters.iter().any(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
         };
-        tokio::time::timeout(SOON, sites.wait_for(of)).await.expect("the state of dc2").unwrap();
+        tokio::time::timeout(SOON, datacenters.wait_for(of)).await.expect("the state of dc2").unwrap();
     }
 
     async fn subscribe(&self, key: &str, token: Option<&str>) -> Result<View, Status> {
@@ -234,9 +234,9 @@ async fn a_view_moves_before_its_gateway_stops() {
     let near = federation.site("dc1").dials(&[one.local_addr()]);
     let near = start(near, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
     let gateways = || {
-        let sites = near.sites().borrow().clone();
-        let site = sites.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
-        let up = site.unwrap_or_default().links.into_iter().filter(|l| l.state == "up");
+        let datacenters = near.sites().borrow().clone();
+        let dc = datacenters.iter().find(|s| s.site.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
+        let up = dc.unwrap_or_default().links.into_iter().filter(|l| l.state == "up");
         up.map(|l| l.gateway).collect::<BTreeSet<String>>()
     };
     until("a link to one", || gateways().contains("one")).await;

@@ -200,9 +200,9 @@ async fn all_are_back_after_the_hub_restarts() {
     // All dial it at the same time, as after a power cut.
     let plans = names[1..].iter().map(|name| federation.site(name).outbound_only().dials(&[hub.addr()]));
     let plans: Vec<Plan> = plans.collect();
-    let sites = futures::future::join_all(plans.iter().map(Plan::start)).await;
+    let datacenters = futures::future::join_all(plans.iter().map(Plan::start)).await;
     all_linked(&hub, COUNT).await;
     let hub = hub.kill().await.start().await;
     all_linked(&hub, COUNT).await;
-    answered(&sites[COUNT - 1], "dc0").await;
+    answered(&datacenters[COUNT - 1], "dc0").await;
 }

@@ -140,27 +140,27 @@ async fn one_of_two_gateways_killed() {
             .with(|c| c.node_name = name.into())
             .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
         plan.toy = Some(Arc::clone(&toy));
-        let site = plan.start().await;
-        let wan = Wan::to(site.addr()).await;
+        let dc = plan.start().await;
+        let wan = Wan::to(dc.addr()).await;
         wan.delay(RTT / 2, Duration::ZERO);
-        far.push((site, wan));
+        far.push((dc, wan));
     }
 
     let one = federation.site("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
     one.linked("dc2").await;
-    for (site, _) in &far {
-        standby(&one, site).await;
+    for (dc, _) in &far {
+        standby(&one, dc).await;
     }
     let writers = Writers::start(&one.channel(), WRITERS);
     until("writes", || toy.arrivals.load(Ordering::SeqCst) > 50).await;
 
     let chosen = {
-        let sites = one.gateway().sites();
-        let sites = sites.borrow();
-        let links = sites.iter().flat_map(|s| &s.links);
+        let datacenters = one.gateway().sites();
+        let datacenters = datacenters.borrow();
+        let links = datacenters.iter().flat_map(|s| &s.links);
         links.into_iter().find(|l| l.chosen).map(|l| l.gateway.clone()).unwrap()
     };
-    let at = far.iter().position(|(site, _)| site.plan.config.node_name == chosen).unwrap();
+    let at = far.iter().position(|(dc, _)| dc.plan.config.node_name == chosen).unwrap();
     let (dies, _wan) = far.remove(at);
     dies.kill().await;
     let before = toy.arrivals.load(Ordering::SeqCst);

@@ -50,7 +50,7 @@ impl World {
             passed.push(self.gateways[at].plan.datacenter.clone());
             let station = &mut self.gateways[at];
             let mut route = station.table().get(target).and_then(|routes| routes.first()).cloned();
-            if route.as_ref().is_some_and(|w| passed.contains(&w.via)) {
+            if route.as_ref().is_some_and(|r| passed.contains(&r.via)) {
                 self.turned += 1;
                 route = self.gateways[at].paths(&passed).get(target).and_then(|routes| routes.first()).cloned();
             }

@@ -49,24 +49,24 @@ pub(crate) fn save(dir: &Path, releases: &Releases) -> std::io::Result<()> {
 }
 
 /// Reports whether our servers keep replicated tokens with their secrets, as an earlier release did, and each change of that. Ends when
-/// `tell` returns `false`.
+/// `sender` returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
-    tell: impl Fn(bool) -> F,
+    sender: impl Fn(bool) -> F,
     stop: CancellationToken,
 ) {
     let mut known = None;
     loop {
         let mut client = AclClient::new(servers.clone());
-        let ask = client.replication(Meta::default().request(ReplicationRequest {}));
-        let says = match tokio::time::timeout(REQUEST_TIMEOUT, ask).await {
+        let query = client.replication(Meta::default().request(ReplicationRequest {}));
+        let says = match tokio::time::timeout(REQUEST_TIMEOUT, query).await {
             Ok(Ok(reply)) => Some(reply.into_inner().with_secrets),
             // ACLs are disabled: there are no tokens.
             Ok(Err(status)) if is_acl_disabled(&status) => Some(false),
             _ => None,
         };
         if let Some(with_secrets) = says.filter(|says| known != Some(*says)) {
-            if !tell(with_secrets).await {
+            if !sender(with_secrets).await {
                 return;
             }
             known = says;

@@ -34,6 +34,7 @@ pub struct KnownPaths<'a> {
     /// Existing links.
     pub links: Vec<LinkSummary>,
     /// Relay paths, cheapest first, with their last error.
+    // rename-later: routes
     pub ways: Vec<(&'a Route, Option<String>)>,
     /// Neighbours of this gateway.
     pub neighbours: Vec<&'a str>,
@@ -95,7 +96,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     let chosen = chosen(&facts.links);
     let mut out: Vec<Candidate> = Vec::new();
     for (link, (is_chosen, reason)) in facts.links.iter().zip(usage(&facts.links)) {
-        let hops = facts.ways.iter().find(|(w, _)| Some(&w.via) == link.via.as_ref()).map_or(2, |(w, _)| w.hops);
+        let hops = facts.ways.iter().find(|(r, _)| Some(&r.via) == link.via.as_ref()).map_or(2, |(r, _)| r.hops);
         out.push(Candidate {
             path: link.path.clone(),
             via: link.via.clone().unwrap_or_default(),
@@ -136,7 +137,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
         });
     }
     for neighbour in &facts.neighbours {
-        let known = facts.ways.iter().any(|(w, _)| w.via == *neighbour)
+        let known = facts.ways.iter().any(|(r, _)| r.via == *neighbour)
             || facts.links.iter().any(|l| l.via.as_deref() == Some(*neighbour));
         if !known {
             out.push(Candidate {

@@ -108,7 +108,7 @@ pub struct Relay {
     pub silent: bool,
 }
 
-/// An action for the driver.
+/// An action for the control loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RelayAction {
     /// Ask the neighbour `via` for a stream to `target`, and report the result.
@@ -189,7 +189,7 @@ impl RelayTarget {
         silent: impl Fn(&str) -> bool,
     ) -> Option<&'a Route> {
         let (since, changes) = self.bypass_hold_down;
-        let routes: Vec<&Route> = routes.iter().filter(|w| !silent(&w.via)).copied().collect();
+        let routes: Vec<&Route> = routes.iter().filter(|r| !silent(&r.via)).copied().collect();
         let route = self.select_path(now, &routes).filter(|_| now >= since)?;
         let changes = count_change(now, since, changes);
         self.bypass_hold_down = (now + backoff::doubled(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes), changes);
@@ -198,7 +198,7 @@ impl RelayTarget {
 
     /// Selects the cheapest path that is not being avoided.
     fn select_path<'a>(&self, now: Instant, routes: &[&'a Route]) -> Option<&'a Route> {
-        routes.iter().find(|w| self.avoid.get(&w.via).is_none_or(|(until, _, _)| *until <= now)).copied()
+        routes.iter().find(|route| self.avoid.get(&route.via).is_none_or(|(until, _, _)| *until <= now)).copied()
     }
 }
 
@@ -230,20 +230,20 @@ impl Relays {
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
         self.targets.retain(|dc, _| table.contains_key(dc) || linked(dc));
         for (dc, routes) in table {
-            let relayed = routes.iter().all(|w| w.hops > 1);
+            let relayed = routes.iter().all(|r| r.hops > 1);
             if (relayed || linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
                 self.targets.entry(dc.clone()).or_insert_with(|| RelayTarget::new(now));
             }
         }
 
-        let far = |routes: &Vec<Route>| !routes.is_empty() && routes.iter().all(|w| w.hops > 1);
+        let far = |routes: &Vec<Route>| !routes.is_empty() && routes.iter().all(|r| r.hops > 1);
         let is_eager = table.values().filter(|routes| far(routes)).count() <= MAX_EAGER_TARGETS;
 
         let mut actions = Vec::new();
         for (target, entry) in &mut self.targets {
             entry.relayed = table.get(target).is_some_and(far);
             let all = table.get(target).map_or(&[][..], Vec::as_slice);
-            let routes: Vec<&Route> = all.iter().filter(|w| w.hops > 1).collect();
+            let routes: Vec<&Route> = all.iter().filter(|r| r.hops > 1).collect();
             // Links that were given up are ignored.
             let is_closing = |l: &Relay| matches!(l.state, State::Draining | State::Closed);
             let existing: Vec<&Relay> = links.iter().filter(|l| l.datacenter == *target && !is_closing(l)).collect();
@@ -252,7 +252,7 @@ impl Relays {
                 entry.avoid.remove(&link.via);
             }
 
-            if all.iter().any(|w| w.hops == 1) {
+            if all.iter().any(|r| r.hops == 1) {
                 // A direct link is better, if it is stable.
                 let since = *entry.direct_since.get_or_insert(now);
                 if silent.contains(target) {
@@ -278,7 +278,7 @@ impl Relays {
                 fail_dial(entry, now, number, "no answer from the dialler".to_owned(), &mut self.rng);
             }
             // The neighbour that was asked is gone: do not wait for it.
-            if entry.attempt.as_ref().is_some_and(|a| routes.iter().all(|w| w.via != a.via)) {
+            if entry.attempt.as_ref().is_some_and(|a| routes.iter().all(|r| r.via != a.via)) {
                 entry.attempt = None;
             }
 
@@ -298,7 +298,7 @@ impl Relays {
                 path_to_dial(now, entry, has_lesser_name, &routes, &up, silent, existing.iter().any(|l| l.ours));
             // Wait for a link that is being established, unless its relay is gone. Only one end waits for the other's.
             let is_greeting = existing.iter().any(|l| {
-                l.state == State::Greeting && (l.ours || !has_lesser_name) && routes.iter().any(|w| w.via == l.via)
+                l.state == State::Greeting && (l.ours || !has_lesser_name) && routes.iter().any(|r| r.via == l.via)
             });
             if let (Some(route), None, false) = (to_dial, &entry.attempt, is_greeting) {
                 actions.push(start_dial(now, entry, &mut self.attempts, target, route));
@@ -427,7 +427,7 @@ fn start_dial(now: Instant, entry: &mut RelayTarget, attempts: &mut u64, target:
 }
 
 /// Selects the path to dial now, if any.
-fn wanted<'a>(
+fn path_to_dial<'a>(
     now: Instant,
     entry: &mut RelayTarget,
     has_lesser_name: bool,
@@ -436,7 +436,7 @@ fn wanted<'a>(
     silent: &BTreeSet<String>,
     ours: bool,
 ) -> Option<&'a Route> {
-    let route_of = |link: &Relay| routes.iter().find(|w| w.via == link.via).copied();
+    let route_of = |link: &Relay| routes.iter().find(|route| route.via == link.via).copied();
     let sound: Vec<&&Relay> = up.iter().filter(|l| route_of(l).is_some()).collect();
     let best = entry.select_path(now, routes);
 
@@ -462,7 +462,7 @@ fn wanted<'a>(
     // A link works: only the end with the lesser name changes to a cheaper path.
     let best = best?;
     let cost = |l: &Relay| {
-        let reported_cost = route_of(l).map_or(Duration::ZERO, |w| w.cost);
+        let reported_cost = route_of(l).map_or(Duration::ZERO, |route| route.cost);
         l.rtt.map_or(reported_cost, |rtt| rtt.max(reported_cost))
     };
     let current = sound.iter().map(|l| cost(l)).min()?;
@@ -480,8 +480,8 @@ fn wanted<'a>(
 }
 
 /// Of several working links, all but one. The oldest stays, among those whose path still exists and that are about as near as the nearest.
-fn surplus<'a>(routes: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = ConnId> + 'a {
-    let sound = |l: &&&Relay| routes.iter().any(|w| w.via == l.via);
+fn surplus_links<'a>(routes: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = ConnId> + 'a {
+    let sound = |l: &&&Relay| routes.iter().any(|route| route.via == l.via);
     let rtt = |l: &Relay| l.rtt.unwrap_or(Duration::MAX);
     let any_sound = up.iter().any(|l| sound(&l));
     let fit: Vec<&&Relay> = up.iter().filter(|l| sound(l) || !any_sound).collect();

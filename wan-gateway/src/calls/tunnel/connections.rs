@@ -226,7 +226,7 @@ impl FlowPath {
     }
 
     /// Completes once flows must leave the path. A connection of their own is closed instead.
-    fn given_up(&self, routes: &Arc<ArcSwap<Routes>>) -> BoxFuture<'static, ()> {
+    fn abandoned(&self, routes: &Arc<ArcSwap<Routes>>) -> BoxFuture<'static, ()> {
         match self {
             Self::Own(_) => Box::pin(std::future::pending()),
             Self::Link(link) => {
@@ -375,7 +375,7 @@ impl Inner {
         out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
         let cancelled = out.cancelled();
         let stop = self.parts.stop.clone();
-        let abandoned = path.given_up(&self.parts.routes);
+        let abandoned = path.abandoned(&self.parts.routes);
         self.parts.tasks.spawn(async move {
             tokio::select! {
                 () = pass::write(body, out) => {}
@@ -387,7 +387,7 @@ impl Inner {
         });
 
         let mut incoming = Incoming::new(recv, traffic);
-        let mut abandoned = path.given_up(&self.parts.routes);
+        let mut abandoned = path.abandoned(&self.parts.routes);
         let head = tokio::select! {
             head = incoming.next() => head,
             () = &mut abandoned => return Err(unreachable(pass::SILENT.to_owned())),
@@ -858,13 +858,13 @@ fn refusal_delay(connections: usize) -> Duration {
 /// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses QUIC.
 fn wide(are_quic: &[bool]) -> Vec<bool> {
     let mut stream_permits = [MAX_WIDE_CONNECTIONS; 2];
-    let has_place = |is_quic: &bool| {
+    let is_wide = |is_quic: &bool| {
         let left = &mut stream_permits[usize::from(*is_quic)];
         let has = *left > 0;
         *left = left.saturating_sub(1);
         has
     };
-    are_quic.iter().map(has_place).collect()
+    are_quic.iter().map(is_wide).collect()
 }
 
 #[cfg(test)]

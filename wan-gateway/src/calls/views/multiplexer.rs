@@ -359,7 +359,7 @@ impl Inner {
     }
 
     /// Returns once the topic has had no subscribers for a while, after removing it from the table.
-    async fn unwanted(&self, key: &ViewKey, shared: &Arc<Shared>) {
+    async fn until_unused(&self, key: &ViewKey, shared: &Arc<Shared>) {
         let mut subscribers = shared.subscribers.subscribe();
         loop {
             // The sender lives as long as `shared`.
@@ -423,7 +423,7 @@ async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http
     let status = tokio::select! {
         biased;
         () = inner.stop.cancelled() => stopping(),
-        () = inner.unwanted(&key, &shared) => stopping(),
+        () = inner.until_unused(&key, &shared) => stopping(),
         status = Box::pin(follow_stream(&inner, &shared, &mut memory, head, request_body)) => status,
     };
     tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");

@@ -24,11 +24,11 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(10);
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Follows the summary until `stop`. Passes announcements to `tell`, and ends when that returns `false`.
+/// Follows the summary until `stop`. Passes announcements to `sender`, and ends when that returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
     records: watch::Receiver<Arc<Vec<SiteStatus>>>,
-    tell: impl Fn(ExportedSummary) -> F,
+    sender: impl Fn(ExportedSummary) -> F,
     stop: CancellationToken,
 ) {
     let (answers, mut answered) = mpsc::channel(1);
@@ -38,7 +38,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
         loop {
             let count = records.borrow().len();
             if let Some(catalog) = pace.take(Instant::now(), count)
-                && !tell(ExportedSummary::Summary(catalog)).await
+                && !sender(ExportedSummary::Summary(catalog)).await
             {
                 return;
             }
@@ -55,7 +55,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
                     ExportedSummary::Summary(catalog) => pace.update(catalog),
                     ExportedSummary::Servers | ExportedSummary::Nothing => {
                         pace = AnnouncementLimiter::default();
-                        if !tell(status).await {
+                        if !sender(status).await {
                             return;
                         }
                     }

@@ -168,9 +168,9 @@ impl Link {
 
     pub(super) fn probe_answered(&self) {
         self.conn.probe_answered();
-        let asked = self.probe_sent_us.swap(0, Ordering::Relaxed);
-        if asked > 0 {
-            self.sample_us.store(self.age_us().saturating_sub(asked), Ordering::Relaxed);
+        let sent_us = self.probe_sent_us.swap(0, Ordering::Relaxed);
+        if sent_us > 0 {
+            self.sample_us.store(self.age_us().saturating_sub(sent_us), Ordering::Relaxed);
         }
     }
 

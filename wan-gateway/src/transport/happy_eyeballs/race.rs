@@ -141,13 +141,13 @@ impl Dialler {
             let errors = errors.into_iter().map(|(kind, error)| (kind, error.text)).collect();
             let proxy = self.context.settings.proxy.is_some();
             let transports: Vec<DelayedTransport> =
-                target.ways.iter().filter(|w| w.kind != TransportKind::Proxy || proxy).copied().collect();
+                target.ways.iter().filter(|t| t.kind != TransportKind::Proxy || proxy).copied().collect();
             let reason = super::origin(transport.kind(), &transports, started.elapsed(), &errors, "");
             return Ok(DialledTransport { transport, reason });
         }
 
         for delayed in
-            target.ways.iter().filter(|w| w.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
+            target.ways.iter().filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
         {
             failed.entry(delayed.kind.as_str()).or_insert_with(|| {
                 let at = target.addresses.join(", ");
@@ -185,7 +185,7 @@ impl Dialler {
         let expect = target.expect.as_deref();
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
         if let Some(proxy) = &self.context.settings.proxy
-            && let Some(delayed) = target.ways.iter().find(|w| w.kind == TransportKind::Proxy)
+            && let Some(delayed) = target.ways.iter().find(|t| t.kind == TransportKind::Proxy)
         {
             let may = |a: &String| self.guard.is_configured(a) || self.guard.allows_by_proxy(a);
             let served = target.addresses.iter().filter(|a| proxy.serves(a) && may(a)).take(MAX_DIALLED_ADDRESSES);
@@ -221,7 +221,7 @@ impl Dialler {
         name: String,
         progress: &Progress,
     ) -> Result<Transport, (TransportKind, DialError)> {
-        let first = target.ways.first().map_or(TransportKind::Quic, |w| w.kind);
+        let first = target.ways.first().map_or(TransportKind::Quic, |t| t.kind);
         let mut last = (first, DialError::new(Fault::Name, "no address"));
         let mut resolved: Vec<SocketAddr> = Vec::new();
         for address in &target.addresses {
@@ -251,7 +251,7 @@ impl Dialler {
         resolved.truncate(MAX_DIALLED_ADDRESSES);
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
 
-        for delayed in target.ways.iter().filter(|w| w.kind != TransportKind::Proxy) {
+        for delayed in target.ways.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for (i, addr) in resolved.iter().copied().enumerate() {
                 let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
                 let kind = delayed.kind;

@@ -199,9 +199,9 @@ fn of_several_links_one_stays_and_one_end_says_which() {
         let reported_cost = theirs.min(ours);
         let routes = table(&[("b", reported_cost, 2), ("c", reported_cost, 2)]);
         let mut gone = Vec::new();
-        for (own, existing, other) in [("a", ours, theirs), ("z", theirs, ours)] {
+        for (own, mine, other) in [("a", ours, theirs), ("z", theirs, ours)] {
             let mut end = relays(own);
-            let links = [relay(1, "b", own == "a", existing), relay(2, "c", own == "z", other)];
+            let links = [relay(1, "b", own == "a", mine), relay(2, "c", own == "z", other)];
             assert_eq!(end.next_actions(now, &routes, &links, &nobody()), []);
             gone.extend(end.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()));
         }

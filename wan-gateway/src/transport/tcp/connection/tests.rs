@@ -141,7 +141,7 @@ impl Gate {
         let (here, near) = tokio::io::duplex(1 << 20);
         let (far, there) = tokio::io::duplex(1 << 20);
         let (open, mut opened) = watch::channel(true);
-        let (count, held) = watch::channel(0);
+        let (count, in_flight) = watch::channel(0);
         let (mut near_in, mut near_out) = tokio::io::split(near);
         let (mut far_in, mut far_out) = tokio::io::split(far);
         tokio::spawn(async move { tokio::io::copy(&mut near_in, &mut far_out).await });
@@ -164,7 +164,7 @@ impl Gate {
         });
 
         let (one, two) = over(here, there).await;
-        (Self { open, held }, one, two)
+        (Self { open, held: in_flight }, one, two)
     }
 }
 
