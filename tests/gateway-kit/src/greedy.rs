@@ -244,7 +244,7 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
     let to = [("causeway-dc", prey.datacenter), ("grpc-timeout", "300S")];
     let own = name.as_str();
     let relay = |target| [("causeway-relay-to", target), ("causeway-relay-passed", own)];
-    let mut retained = tokio::task::JoinSet::new();
+    let mut pending = tokio::task::JoinSet::new();
     let mut links = Vec::<Peer>::new();
     let mut linked_again = None::<Peer>;
     let material = prey.federation.material(own);
@@ -268,14 +268,14 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             }
             ANSWER_BYTES => {
                 // Those that are refused end.
-                while retained.len() >= 8 {
-                    retained.join_next().await;
+                while pending.len() >= 8 {
+                    pending.join_next().await;
                 }
-                retained.spawn(read_most(prey.agent.clone(), name.clone(), Arc::clone(&refusals)));
+                pending.spawn(read_most(prey.agent.clone(), name.clone(), Arc::clone(&refusals)));
                 None
             }
             "calls_out" => {
-                retained.spawn(call(prey.agent.clone(), NEVER, name.clone(), Arc::clone(&refusals)));
+                pending.spawn(call(prey.agent.clone(), NEVER, name.clone(), Arc::clone(&refusals)));
                 None
             }
             "view_bytes" => {
@@ -366,9 +366,9 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             other => panic!("{other} is no limit"),
         };
         if let Some(stream) = stream {
-            retained.spawn(hold(stream, Arc::clone(&refusals)));
+            pending.spawn(hold(stream, Arc::clone(&refusals)));
         }
-        while retained.try_join_next().is_some() {}
+        while pending.try_join_next().is_some() {}
         if turn > prey.at_once {
             tokio::time::sleep(prey.pause).await;
         }

@@ -319,25 +319,25 @@ impl World {
         i: usize,
         (key, attempt): (String, u64),
         (addresses, expect, expected): (&[String], Option<&str>, Option<&str>),
-        routes: &[DelayedTransport],
+        transports: &[DelayedTransport],
         deadline: Duration,
     ) {
         let incarnation = self.gateways[i].life;
         let mut best: Option<(Duration, usize, TransportKind)> = None;
-        for route in routes.iter().filter(|t| t.kind != TransportKind::Proxy) {
+        for transport in transports.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for address in addresses {
                 let to = self.gateway_at(address, expected);
                 let fits = expect.is_none_or(|dc| self.gateways[to].plan.datacenter == dc);
-                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, route.kind) {
+                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, transport.kind) {
                     continue;
                 }
                 for flight in HANDSHAKE_FLIGHTS_MS {
                     if self.lost() || self.lost() {
                         continue;
                     }
-                    let time = route.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
+                    let time = transport.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
                     if time < deadline && best.is_none_or(|b| time < b.0) {
-                        best = Some((time, to, route.kind));
+                        best = Some((time, to, transport.kind));
                     }
                     break;
                 }
@@ -510,9 +510,9 @@ impl World {
 
             for effect in effects {
                 match effect {
-                    Effect::Dial { key, attempt, addresses, expect, gateway, ways: routes, deadline } => {
+                    Effect::Dial { key, attempt, addresses, expect, gateway, ways: transports, deadline } => {
                         let target = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
-                        self.dial(i, (key, attempt), target, &routes, deadline);
+                        self.dial(i, (key, attempt), target, &transports, deadline);
                     }
                     Effect::Probe(conn) => {
                         let digest = self.gateways[i].digest();

@@ -29,7 +29,7 @@ struct Entry<'a> {
 }
 
 fn datacenter(status: &SiteStatus) -> &str {
-    status.site.as_ref().map_or("", |entry| entry.datacenter.as_str())
+    status.site.as_ref().map_or("", |record| record.datacenter.as_str())
 }
 
 impl Entry<'_> {
@@ -116,8 +116,8 @@ impl SiblingReports {
         let mut all: BTreeMap<&str, Vec<Entry<'_>>> = BTreeMap::new();
         for (gateway, report) in &self.0 {
             for status in report.sites.iter().filter(|status| !status.local && status.site.is_some()) {
-                let entry = Entry { gateway, status, failure: report.failure.as_deref() };
-                all.entry(datacenter(status)).or_default().push(entry);
+                let record = Entry { gateway, status, failure: report.failure.as_deref() };
+                all.entry(datacenter(status)).or_default().push(record);
             }
         }
         all.values_mut().for_each(|entries| entries.sort_by_key(Entry::rank));
@@ -129,7 +129,7 @@ impl SiblingReports {
         let mut linked = BTreeMap::new();
         for (datacenter, entries) in self.entries() {
             let gateways: Vec<&str> =
-                entries.iter().filter(|entry| entry.is_linked()).map(|entry| entry.gateway).collect();
+                entries.iter().filter(|record| record.is_linked()).map(|record| record.gateway).collect();
             if !gateways.is_empty() {
                 linked.insert(datacenter, gateways);
             }
@@ -174,7 +174,7 @@ impl SiblingReports {
         let answering = self.0.values().filter(|report| report.failure.is_none()).flat_map(|report| &report.sites);
         let theirs = answering.filter(|status| status.local).filter_map(|status| status.site.as_ref());
         if let Some(own) = statuses.iter_mut().find(|status| status.local).and_then(|status| status.site.as_mut()) {
-            own.neighbours.extend(theirs.flat_map(|entry| &entry.neighbours).cloned());
+            own.neighbours.extend(theirs.flat_map(|record| &record.neighbours).cloned());
             own.neighbours.sort_unstable();
             own.neighbours.dedup();
         }

@@ -92,7 +92,7 @@ impl Status {
     pub fn dated(&mut self, now: Instant, mut statuses: Vec<SiteStatus>) -> Vec<SiteStatus> {
         let mut before = std::mem::take(&mut self.since);
         for status in &mut statuses {
-            let Some(name) = status.site.as_ref().map(|entry| entry.datacenter.clone()) else { continue };
+            let Some(name) = status.site.as_ref().map(|record| record.datacenter.clone()) else { continue };
             let since = before.remove(&name).filter(|(state, _)| *state == status.state()).map_or(now, |(_, at)| at);
             status.since_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
             self.since.insert(name, (status.state(), since));
@@ -124,7 +124,7 @@ mod tests {
     fn states_and_their_age() {
         let now = Instant::now();
         let mut directory = Directory::new("a", "g", 1, vec![]);
-        let entry = |dc: &str, left| GatewayRecord {
+        let record = |dc: &str, left| GatewayRecord {
             datacenter: dc.into(),
             gateway: "g".into(),
             incarnation: 1,
@@ -134,7 +134,7 @@ mod tests {
         };
 
         for (from, dc, left) in [("b", "b", false), ("c", "c", false), ("d", "d", true), ("b", "hearsay", false)] {
-            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![entry(dc, left)]);
+            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![record(dc, left)]);
         }
         let up = LinkView { up: true, rtt: Duration::from_millis(5), ..LinkView::default() };
         let mut status = Status::default();

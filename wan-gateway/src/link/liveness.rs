@@ -94,7 +94,7 @@ impl Links {
             }
 
             let missed = self.conns.get(&id).is_some_and(|c| c.state == State::Up && c.misses > 0);
-            let beside = missed && self.other_just_suspected(now, id);
+            let other_is_suspected = missed && self.other_just_suspected(now, id);
             let awaits_dial = self.state(id) == State::Suspected && self.is_dialled_again(id);
             let Some(conn) = self.conns.get_mut(&id) else { continue };
 
@@ -104,7 +104,7 @@ impl Links {
                 self.effects.push(Effect::Probe(id));
             }
 
-            let tcp_closed_at = conn.tcp_closed_at.is_some();
+            let tcp_is_closed = conn.tcp_closed_at.is_some();
             // The peer gets time to answer, counted from the break of the TCP connection: the network may just have recovered. QUIC's next
             // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
             // TCP, too: an end that can dial lets the first dial decide.
@@ -119,7 +119,7 @@ impl Links {
                 // The handshake got through, but nothing after it: UDP is partly blocked.
                 self.drop_conn(id, CloseCode::Silent);
             } else if conn.state == State::Up
-                && (conn.misses >= MISSES_TO_SUSPECT || (tcp_closed_at || beside) && conn.misses > 0)
+                && (conn.misses >= MISSES_TO_SUSPECT || (tcp_is_closed || other_is_suspected) && conn.misses > 0)
             {
                 self.suspect(now, id);
                 self.probe_others(now, id);

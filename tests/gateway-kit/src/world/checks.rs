@@ -143,7 +143,7 @@ impl World {
         for i in members {
             let station = &self.gateways[i];
             let mut known = station.directory.sites();
-            known.iter_mut().for_each(|site| site.told_by.clear());
+            known.iter_mut().for_each(|other| other.told_by.clear());
             for record in &own {
                 if !known.contains(record) {
                     return Some(format!("{i} does not know {}/{} as it is now", record.datacenter, record.gateway));

@@ -49,10 +49,10 @@ pub(crate) fn save(dir: &Path, releases: &Releases) -> std::io::Result<()> {
 }
 
 /// Reports whether our servers keep replicated tokens with their secrets, as an earlier release did, and each change of that. Ends when
-/// `sender` returns `false`.
+/// `report` returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
-    sender: impl Fn(bool) -> F,
+    report: impl Fn(bool) -> F,
     stop: CancellationToken,
 ) {
     let mut known = None;
@@ -66,7 +66,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             _ => None,
         };
         if let Some(with_secrets) = says.filter(|says| known != Some(*says)) {
-            if !sender(with_secrets).await {
+            if !report(with_secrets).await {
                 return;
             }
             known = says;

@@ -317,7 +317,7 @@ impl Flows {
 
     /// Dials a connection for flows beside a link that we dialled, at the peer's request.
     pub(crate) fn dial_for(&self, link: Arc<Link>) {
-        let Some(request) = self.0.requested_dials.take(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
+        let Some(quota) = self.0.requested_dials.take(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
         else {
             return peer_limits::count(&link.datacenter, Bound::Dials);
         };
@@ -328,7 +328,7 @@ impl Flows {
             if let Some(Err(reason)) = stop.run_until_cancelled(connecting).await {
                 tracing::debug!(datacenter = link.datacenter, why = reason.to_string(), "cannot connect for flows");
             }
-            drop(request);
+            drop(quota);
         });
     }
 
@@ -422,8 +422,8 @@ impl Inner {
         }
         let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else { return };
         let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
-        let connecting = |peer: &mut Peer| peer.desired_connections(Instant::now(), link.conn.kind(), is_busy);
-        let Some(enough) = self.peers().get_mut(datacenter).and_then(connecting) else { return };
+        let desired = |peer: &mut Peer| peer.desired_connections(Instant::now(), link.conn.kind(), is_busy);
+        let Some(enough) = self.peers().get_mut(datacenter).and_then(desired) else { return };
         let inner = Arc::clone(self);
         let stop = self.parts.stop.clone();
         self.parts.tasks.spawn(async move {
@@ -857,9 +857,9 @@ fn refusal_delay(connections: usize) -> Duration {
 
 /// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses QUIC.
 fn wide(are_quic: &[bool]) -> Vec<bool> {
-    let mut stream_permits = [MAX_WIDE_CONNECTIONS; 2];
+    let mut remaining = [MAX_WIDE_CONNECTIONS; 2];
     let is_wide = |is_quic: &bool| {
-        let left = &mut stream_permits[usize::from(*is_quic)];
+        let left = &mut remaining[usize::from(*is_quic)];
         let has = *left > 0;
         *left = left.saturating_sub(1);
         has

@@ -87,7 +87,7 @@ async fn gather<H: Future<Output = ()>>(
 
     // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
     if incoming.missing() > 0 {
-        let mut served = pin!(hold());
+        let mut timer = pin!(hold());
         while batch.has_room() && incoming.missing() > 0 {
             tokio::select! {
                 biased;
@@ -95,7 +95,7 @@ async fn gather<H: Future<Output = ()>>(
                     Ok(Some(Item::Data(more))) => batch.push(&more),
                     _ => break,
                 },
-                () = &mut served => break,
+                () = &mut timer => break,
             }
         }
     }

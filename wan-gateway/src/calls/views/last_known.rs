@@ -60,11 +60,11 @@ impl<T: Clone> LastKnown<T> {
         }
     }
 
-    /// Returns the content and its age, unless that exceeds `max`.
-    pub(super) fn recall(&self, key: &ViewKey, now: Instant, max: Duration) -> Option<(T, Duration)> {
+    /// Returns the content and its age, unless that exceeds `max_age`.
+    pub(super) fn recall(&self, key: &ViewKey, now: Instant, max_age: Duration) -> Option<(T, Duration)> {
         let ended = self.ended.get(key)?;
         let age = now.saturating_duration_since(ended.confirmed_at);
-        (age <= max).then(|| (ended.content.clone(), age))
+        (age <= max_age).then(|| (ended.content.clone(), age))
     }
 }
 
@@ -90,8 +90,8 @@ mod tests {
         last.learn(key("dc3", "b"), 3, 400, at(2));
         last.learn(key("dc3", "c"), 4, 400, at(3));
 
-        let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, max| {
-            let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(max));
+        let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, max_age| {
+            let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(max_age));
             found.map(|(content, age)| (content, age.as_secs()))
         };
         assert_eq!(recall(&last, "dc3", "a", 60), None);

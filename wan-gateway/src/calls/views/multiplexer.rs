@@ -346,7 +346,7 @@ impl Inner {
 
     fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
         let mut topics = self.topics.lock();
-        if topics.get(key).is_some_and(|memory| Arc::ptr_eq(memory, shared)) {
+        if topics.get(key).is_some_and(|existing| Arc::ptr_eq(existing, shared)) {
             topics.remove(key);
         }
         self.show(&topics);

@@ -157,10 +157,10 @@ mod tests {
     #[test]
     fn what_an_event_says_of_the_snapshot_can_be_changed_and_nothing_else() {
         let change = Change::Names(NamesChange { upsert: vec!["web".into()], remove: vec![] });
-        for (flags, expected) in [(true, false), (false, true), (true, true), (false, false)] {
+        for (original, expected) in [(true, false), (false, true), (true, true), (false, false)] {
             let event = |complete| ViewEvent { index: 7, reset: true, complete, change: Some(change.clone()) };
             let mut splitter = Splitter::default();
-            splitter.push(&with_complete(&framed(&event(flags)).into(), expected));
+            splitter.push(&with_complete(&framed(&event(original)).into(), expected));
             let got = splitter.take().unwrap().unwrap();
             assert_eq!(got.mark.complete, expected);
             assert_eq!(ViewEvent::decode(got.bytes.slice(PREFIX..)).unwrap(), event(expected));

@@ -24,21 +24,21 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(10);
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Follows the summary until `stop`. Passes announcements to `sender`, and ends when that returns `false`.
+/// Follows the summary until `stop`. Passes announcements to `report`, and ends when that returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
-    records: watch::Receiver<Arc<Vec<SiteStatus>>>,
-    sender: impl Fn(ExportedSummary) -> F,
+    datacenters: watch::Receiver<Arc<Vec<SiteStatus>>>,
+    report: impl Fn(ExportedSummary) -> F,
     stop: CancellationToken,
 ) {
     let (answers, mut answered) = mpsc::channel(1);
-    let asking = ask(servers, answers);
+    let querying = query_servers(servers, answers);
     let telling = async {
         let mut pace = AnnouncementLimiter::default();
         loop {
-            let count = records.borrow().len();
+            let count = datacenters.borrow().len();
             if let Some(catalog) = pace.take(Instant::now(), count)
-                && !sender(ExportedSummary::Summary(catalog)).await
+                && !report(ExportedSummary::Summary(catalog)).await
             {
                 return;
             }
@@ -55,7 +55,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
                     ExportedSummary::Summary(catalog) => pace.update(catalog),
                     ExportedSummary::Servers | ExportedSummary::Nothing => {
                         pace = AnnouncementLimiter::default();
-                        if !sender(status).await {
+                        if !report(status).await {
                             return;
                         }
                     }
@@ -67,12 +67,12 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
 
     tokio::select! {
         () = stop.cancelled() => {}
-        () = asking => {}
+        () = querying => {}
         () = telling => {}
     }
 }
 
-async fn ask(servers: Channel, answers: mpsc::Sender<ExportedSummary>) {
+async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>) {
     let mut index = 0;
     loop {
         // Stale reads are fine, since the summary is delayed anyway.

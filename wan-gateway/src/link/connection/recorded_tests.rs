@@ -6,9 +6,9 @@ use prost::Message;
 use super::message::{DRAIN, EXAMINE, FRAME, Probe, Question, REPORT, Report, decoded, encoded, tagged};
 use crate::calls::frame::{Decoder, Item, answer_head, request_head};
 
-fn recorded(expected: &str) -> Vec<Vec<u8>> {
+fn recorded(kind: &str) -> Vec<Vec<u8>> {
     let all = include_str!("../../../../tests/upgrade/0.1.0.messages");
-    let of_kind = all.lines().filter_map(|line| line.strip_prefix(expected)?.strip_prefix(' '));
+    let of_kind = all.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()

@@ -70,7 +70,7 @@ impl Bbr {
 
         let new_round = delivered >= self.round_ends;
         if new_round {
-            self.round = self.round + 1;
+            self.round += 1;
             self.round_ends = self.delivered;
         }
         let rate = (self.delivered - delivered) as f64 / (now - delivered_at).max(rtt).as_secs_f64();

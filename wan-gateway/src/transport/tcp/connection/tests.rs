@@ -34,7 +34,7 @@ async fn over(here: DuplexStream, there: DuplexStream) -> (Tcp, Tcp) {
 }
 
 async fn check_call(from: &Tcp, by: &Tcp) {
-    let sent_at = async {
+    let call = async {
         let (send, mut recv) = from.open_bi().await.unwrap();
         send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
         send.finish();
@@ -52,11 +52,11 @@ async fn check_call(from: &Tcp, by: &Tcp) {
             }
         }
     };
-    let ((sent_at, ()), _) = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(sent_at, answer) })
+    let ((call, ()), _) = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(call, answer) })
         .await
         .map(|both| (both, ()))
         .expect("no answer");
-    assert!(matches!(&sent_at, Ok(Some(bytes)) if bytes == &b"a question"[..]), "{sent_at:?}");
+    assert!(matches!(&call, Ok(Some(bytes)) if bytes == &b"a question"[..]), "{call:?}");
 }
 
 #[test]
@@ -133,7 +133,7 @@ async fn little_is_taken_ahead_until_a_connection_is_widened() {
 /// A network that holds back bytes from the second end to the first while the gate is closed.
 struct Gate {
     open: watch::Sender<bool>,
-    held: watch::Receiver<usize>,
+    buffered: watch::Receiver<usize>,
 }
 
 impl Gate {
@@ -141,7 +141,7 @@ impl Gate {
         let (here, near) = tokio::io::duplex(1 << 20);
         let (far, there) = tokio::io::duplex(1 << 20);
         let (open, mut opened) = watch::channel(true);
-        let (count, in_flight) = watch::channel(0);
+        let (count, buffered) = watch::channel(0);
         let (mut near_in, mut near_out) = tokio::io::split(near);
         let (mut far_in, mut far_out) = tokio::io::split(far);
         tokio::spawn(async move { tokio::io::copy(&mut near_in, &mut far_out).await });
@@ -164,7 +164,7 @@ impl Gate {
         });
 
         let (one, two) = over(here, there).await;
-        (Self { open, held: in_flight }, one, two)
+        (Self { open, buffered }, one, two)
     }
 }
 
@@ -179,19 +179,19 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         for _ in 0..CALLS {
             let (send, mut recv) = one.open_bi().await.unwrap();
             send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
-            let (answer, sent_at) = two.accept_bi().await.unwrap();
+            let (answer, call) = two.accept_bi().await.unwrap();
             // The response has begun: its headers have arrived.
             if let RecvHalf::Requested(answer) = recv {
                 recv = RecvHalf::Open(answer.await.unwrap().into_body());
             }
             calls.push((send, recv));
-            served.push((answer, sent_at));
+            served.push((answer, call));
         }
         gate.open.send_replace(false);
         for (answer, _) in &served {
             answer.write(&mut [Bytes::from(vec![7; 400])]).await.unwrap();
         }
-        tokio::time::timeout(Duration::from_secs(60), gate.held.wait_for(|open| *open >= CALLS * 400))
+        tokio::time::timeout(Duration::from_secs(60), gate.buffered.wait_for(|bytes| *bytes >= CALLS * 400))
             .await
             .expect("responses under way")
             .unwrap();
