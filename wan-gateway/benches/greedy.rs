@@ -138,7 +138,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 async fn measure(yielding: &Runtime) {
     metrics();
-    let expected: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let selected: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let number = |name: &str, default| std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(default);
     let time = Duration::from_secs(number("SECONDS", 2));
     let rounds = number("ROUNDS", 5);
@@ -152,9 +152,7 @@ async fn measure(yielding: &Runtime) {
         (0..rounds).map(|n| ["elsewhere", "greedy"].map(|name| &*format!("{name}-{n}").leak())).collect();
     let names: Vec<&str> = ["dc1", "dc2", "dc3", "dc4", "sink"].into_iter().chain(rogues.concat()).collect();
 
-    for limit in
-        LIMITS.into_iter().filter(|limit| expected.is_empty() || expected.iter().any(|expected| expected == limit))
-    {
+    for limit in LIMITS.into_iter().filter(|limit| selected.is_empty() || selected.iter().any(|name| name == limit)) {
         let federation = Arc::new(Federation::new(&names));
         let (one, two, _wan) = pair(&federation, ["dc1", "dc2"]).await;
         let (_three, four, _their_wan) = pair(&federation, ["dc3", "dc4"]).await;

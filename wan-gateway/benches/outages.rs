@@ -254,7 +254,7 @@ async fn junk() {
             packet[14] = 8;
             let _ = socket.send_to(&packet, target);
             sent += 1;
-            if sent % 100 == 0 {
+            if sent.is_multiple_of(100) {
                 std::thread::sleep((ms(10) * (sent / 100)).saturating_sub(started.elapsed()));
             }
         }
@@ -341,7 +341,7 @@ async fn measure(on: impl Fn(&str) -> bool) {
 }
 
 fn main() {
-    let expected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    runtime.block_on(measure(|name| expected.is_empty() || expected.iter().any(|w| w == name)));
+    runtime.block_on(measure(|name| selected.is_empty() || selected.iter().any(|w| w == name)));
 }

@@ -116,8 +116,8 @@ impl SiblingReports {
         let mut all: BTreeMap<&str, Vec<Entry<'_>>> = BTreeMap::new();
         for (gateway, report) in &self.0 {
             for status in report.sites.iter().filter(|status| !status.local && status.site.is_some()) {
-                let record = Entry { gateway, status, failure: report.failure.as_deref() };
-                all.entry(datacenter(status)).or_default().push(record);
+                let entry = Entry { gateway, status, failure: report.failure.as_deref() };
+                all.entry(datacenter(status)).or_default().push(entry);
             }
         }
         all.values_mut().for_each(|entries| entries.sort_by_key(Entry::rank));
@@ -129,7 +129,7 @@ impl SiblingReports {
         let mut linked = BTreeMap::new();
         for (datacenter, entries) in self.entries() {
             let gateways: Vec<&str> =
-                entries.iter().filter(|record| record.is_linked()).map(|record| record.gateway).collect();
+                entries.iter().filter(|entry| entry.is_linked()).map(|entry| entry.gateway).collect();
             if !gateways.is_empty() {
                 linked.insert(datacenter, gateways);
             }

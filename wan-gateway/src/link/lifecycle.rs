@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use super::dial::Dialing;
 use super::timeouts::{PROBE_INTERVAL, SIMULTANEOUS_DIAL_WINDOW};
 use super::{Conn, ConnId, Effect, Links, State, learnt_key};
 use crate::transport::{CloseCode, End, TransportKind};

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use causeway_gateway::link::DRAIN;
+use causeway_gateway::link::DRAIN_IDLE_TIMEOUT;
 use causeway_gateway_testkit::load::{one_link, standby};
 use causeway_gateway_testkit::support::*;
 use causeway_gateway_testkit::wan::Wan;
@@ -68,7 +68,7 @@ fn slowly(servers: Channel, _: &str) -> Channel {
             let (head, mut body) = servers.call(request).await?.into_parts();
             if is_read {
                 let chunks = futures::stream::iter(0..CHUNK_COUNT).then(|_| async {
-                    tokio::time::sleep(DRAIN * 12 / 10 / CHUNK_COUNT as u32).await;
+                    tokio::time::sleep(DRAIN_IDLE_TIMEOUT * 12 / 10 / CHUNK_COUNT as u32).await;
                     Ok(Frame::data(Bytes::from_static(&CHUNK)))
                 });
                 body = Body::new(StreamBody::new(chunks.chain(BodyStream::new(body))));

@@ -104,14 +104,14 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
             Ok(Err(status)) => {
                 tracing::debug!(error = status.message(), "cannot get the catalog summary from the servers");
                 index = 0;
-                let listed = match Reason::of(&status) {
+                let outcome = match Reason::of(&status) {
                     Reason::Denied => Some(ExportedSummary::Nothing),
                     // Servers that run Consul have no summary.
                     Reason::Refused => Some(ExportedSummary::Servers),
                     _ => None,
                 };
-                if let Some(listed) = listed
-                    && answers.send(listed).await.is_err()
+                if let Some(outcome) = outcome
+                    && answers.send(outcome).await.is_err()
                 {
                     return;
                 }
