@@ -4,10 +4,11 @@
 pub mod names;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -350,7 +351,7 @@ impl Metrics {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Changes the names and filters.
@@ -374,7 +375,7 @@ impl Metrics {
 
     /// Sends an interval to the followers. Slow ones are dropped.
     fn tell(&self, all: &[Measurement], began: u64) {
-        let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
         if followers.is_empty() {
             return;
@@ -385,7 +386,7 @@ impl Metrics {
 
     /// Receives each completed interval in the format of [`Self::shown`]; `None`: too many clients already.
     pub fn follow(&self, write: Write) -> Option<mpsc::Receiver<Bytes>> {
-        let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
         let (sender, lines) = mpsc::channel(FOLLOWER_QUEUE);
         (followers.len() < MAX_FOLLOWERS).then(|| {
@@ -464,7 +465,7 @@ mod tests {
 
     fn metrics(text: Arc<Mutex<String>>) -> Metrics {
         let naming = MetricNames { host: "h".into(), ..MetricNames::default() };
-        Metrics::new(Arc::new(move || text.lock().unwrap().clone()), naming, 1_795_289_525)
+        Metrics::new(Arc::new(move || text.lock().clone()), naming, 1_795_289_525)
     }
 
     #[test]
@@ -495,7 +496,7 @@ mod tests {
         assert_eq!(running["Timestamp"], "2026-11-21 19:32:00 +0000 UTC");
         assert_eq!(named(&running, "Counters", "consul.raft.apply")["Count"], 3);
         metrics.tick(1_795_289_530);
-        *text.lock().unwrap() = TEXT
+        *text.lock() = TEXT
             .replace("consul_raft_apply 3", "consul_raft_apply 8")
             .replace("c_sum 10", "c_sum 16")
             .replace("c_count 4", "c_count 6");

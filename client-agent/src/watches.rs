@@ -7,13 +7,14 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_api::watch::progress::Progress;
 use causeway_api::watch::{Handler, Plan, Value};
 use causeway_util::redact;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::task::{AbortHandle, JoinSet};
@@ -77,7 +78,7 @@ impl Watches {
 
     /// Replaces the watches. Call it inside a Tokio runtime. Unchanged watches continue; the handlers of removed ones are killed.
     pub fn set(&self, plans: Vec<Plan>) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let mut before = std::mem::take(&mut running.plans);
         for plan in plans {
             let handle = match before.iter().position(|(other, _)| *other == plan) {
@@ -96,7 +97,7 @@ impl Watches {
     /// Ends all watches and waits for their tasks.
     pub async fn stop(&self) {
         let mut tasks = {
-            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut running = self.running.lock();
             running.plans.clear();
             std::mem::take(&mut running.tasks)
         };
@@ -212,7 +213,7 @@ mod tests {
         let (asked, paths) = mpsc::unbounded_channel();
         let ask: SendRequest = Arc::new(move |path, _| {
             let _ = asked.send(path);
-            let next = answers.lock().unwrap().pop_front();
+            let next = answers.lock().pop_front();
             Box::pin(async move {
                 match next {
                     Some((index, body)) => Ok(Answer { status: 200, index, body: Bytes::from_static(body.as_bytes()) }),

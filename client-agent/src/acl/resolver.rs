@@ -4,7 +4,7 @@
 mod watch;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::access::{ResolvedToken, TokenKind, Tokens};
@@ -13,6 +13,7 @@ use causeway_proto::acl::{ReplicationRequest, ResolveReply, ResolveRequest};
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::rejection::{Reason, is_acl_not_bootstrapped};
+use parking_lot::{Mutex, MutexGuard};
 use ring::digest::{SHA256, digest};
 use tonic::Status;
 
@@ -80,7 +81,7 @@ impl Acls {
     }
 
     fn cache(&self) -> MutexGuard<'_, HashMap<[u8; 32], CacheEntry>> {
-        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.cache.lock()
     }
 
     /// Resolves a token to its identity. While no server answers, only cached tokens can be valid.

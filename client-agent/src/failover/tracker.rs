@@ -5,8 +5,8 @@ mod clients;
 mod rules;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -16,6 +16,7 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
 use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_util::tasks::Tasks;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -209,10 +210,6 @@ impl std::fmt::Debug for Failover {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Failover {
     /// Follows the definitions of the servers behind `channel` until `stop`.
     pub fn start(channel: Channel, views: Views, stop: CancellationToken) -> Self {
@@ -363,7 +360,7 @@ impl Failover {
     pub async fn elsewhere(&self, deadline: Instant) -> RemoteServices {
         let inner = &*self.0;
         let (mut known, mut names) = (BTreeSet::new(), BTreeSet::new());
-        for choice in inner.choices.read().unwrap_or_else(PoisonError::into_inner).values() {
+        for choice in inner.choices.read().values() {
             known.insert(choice.name.to_string());
             if choice.decided.load().site.is_some() {
                 names.insert(choice.name.to_string());
@@ -378,7 +375,7 @@ impl Failover {
             !self.is_fit_here(asked, inner.definition(asked).is_some_and(|d| d.only_passing))
         }));
         {
-            let mut opened = lock(&inner.opened);
+            let mut opened = inner.opened.lock();
             opened.retain(|name| names.contains(name));
             for name in names.iter().filter(|name| !known.contains(*name)) {
                 if opened.len() < OPENED {
@@ -438,7 +435,7 @@ impl Failover {
             }
         }
         let key = key(asked);
-        let found = inner.choices.read().unwrap_or_else(PoisonError::into_inner).get(&*key).cloned();
+        let found = inner.choices.read().get(&*key).cloned();
         // A choice created just after new definitions arrived may still hold the old one.
         let current = |choice: &Arc<Choice>| Arc::ptr_eq(&choice.definition, &definition);
         if let Some(choice) = found.filter(current) {
@@ -469,7 +466,7 @@ impl Failover {
             }
         }
         let choice = {
-            let mut choices = inner.choices.write().unwrap_or_else(PoisonError::into_inner);
+            let mut choices = inner.choices.write();
             match choices.get(&*key).filter(|other| Arc::ptr_eq(&other.definition, &definition)) {
                 Some(other) => other.clone(),
                 None => {
@@ -507,7 +504,7 @@ impl Failover {
         loop {
             let next = async {
                 // A choice that is made in between is notified already.
-                if inner.choices.read().unwrap_or_else(PoisonError::into_inner).is_empty() {
+                if inner.choices.read().is_empty() {
                     inner.chosen.notified().await;
                 }
                 tick.tick().await
@@ -522,7 +519,7 @@ impl Failover {
     pub(super) fn look_around(&self, now: Instant) {
         let inner = &*self.0;
         let all: Vec<_> = {
-            let choices = inner.choices.read().unwrap_or_else(PoisonError::into_inner);
+            let choices = inner.choices.read();
             choices.iter().map(|(key, choice)| (key.clone(), choice.clone())).collect()
         };
         for (key, choice) in all {
@@ -530,7 +527,7 @@ impl Failover {
             let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
             let is_outdated = !is_rule(&inner.any) && !inner.definitions.load().find(&choice.name).is_some_and(is_rule);
             if is_outdated || choice.view_version.idle(now) > IDLE {
-                let mut choices = inner.choices.write().unwrap_or_else(PoisonError::into_inner);
+                let mut choices = inner.choices.write();
                 if choices.get(&*key).is_some_and(|kept| Arc::ptr_eq(kept, &choice)) {
                     choices.remove(&*key);
                 }
@@ -612,7 +609,7 @@ impl Inner {
             return;
         }
         drop(last);
-        let mut machine = lock(&choice.machine);
+        let mut machine = choice.machine.lock();
         let asked = choice.asked();
         let mut candidates = self.candidates(&choice.definition, &choice.name);
         let mut from = Vec::with_capacity(candidates.len() + 1);
@@ -638,7 +635,7 @@ impl Inner {
             seen.push(Candidate { site: Some(dc), fit, cost });
         }
         let begun = choice.decided.load().world != u64::MAX;
-        machine.share(lock(&choice.shared).clone());
+        machine.share(choice.shared.lock().clone());
         let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &seen);
         let site = machine.current().cloned();
         let last = choice.decided.load();
@@ -647,7 +644,7 @@ impl Inner {
         choice.decided.store(Arc::new(Decision { site: site.clone(), turn, from, world, unsettled, wakeup }));
         if moved {
             if site.is_some() {
-                lock(&choice.shared).clone_from(&site);
+                choice.shared.lock().clone_from(&site);
             }
             choice.view_version.beat();
             choice.changes.send_replace(turn);
@@ -665,7 +662,7 @@ impl Inner {
             return;
         }
         {
-            let mut warmed = lock(&choice.warmed);
+            let mut warmed = choice.warmed.lock();
             if warmed.is_some_and(|at| now.saturating_duration_since(at) < WARM_EVERY) {
                 return;
             }
@@ -710,7 +707,7 @@ impl Inner {
         self.definitions.store(Arc::new(new));
         self.hear();
         // Choices hold their definition, so all are dropped, and cached answers are invalidated.
-        let old = std::mem::take(&mut *self.choices.write().unwrap_or_else(PoisonError::into_inner));
+        let old = std::mem::take(&mut *self.choices.write());
         for choice in old.values() {
             choice.view_version.beat();
             choice.changes.send_modify(|turn| *turn += 1);

@@ -4,12 +4,13 @@
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::{ArcSwap, Guard};
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use causeway_util::files;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::file::{self, DecodeError, Folder};
@@ -326,7 +327,7 @@ impl Registry {
 
     /// The requests of [`Registry::run_check`], for the runner of checks; `None`: another one has them.
     pub fn run_requests(&self) -> Option<mpsc::Receiver<RunRequest>> {
-        self.inner.run_requests.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.inner.run_requests.lock().take()
     }
 
     /// Saves a hint for a restart asynchronously; skipped if the write queue is full.
@@ -368,7 +369,7 @@ impl Registry {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // A panic under the lock leaves a usable state, since each change is a sequence of complete insertions.
-        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.state.lock()
     }
 
     fn publish(&self, state: &State, changed: bool) {

@@ -2,8 +2,8 @@
 #![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and chance")]
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -113,7 +114,7 @@ impl Servers {
 
     /// Sets the rate limit (`limits.rpc_rate`). Calls beyond it are refused with Consul's text.
     pub fn set_rate(&self, rate: Rate) {
-        self.inner.rate.lock().unwrap_or_else(PoisonError::into_inner).set(rate);
+        self.inner.rate.lock().set(rate);
         self.inner.limited.store(rate.per_second.is_finite(), Ordering::Release);
     }
 
@@ -140,14 +141,14 @@ impl Inner {
             .filter(|m| m.is_alive() && m.is_server() && m.tag(tag::DC) == datacenter)
             .filter_map(causeway_proto::member::Member::rpc_addr)
             .collect();
-        let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut order = self.order.lock();
         if order.update(alive, rng) {
             self.publish(&order);
         }
     }
 
     fn broke(&self, server: SocketAddr) {
-        let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut order = self.order.lock();
         if order.broke(server) {
             self.publish(&order);
         }
@@ -167,7 +168,7 @@ impl Inner {
         if !self.limited.load(Ordering::Acquire) {
             return true;
         }
-        self.rate.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now().into_std())
+        self.rate.lock().take(Instant::now().into_std())
     }
 
     async fn call(&self, mut request: Request) -> Result<Response, TransportError> {

@@ -5,7 +5,7 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use causeway_proto::access::{TokenKind, Tokens};
@@ -20,6 +20,7 @@ use causeway_proto::meta::Meta;
 use causeway_proto::registration;
 use causeway_proto::rejection::Reason;
 use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -122,11 +123,11 @@ struct Shared {
 
 impl Shared {
     fn again(&self) -> MutexGuard<'_, (ForcedUpdates, u64)> {
-        self.again.lock().unwrap_or_else(PoisonError::into_inner)
+        self.again.lock()
     }
 
     fn node(&self) -> MutexGuard<'_, catalog::Node> {
-        self.node.lock().unwrap_or_else(PoisonError::into_inner)
+        self.node.lock()
     }
 }
 

@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use accept::AcceptLoop;
@@ -46,6 +46,7 @@ pub use dial::Gateways;
 use dial::Path;
 use end::Budgets;
 use futures::StreamExt;
+use parking_lot::Mutex;
 pub use serve::{Services, ServicesParts};
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{OnceCell, watch};
@@ -318,10 +319,6 @@ impl std::fmt::Debug for Reach {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Reach {
     /// Starts with the names from the last run. Call it inside the runtime for the flows. Everything ends with `stop`.
     pub fn start(parts: Parts, stop: CancellationToken) -> Self {
@@ -377,7 +374,7 @@ impl Reach {
 
     /// All remote names with listeners.
     pub fn list(&self) -> Vec<ListenerStatus> {
-        let state = lock(&self.0.state);
+        let state = self.0.state.lock();
         let listed = |(host, of): (&Host, &RemoteHost)| ListenerStatus {
             host: host.clone(),
             address: of.address,
@@ -447,19 +444,19 @@ impl Inner {
 
     /// Whether the datacenter's own answer decided this.
     fn is_decided(&self, host: &Host) -> bool {
-        lock(&self.state).datacenters.get(&host.datacenter).is_some_and(|of| of.has_answered)
+        self.state.lock().datacenters.get(&host.datacenter).is_some_and(|of| of.has_answered)
             && self.look(&host.datacenter, host.kind, &host.name).is_some()
     }
 
     /// Reads a datacenter's exports; `again`: even if they are known.
     async fn read_exports(&self, datacenter: &str, again: bool) {
         let question = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let new = || Datacenter::new(Instant::now() + REFRESH);
             state.datacenters.entry(datacenter.to_owned()).or_insert_with(new).question.clone()
         };
         let _one = question.lock().await;
-        if !again && lock(&self.state).datacenters.get(datacenter).is_some_and(|of| of.grants.is_some()) {
+        if !again && self.state.lock().datacenters.get(datacenter).is_some_and(|of| of.grants.is_some()) {
             return;
         }
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
@@ -479,7 +476,7 @@ impl Inner {
 
     /// Records a datacenter's exports; `None`: no answer, so the last ones remain valid.
     fn record_exports(&self, datacenter: &str, grants: Option<Grants>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(of) = state.datacenters.get_mut(datacenter) else { return };
         of.has_answered |= grants.is_some();
         let exports = grants.as_ref().or(of.grants.as_deref()).is_some_and(|grants| !grants.is_empty());
@@ -534,7 +531,7 @@ impl Inner {
 
     /// Starts to listen for a service or node, as far as it is exported.
     fn listen(self: &Arc<Self>, host: &Host, registered: Option<Vec<ServicePorts>>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !state.hosts.contains_key(host) && state.hosts.len() >= MAX_HOSTS {
             return;
         }
@@ -716,7 +713,7 @@ impl Inner {
 
     /// The exported service that a port belongs to.
     fn service_at_port(&self, host: &Host, port: u16, udp: bool) -> Option<Arc<str>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let of = state.hosts.get(host)?;
         let ports = if udp { &of.udp.ports } else { &of.ports };
         ports.get(&port).cloned()
@@ -724,7 +721,7 @@ impl Inner {
 
     /// The accept loop for a virtual address and port, if that accepts connections.
     fn accepting_at(self: &Arc<Self>, at: SocketAddrV4) -> Option<Arc<AcceptLoop>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut hosts = state.hosts.iter().filter(|(_, of)| of.address == *at.ip());
         let (host, of) = hosts.find(|(_, of)| of.ports.contains_key(&at.port()))?;
         Some(Arc::new(AcceptLoop {
@@ -744,7 +741,7 @@ impl Inner {
             return hosts;
         }
         self.look_for_rule().await;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for host in &hosts {
             let new = || Datacenter::new(Instant::now());
             state.datacenters.entry(host.datacenter.clone()).or_insert_with(new);
@@ -762,7 +759,7 @@ impl Inner {
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let now = Instant::now();
             let due: Vec<String> = {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 let hosts: Vec<_> = state.hosts.keys().cloned().collect();
                 // Counts instead of stopping at the first change, since all have to be reconciled.
                 let local = if hosts.is_empty() { LocalPorts::new() } else { (self.parts.local_ports)() };
@@ -817,14 +814,14 @@ impl Inner {
 
     /// Names whose virtual addresses programs may have learnt.
     fn used(&self) -> Vec<Host> {
-        lock(&self.state).hosts.iter().filter(|(_, of)| of.is_told).map(|(host, _)| host.clone()).collect()
+        self.state.lock().hosts.iter().filter(|(_, of)| of.is_told).map(|(host, _)| host.clone()).collect()
     }
 
     /// Reads a datacenter's exports again, and the services of its nodes, which no view follows.
     async fn refresh(self: &Arc<Self>, datacenter: &str) {
         self.read_exports(datacenter, true).await;
         let hosts: Vec<Host> =
-            lock(&self.state).hosts.keys().filter(|host| host.datacenter == datacenter).cloned().collect();
+            self.state.lock().hosts.keys().filter(|host| host.datacenter == datacenter).cloned().collect();
         let deadline = std::time::Instant::now() + ASK * 2;
         let asked = futures::stream::iter(hosts).for_each_concurrent(ASKED_AT_ONCE, |host| async move {
             match host.kind {

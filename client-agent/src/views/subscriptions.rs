@@ -9,8 +9,8 @@ mod written;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
@@ -20,6 +20,7 @@ use causeway_proto::meta::{Consistency, Meta};
 use causeway_proto::trace::Trace;
 use causeway_util::boot_clock;
 use causeway_util::tasks::Tasks;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
@@ -253,7 +254,7 @@ impl Views {
             if names.value.find(name).is_none() && names.index >= inner.written(&key) {
                 return Lookup::Warm(absent_service(&names));
             }
-        } else if let Some(index) = lock(&inner.absences).get(now, &key)
+        } else if let Some(index) = inner.absences.lock().get(now, &key)
             && index >= inner.written(&key)
         {
             return Lookup::Warm(inner.absent(index));
@@ -270,7 +271,7 @@ impl Views {
             live.view_version.touch(now);
             return inner.check_age(now, dc, live);
         }
-        if let Some(index) = lock(&inner.absences).get(now, &format!("node {key}")) {
+        if let Some(index) = inner.absences.lock().get(now, &format!("node {key}")) {
             return Lookup::Warm(inner.absent(index));
         }
         inner.failure(now, dc, &format!("node {key}")).map_or(Lookup::Cold, Lookup::Failed)
@@ -471,7 +472,7 @@ impl Inner {
     }
 
     fn failure(&self, now: Instant, dc: &str, key: &str) -> Option<ViewError> {
-        let failures = lock(&self.failures);
+        let failures = self.failures.lock();
         failures.get(now, dc).or_else(|| failures.get(now, key))
     }
 
@@ -518,10 +519,6 @@ fn fact_key<C: Content>(key: &str) -> String {
         TopicKind::ServiceNames => format!("names {key}"),
         TopicKind::ServiceHealth | TopicKind::Unspecified => key.to_owned(),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn wait<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {

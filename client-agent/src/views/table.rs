@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use causeway_proto::rejection::Reason;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -255,12 +256,12 @@ impl<T> Table<T> {
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Arc<Slot<T>>> {
-        self.shard(key)?.read().unwrap_or_else(PoisonError::into_inner).get(key).cloned()
+        self.shard(key)?.read().get(key).cloned()
     }
 
     /// The slot of a key, created if missing. `true`: it is new, and the caller has to start its stream.
     pub(super) fn get_or_new(&self, key: &str, new: impl FnOnce() -> Slot<T>) -> Option<(Arc<Slot<T>>, bool)> {
-        let mut shard = self.shard(key)?.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = self.shard(key)?.write();
         if let Some(slot) = shard.get(key) {
             return Some((slot.clone(), false));
         }
@@ -279,7 +280,7 @@ impl<T> Table<T> {
     /// Removes the slot, unless the key has a newer one.
     pub(super) fn remove(&self, key: &str, slot: &Arc<Slot<T>>) {
         let Some(shard) = self.shard(key) else { return };
-        let mut shard = shard.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = shard.write();
         if shard.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot)) {
             shard.remove(key);
         }
@@ -287,7 +288,7 @@ impl<T> Table<T> {
 
     pub(super) fn drop_where(&self, gone: impl Fn(&Slot<T>) -> bool) {
         for shard in &self.shards {
-            shard.write().unwrap_or_else(PoisonError::into_inner).retain(|_, slot| {
+            shard.write().retain(|_, slot| {
                 let gone = gone(slot);
                 if gone {
                     slot.cancel.cancel();
@@ -300,14 +301,14 @@ impl<T> Table<T> {
     /// Calls `show` for every view with its key.
     pub(super) fn each(&self, mut show: impl FnMut(&str, &Slot<T>)) {
         for shard in &self.shards {
-            for (key, slot) in shard.read().unwrap_or_else(PoisonError::into_inner).iter() {
+            for (key, slot) in shard.read().iter() {
                 show(key, slot);
             }
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.shards.iter().map(|s| s.read().unwrap_or_else(PoisonError::into_inner).len()).sum()
+        self.shards.iter().map(|s| s.read().len()).sum()
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
-use super::{Failover, FailoverQuery, Inner, lock};
+use super::{Failover, FailoverQuery, Inner};
 
 /// Maximum number of tokens whose decisions are kept between requests. The least recently used one is evicted.
 const MAX_TOKENS: usize = 256;
@@ -58,7 +58,7 @@ impl Failover {
     /// The decisions for a client with this token.
     pub fn for_token(&self, token: Option<String>) -> Arc<ClientFailover> {
         let (inner, now) = (&*self.0, Instant::now());
-        let mut clients = lock(&inner.clients.0);
+        let mut clients = inner.clients.0.lock();
         if clients.len() >= MAX_TOKENS
             && !clients.contains_key(&token)
             && let Some(oldest) = clients.iter().min_by_key(|(_, client)| client.used).map(|(token, _)| token.clone())
@@ -104,7 +104,7 @@ impl Inner {
     pub(super) async fn expire_clients(self: Arc<Self>) {
         while self.stop.run_until_cancelled(sleep(IDLE_TIMEOUT / 4)).await.is_some() {
             let now = Instant::now();
-            lock(&self.clients.0).retain(|_, client| {
+            self.clients.0.lock().retain(|_, client| {
                 // A blocking query is using them.
                 if Arc::strong_count(&client.decisions) > 1 {
                     client.used = now;

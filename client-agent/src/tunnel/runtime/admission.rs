@@ -2,7 +2,7 @@
 //! and ends flows whose token loses the permission.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -16,6 +16,7 @@ use causeway_util::rate::{Bucket, Rate};
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use http_body_util::{BodyStream, Full, StreamBody};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -135,7 +136,7 @@ impl Admission {
         let Some(permits) = &self.permits else { return Ok(None) };
         let named = head.headers.get(tunnel::SERVICE).map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         if let (None, Some(node)) = (&named, self.parts.rules.exempted(address, node, &members)) {
-            if self.warnings.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now().into_std()) {
+            if self.warnings.lock().take(Instant::now().into_std()) {
                 tracing::warn!(
                     node,
                     "an agent of an earlier release connects to other datacenters without a token; upgrade it, then set \"gateway.connect_without_token\" to false"

@@ -6,7 +6,6 @@
 //! [`super::offer`] the agent's.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +18,7 @@ use causeway_util::tasks::Tasks;
 use futures::future::join_all;
 use http::HeaderMap;
 use http_body_util::BodyExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::future::FutureExt;
@@ -54,11 +54,11 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 
 impl FlowAgents {
     fn agents(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Bytes>>> {
-        self.agents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.agents.lock()
     }
 
     fn waiting(&self) -> MutexGuard<'_, HashMap<Ticket, PendingStream>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Tells every agent to end the flows of a datacenter that have lost their channel.

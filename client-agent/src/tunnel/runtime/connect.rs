@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::catalog::{Service, ServiceHealth};
@@ -12,6 +12,7 @@ use causeway_proto::tunnel;
 use causeway_util::network::Network;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use causeway_util::rate::{Bucket, Rate};
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
@@ -261,7 +262,7 @@ impl Connector {
             }
         }
 
-        if self.warnings.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now().into_std()) {
+        if self.warnings.lock().take(Instant::now().into_std()) {
             let service = instance.service.as_ref().map(|service| service.name.as_str());
             let (address, port) = (endpoint.host.as_str(), endpoint.port);
             tracing::warn!(service, address, port, why = %refusal, "refused to connect another datacenter to an instance");
@@ -278,7 +279,7 @@ impl Connector {
         grants: &Grants,
     ) -> Result<[QuotaGuard<Client>; 2], ConnectError> {
         let limits = grants.limits(service);
-        if !self.rates.lock().unwrap_or_else(PoisonError::into_inner).take(from, service, limits.rate) {
+        if !self.rates.lock().take(from, service, limits.rate) {
             let text = format!("{from} has reached its limit of {} new connections a second to {service}", limits.rate);
             return Err((Refusal::Limit, text));
         }

@@ -1,10 +1,11 @@
 //! Channels of flows that start here: opened through the gateways of this datacenter, and reopened when one breaks.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,7 +53,7 @@ impl Default for Path {
 
 impl Path {
     fn set_last_error(&self, error: Option<ChannelError>) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.last_error.lock() = error;
     }
 }
 
@@ -75,7 +76,7 @@ impl Dial {
         accepted: bool,
         mut used: watch::Receiver<Instant>,
     ) -> Result<ReplacementChannel, Outcome> {
-        let holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let holder = self.holder.lock().clone();
         let first = match accepted {
             true => Frame::Resume(self.id, at, holder),
             false => Frame::Open(self.id, self.target.clone(), at),
@@ -160,7 +161,7 @@ impl Dial {
 
 impl Dial {
     fn set_holder(&self, node: String) {
-        *self.holder.lock().unwrap_or_else(PoisonError::into_inner) = node;
+        *self.holder.lock() = node;
     }
 }
 
@@ -178,6 +179,6 @@ impl Channels for Dial {
     }
 
     fn last_error(&self) -> Option<ChannelError> {
-        self.path.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.path.last_error.lock().clone()
     }
 }

@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
@@ -88,7 +89,7 @@ impl Default for Budgets {
 
 impl Budgets {
     pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
-        let mut each = self.each.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut each = self.each.lock();
         if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
             return budget;
         }

@@ -1,13 +1,14 @@
 //! Exports of this datacenter by importing datacenter, read from the servers and cached briefly.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use crate::tunnel::grants::Grants;
@@ -38,7 +39,7 @@ impl Exports {
     }
 
     fn cached(&self) -> MutexGuard<'_, BTreeMap<String, CachedGrants>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock()
     }
 
     /// The services that another datacenter may connect to. `age`: maximum age of a cached entry.

@@ -1,9 +1,9 @@
 //! Metrics for the flows of one service, also shown by `reach list`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use metrics::{Counter, Gauge, counter, gauge};
+use parking_lot::Mutex;
 
 use super::outcome::Outcome;
 use crate::tunnel::host::Host;
@@ -102,7 +102,7 @@ impl Metrics {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let [side, datacenter, name] = self.labels.clone();
         counter!("causeway_flows_refused_total", &[side, datacenter, name, ("why", reason.to_owned())]).increment(1);
-        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+        *self.error.lock() = Some(text);
     }
 
     /// Counts bytes sent by the local program.
@@ -125,7 +125,7 @@ impl Metrics {
             refused: of(&self.refused),
             sent: of(&self.sent),
             received: of(&self.received),
-            error: self.error.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            error: self.error.lock().clone(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! current.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::access::Secret;
@@ -15,6 +15,7 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_util::tasks::Tasks;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
@@ -85,10 +86,6 @@ pub(super) struct Permits {
     stop: CancellationToken,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Permits {
     /// `channel` leads to other datacenters, and adds no token of its own.
     pub(super) fn new(channel: Channel, tasks: Tasks, stop: CancellationToken) -> Arc<Self> {
@@ -97,9 +94,9 @@ impl Permits {
 
     /// The permission for a question; `None`: too many are in use.
     pub(super) fn get(self: &Arc<Self>, question: Question) -> Option<Arc<Permit>> {
-        let mut permits = lock(&self.permits);
+        let mut permits = self.permits.lock();
         if let Some(permit) = permits.get(&question) {
-            *lock(&permit.used) = Instant::now();
+            *permit.used.lock() = Instant::now();
             return Some(permit.clone());
         }
         if permits.len() >= MAX_PERMITS {
@@ -134,9 +131,9 @@ impl Permits {
             }
 
             sleep(if is_allowed { RECHECK } else { PAUSE }).await;
-            let mut permits = lock(&self.permits);
+            let mut permits = self.permits.lock();
             // The table and this task hold it; every other holder is a flow.
-            let is_unused = Arc::strong_count(&permit) == 2 && (!is_allowed || lock(&permit.used).elapsed() > KEPT);
+            let is_unused = Arc::strong_count(&permit) == 2 && (!is_allowed || permit.used.lock().elapsed() > KEPT);
             if is_denied || is_unused {
                 permits.remove(&question);
                 return;

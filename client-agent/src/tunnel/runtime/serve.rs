@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use causeway_proto::channel::{Channel, Request, Response};
@@ -12,6 +12,7 @@ use causeway_proto::meta::{Meta, neighbour};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 use causeway_util::tasks::Tasks;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -102,10 +103,6 @@ impl std::fmt::Debug for Services {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Services {
     /// Starts without flows.
     pub fn start(parts: ServicesParts, stop: CancellationToken) -> Self {
@@ -138,7 +135,7 @@ impl Services {
     /// Datacenters and services with metrics.
     #[cfg(test)]
     pub(super) fn counted(&self) -> Vec<(String, String)> {
-        lock(&self.0.metrics).keys().cloned().collect()
+        self.0.metrics.lock().keys().cloned().collect()
     }
 
     /// Channel for the streams that a gateway in this process accepted: see [`tunnel`].
@@ -178,7 +175,7 @@ impl FlowServer {
     /// valid certificate.
     pub(super) async fn end_lost(&self, from: &str) {
         sleep(GRACE).await;
-        for held in lock(&self.flows).get(from).into_iter().flat_map(HashMap::values) {
+        for held in self.flows.lock().get(from).into_iter().flat_map(HashMap::values) {
             if !held.is_connected.load(Ordering::Relaxed) {
                 held.withdrawn.cancel();
             }
@@ -262,7 +259,7 @@ impl FlowServer {
 
     /// Passes a channel to its flow. Returns the channel if there is no such flow.
     fn hand_over(&self, from: &str, id: FlowId, joined: ReplacementChannel) -> Option<ReplacementChannel> {
-        let flows = lock(&self.flows);
+        let flows = self.flows.lock();
         let Some(held) = flows.get(from).and_then(|flows| flows.get(&id)) else { return Some(joined) };
         // If two are waiting already, this one is dropped, and the caller retries.
         let _ = held.arrivals.try_send(Box::new(joined));
@@ -274,7 +271,7 @@ impl FlowServer {
         let (withdrawn, is_connected) = (self.stop.child_token(), Arc::new(AtomicBool::new(true)));
         // Registered before anything is awaited, so that a retry finds the flow.
         let enough = {
-            let mut flows = lock(&self.flows);
+            let mut flows = self.flows.lock();
             let flows = flows.entry(from.clone()).or_default();
             if let Some(held) = flows.get(&id) {
                 // A retry of the caller, which came while the exports were read for the first attempt.
@@ -305,7 +302,7 @@ impl FlowServer {
                 let (node, service) = (&target.from_node, &target.service);
                 tracing::debug!(from, node, service, instance, seen_as, "flow started");
                 let metrics = self.metrics_of(&from, service);
-                if let Some(held) = lock(&self.flows).get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
+                if let Some(held) = self.flows.lock().get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
                     (held.port, held.basis) = (port, Some(basis));
                 }
                 metrics.begin();
@@ -357,7 +354,7 @@ impl FlowServer {
     }
 
     fn forget(&self, from: &str, id: FlowId) {
-        let mut flows = lock(&self.flows);
+        let mut flows = self.flows.lock();
         if let Some(of) = flows.get_mut(from) {
             of.remove(&id);
             if of.is_empty() {
@@ -367,7 +364,7 @@ impl FlowServer {
     }
 
     fn metrics_of(&self, from: &str, service: &str) -> Arc<Metrics> {
-        let mut metrics = lock(&self.metrics);
+        let mut metrics = self.metrics.lock();
         if metrics.len() >= MAX_FLOWS {
             metrics.retain(|_, of| Arc::strong_count(of) > 1);
         }
@@ -379,7 +376,7 @@ impl FlowServer {
     /// Metrics for a refused flow. Its service is named only if there were flows to it before: callers can make up names, which
     /// must not create metrics.
     fn metrics_of_refused(&self, from: &str, service: &str) -> Arc<Metrics> {
-        let known = lock(&self.metrics).get(&(from.to_owned(), service.to_lowercase())).cloned();
+        let known = self.metrics.lock().get(&(from.to_owned(), service.to_lowercase())).cloned();
         known.unwrap_or_else(|| self.metrics_of(from, ""))
     }
 
@@ -387,12 +384,12 @@ impl FlowServer {
     async fn review(self: Arc<Self>) {
         let mut tick = interval(FRESH);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
-            let sites: Vec<String> = lock(&self.flows).keys().cloned().collect();
+            let sites: Vec<String> = self.flows.lock().keys().cloned().collect();
             self.exports.evict(&sites);
             for from in sites {
                 // Without an answer from the servers, allowed flows continue.
                 let Ok(grants) = self.exports.grants(&from, FRESH / 2).await else { continue };
-                for held in lock(&self.flows).get(&from).into_iter().flat_map(HashMap::values) {
+                for held in self.flows.lock().get(&from).into_iter().flat_map(HashMap::values) {
                     let has_lost_network = matches!(held.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&held.service), ip));
                     if has_lost_network || !held.port.holds(&grants, &held.service) {
                         held.withdrawn.cancel();

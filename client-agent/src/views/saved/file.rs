@@ -5,13 +5,13 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{SavedView, TopicKind, ViewEvent};
 use causeway_util::files::SaveRetries;
 use causeway_util::{boot_clock, files};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
 use super::{MAX_BYTES, ViewCopies};
@@ -60,7 +60,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 
 impl SavedFile {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Loads the file, and writes to it from now on.

@@ -20,7 +20,7 @@ use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
 use super::super::{MAX_MESSAGE, ViewError};
 use super::outage::{Outage, PACE};
 use super::token::recheck;
-use super::{Inner, Topic, copy, fact_key, key, lock};
+use super::{Inner, Topic, copy, fact_key, key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
@@ -119,7 +119,7 @@ pub(super) async fn keep<C: Topic>(
         };
         let (error, removed) = match end {
             End::Absent => {
-                lock(&inner.absences).learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_KEPT);
+                inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_KEPT);
                 inner.saved.forget(C::KIND, &key);
                 C::table(&inner).remove(&key, &slot);
                 // Invalidates responses that were cached from this view.
@@ -156,7 +156,7 @@ pub(super) async fn keep<C: Topic>(
         if lasting {
             let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
             let name = if whole_dc { dc.clone() } else { fact_key::<C>(&key) };
-            lock(&inner.failures).learn(Instant::now(), &name, error.clone(), FAILURE_KEPT);
+            inner.failures.lock().learn(Instant::now(), &name, error.clone(), FAILURE_KEPT);
             C::table(&inner).remove(&key, &slot);
             slot.fail(error);
             return;

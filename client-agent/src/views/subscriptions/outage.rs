@@ -1,14 +1,13 @@
 //! Paces the retries of all views of a datacenter that does not answer, so that an outage costs the same for one view as for thousands.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use causeway_util::backoff;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-
-use super::lock;
 
 /// Time between two retries, of whichever views: at first, and at the longest. Chance shortens it by up to a half.
 const FIRST_PACE: Duration = Duration::from_millis(100);
@@ -23,7 +22,7 @@ pub(super) struct Outages(Mutex<HashMap<String, Weak<Outage>>>);
 impl Outages {
     /// The outage of a datacenter. It lasts as long as a view holds it.
     pub(super) fn of(&self, dc: &str) -> Arc<Outage> {
-        let mut outages = lock(&self.0);
+        let mut outages = self.0.lock();
         if let Some(outage) = outages.get(dc).and_then(Weak::upgrade) {
             return outage;
         }
@@ -104,7 +103,7 @@ mod tests {
         let of_one = [0, 100, 300, 700].into_iter().chain((1500..).step_by(1000)).map(Duration::from_millis);
         assert_eq!(times, of_one.flat_map(|time| [time; 2]).take(100).collect::<Vec<_>>());
         let _other = outages.of("dc4");
-        assert_eq!(lock(&outages.0).len(), 1, "outages that no view waits for are forgotten");
+        assert_eq!(outages.0.lock().len(), 1, "outages that no view waits for are forgotten");
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Inner, Views, key, lock};
+use super::{Inner, Views, key};
 
 /// How long a write is remembered. Servers that lag further behind their leader serve no views.
 const WRITTEN_KEPT: Duration = Duration::from_secs(10);
@@ -15,9 +15,9 @@ impl Views {
     pub fn record_write(&self, service: &str, index: u64) {
         let (inner, now) = (&*self.0, Instant::now());
         let key = key(&inner.datacenter, &service.to_lowercase());
-        lock(&inner.written).learn(now, &key, index, WRITTEN_KEPT);
+        inner.written.lock().learn(now, &key, index, WRITTEN_KEPT);
         // Ends a cached absence of the service.
-        lock(&inner.absences).learn(now, &key, index, Duration::ZERO);
+        inner.absences.lock().learn(now, &key, index, Duration::ZERO);
     }
 
     /// Waits until the open views of these services include the writes recorded by [`Views::record_write`].
@@ -46,6 +46,6 @@ impl Views {
 impl Inner {
     /// Index of this agent's last write about a service; 0 without a recent one.
     pub(super) fn written(&self, key: &str) -> u64 {
-        lock(&self.written).get(Instant::now(), key).unwrap_or_default()
+        self.written.lock().get(Instant::now(), key).unwrap_or_default()
     }
 }
