@@ -65,13 +65,10 @@ async fn cut_off(file: &Path, token: TokenState) -> (Fake, Agent) {
     (fake, agent)
 }
 
-fn file(name: &str) -> std::path::PathBuf {
-    std::env::temp_dir().join(format!("causeway-revoked-{name}-{}", std::process::id()))
-}
-
 #[tokio::test]
 async fn a_change_of_the_token_ends_the_copies_that_it_may_no_longer_read() {
-    let file = file("running");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("views");
     for (changed, left) in [
         (reading(&["web"], &[]), [true, false]),
         (reading(&["web", "db"], &["dc1"]), [false; 2]),
@@ -93,7 +90,8 @@ async fn a_change_of_the_token_ends_the_copies_that_it_may_no_longer_read() {
 
 #[tokio::test]
 async fn saved_copies_are_checked_against_the_permissions_at_the_next_start() {
-    let file = file("stopped");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("views");
     let both = || reading(&["web", "db"], &[]);
     for (before, after, left) in [
         (both(), reading(&["web", "db", "more"], &[]), [true; 2]),

@@ -257,8 +257,8 @@ async fn names_that_other_agents_knew_are_known() {
 
 #[tokio::test]
 async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() {
-    let unique = format!("causeway-saved-{}-{:x}", std::process::id(), rand::random::<u64>());
-    let file = std::env::temp_dir().join(unique);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("views");
     let s = stage();
     s.views.save_in(file.clone()).await;
     assert_eq!(s.views.service(Some("dc2"), "web", soon()).await.unwrap().value.instances.len(), 1);
@@ -287,7 +287,6 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
     views.set_token(Some("another".into()));
     views.save_in(file.clone()).await;
     assert!(views.service(Some("dc2"), "web", soon()).await.is_err());
-    std::fs::remove_file(file).unwrap();
 }
 
 /// The gateways' copy may be newer or older than the one that the agent saved.
@@ -295,8 +294,8 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
 async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_copy() {
     let minutes = |n: u64| Duration::from_secs(60 * n);
     for (gateways, node) in [(minutes(1), "n2"), (minutes(120), "saved")] {
-        let unique = format!("causeway-newer-{}-{:x}", std::process::id(), rand::random::<u64>());
-        let file = std::env::temp_dir().join(unique);
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("views");
         let before = SavedFile::default();
         before.open(file.clone(), None);
         let upsert = vec![instance("saved", "10.2.0.9", "w1", "Web", 80)];
@@ -321,6 +320,5 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         assert!(old.age.is_some_and(|age| age >= gateways.min(minutes(60))), "{:?}", old.age);
         s.stop.cancel();
         s.views.stopped().await;
-        std::fs::remove_file(file).unwrap();
     }
 }

@@ -352,8 +352,8 @@ mod tests {
     #[tokio::test]
     async fn the_file_is_kept_and_counts() {
         use std::os::unix::fs::PermissionsExt as _;
-        let dir = std::env::temp_dir().join(format!("causeway-keyring-{}", std::process::id()));
-        let path = dir.join("serf/local.keyring");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("serf/local.keyring");
         let key = |byte| Key::new(&[byte; 32]).unwrap();
         let first = open(Some(&path), vec![key(1)]).await.unwrap();
         assert_eq!(first, Ring::new(vec![key(1)]));
@@ -364,7 +364,6 @@ mod tests {
         std::fs::write(&path, "nonsense").unwrap();
         let error = open(Some(&path), vec![]).await.unwrap_err().to_string();
         assert!(error.contains("local.keyring") && error.contains("not a JSON list"), "{error}");
-        std::fs::remove_dir_all(&dir).unwrap();
         assert_eq!(open(Some(&path), vec![]).await.unwrap(), Ring::default());
         assert!(!path.exists(), "without keys there is no file");
     }

@@ -214,8 +214,8 @@ async fn a_taken_port_is_named_with_its_mend() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_finds_the_others_by_its_file() {
-    let folder = std::env::temp_dir().join(format!("causeway-gossip-{}", std::process::id()));
-    let path = folder.join("serf").join("local.snapshot");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("serf").join("local.snapshot");
     let a = Node::start(config("a")).await;
     let mut with_file = config("b");
     with_file.snapshot = Some(path.clone());
@@ -252,7 +252,6 @@ async fn a_restart_finds_the_others_by_its_file() {
     let b = Node::start(with_file).await;
     b.sees("a", MemberStatus::Alive).await;
     b.kill().await;
-    std::fs::remove_dir_all(folder).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -39,14 +39,13 @@ mod tests {
 
     #[test]
     fn names_survive_a_restart() {
-        let dir = std::env::temp_dir().join(format!("causeway-names-{}", std::process::id()));
-        let path = dir.join("reach-names");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data/reach-names");
         assert_eq!(read(&path), []);
         let hosts = [Host::new("dc2", Kind::Service, "db"), Host::new("dc3", Kind::Node, "n1.rack-2")];
         write(&path, &hosts).unwrap();
         assert_eq!(read(&path), hosts);
         std::fs::write(&path, "\n.service.dc2\ndb.query.dc2\nweb.service.dc2\n").unwrap();
         assert_eq!(read(&path), [Host::new("dc2", Kind::Service, "web")]);
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }

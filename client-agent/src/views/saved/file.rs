@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_failed_save_is_repeated_without_a_change() {
-        let dir = std::env::temp_dir().join(format!("causeway-saved-views-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("data");
         let path = dir.join("views");
         let saved = SavedFile::default();
         saved.open(path.clone(), None);
@@ -204,6 +205,5 @@ mod tests {
         assert!(!path.exists(), "it pauses first");
         saved.write(start + Duration::from_secs(60), false);
         assert!(path.exists());
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }
