@@ -1,36 +1,37 @@
 #![allow(clippy::disallowed_methods, reason = "listens, connects, reads the clock and draws chances")]
 //! Follows the exports of other datacenters, listens for their services and nodes, and carries connections to them.
 
-mod accept;
+mod accept_loop;
 mod admission;
-mod attach;
-mod connect;
+mod connector;
 mod datagrams;
 mod dial;
-mod end;
+mod dial_queue;
 mod exports;
+mod flow_server;
+mod flow_task;
+mod memory_budget;
 mod metrics;
-mod names;
-mod offer;
+mod names_file;
 mod outcome;
 mod permits;
+mod reconcile;
 mod redirect;
-mod serve;
+mod register_with_gateways;
+mod registered_agents;
 #[cfg(test)]
 mod tests;
 mod tickets;
 mod tunnel_stream;
-mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use accept::AcceptLoop;
+use accept_loop::AcceptLoop;
 pub use admission::{AdmissionParts, admitting};
 use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
@@ -41,14 +42,13 @@ use causeway_util::backoff;
 use causeway_util::files::SavedContent;
 use causeway_util::quota::Quotas;
 use causeway_util::tasks::Tasks;
-pub use connect::RegisteredService;
+pub use connector::RegisteredService;
 pub use dial::Gateways;
 use dial::Path;
-use end::Budgets;
+pub use flow_server::{Services, ServicesParts};
 use futures::StreamExt;
+use memory_budget::Budgets;
 use parking_lot::Mutex;
-pub use serve::{Services, ServicesParts};
-use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -59,9 +59,8 @@ use super::claims::Claims;
 use super::flow::FIRST_WINDOW;
 use super::grants::Grants;
 use super::host::{Host, Kind};
-use super::listeners::UsedBy;
-use super::{address, instances, listeners};
-use crate::views::{Lookup, ViewVersion, Views};
+use super::{address, instances};
+use crate::views::{ViewVersion, Views};
 
 /// Names of the services on this node; `None`: of all nodes, at a gateway.
 pub type LocalServices = Arc<dyn Fn() -> Option<Vec<String>> + Send + Sync>;
@@ -88,10 +87,6 @@ const MAX_EXPORTS: usize = 256 << 10;
 /// Maximum number of concurrent connections: in all, and to one service or node.
 const MAX_FLOWS: usize = 20_000;
 const MAX_FLOWS_EACH: usize = 10_000;
-/// How long to avoid a port that a local program used on all addresses, since the program may be restarting.
-const LEFT_ALONE: Duration = Duration::from_secs(60);
-/// Backlog of a listener.
-const BACKLOG: u32 = 1024;
 /// Pause after a failed accept, usually caused by a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -202,29 +197,6 @@ type ServicePorts = (Arc<str>, Vec<u16>);
 
 /// Ports, each with the exported service that it belongs to.
 type Ports = BTreeMap<u16, Arc<str>>;
-
-/// Ports of a service or node that currently accept connections.
-#[derive(Default)]
-struct ConnectablePorts {
-    ports: Ports,
-    /// Ports exported in addition to the service's own.
-    further: BTreeSet<u16>,
-    udp: Ports,
-}
-
-impl ConnectablePorts {
-    /// Removes the ports that another name with the same address has, and returns them. A service needs all its own ports.
-    fn claim(&mut self, claims: &mut Claims, host: &Host, address: Ipv4Addr) -> BTreeMap<u16, Host> {
-        let taken = claims.claim(address, host, self.ports.keys().chain(self.udp.keys()).copied().collect());
-        let is_own = |port| self.ports.contains_key(port) && !self.further.contains(port);
-        if host.kind == Kind::Service && taken.keys().any(is_own) {
-            *self = Self::default();
-        }
-        self.ports.retain(|port, _| !taken.contains_key(port));
-        self.udp.retain(|port, _| !taken.contains_key(port));
-        taken
-    }
-}
 
 #[derive(Default)]
 struct UdpListeners {
@@ -543,174 +515,6 @@ impl Inner {
         self.publish(&state);
     }
 
-    /// The ports that accept connections; `None`: the datacenter cannot be asked.
-    fn connectable_ports(&self, host: &Host, remote: &RemoteHost, grants: &Grants) -> Option<ConnectablePorts> {
-        match host.kind {
-            Kind::Service => {
-                let own = match self.parts.views.look_service(&host.datacenter, &host.name) {
-                    Lookup::Warm(live) if live.up => instances::ports(&live.value),
-                    Lookup::Warm(_) | Lookup::Failed(_) | Lookup::Cold => return None,
-                };
-                if own.is_empty() || !grants.allow(&host.name) {
-                    return Some(ConnectablePorts::default());
-                }
-                let further: BTreeSet<u16> = grants.ports(&host.name).difference(&own).copied().collect();
-                let service: Arc<str> = host.name.as_str().into();
-                let with_service =
-                    |ports: BTreeSet<u16>| ports.into_iter().map(|port| (port, service.clone())).collect();
-                let ports = with_service(own.union(&further).copied().collect());
-                Some(ConnectablePorts { ports, further, udp: with_service(grants.udp_ports(&host.name)) })
-            }
-            Kind::Node => {
-                let exported = remote.registered.as_ref()?.iter().filter(|(service, _)| grants.allow(service));
-                let mut found = ConnectablePorts::default();
-                for (service, own) in exported {
-                    let all = grants.ports(service).into_iter().chain(own.iter().copied());
-                    found.ports.extend(all.map(|port| (port, service.clone())));
-                    found.udp.extend(grants.udp_ports(service).into_iter().map(|port| (port, service.clone())));
-                }
-                Some(found)
-            }
-        }
-    }
-
-    /// Opens and closes the listeners of a service or node according to its health and the exports. Returns whether its address
-    /// changed.
-    fn reconcile(self: &Arc<Self>, state: &mut State, host: &Host, local: &LocalPorts) -> bool {
-        let Some((grants, path)) =
-            state.datacenters.get(&host.datacenter).and_then(|of| Some((of.grants.clone()?, of.path.clone())))
-        else {
-            return false;
-        };
-        let Some(remote) = state.hosts.get_mut(host) else { return false };
-        let found = self.connectable_ports(host, remote, &grants);
-        if found.is_none() && remote.addressing.is_none() {
-            return false;
-        }
-        let exported = match host.kind {
-            Kind::Service => grants.allow(&host.name),
-            Kind::Node => !grants.is_empty(),
-        };
-        let redirected = *self.redirected.borrow();
-        // With a firewall rule, a single listener serves all TCP ports.
-        let tcp = |found: &ConnectablePorts| if redirected { 0 } else { found.ports.len() };
-        let has_many_ports = found.as_ref().is_some_and(|found| listeners::are_too_many(tcp(found), found.udp.len()));
-        if has_many_ports && !remote.has_many_ports {
-            tracing::warn!(%host, limit = listeners::MAX_PORTS, "not listening for a name with too many ports: it keeps its real address");
-        }
-        remote.has_many_ports = has_many_ports;
-        let mut found = if has_many_ports { Some(ConnectablePorts::default()) } else { found };
-        if let Some(found) = &mut found {
-            let taken = found.claim(&mut state.claims, host, remote.address);
-            if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty()) {
-                tracing::warn!(%host, %other, port, "two names have the same virtual address and port; rename one of them");
-            }
-            remote.taken = taken;
-        }
-        let listening: BTreeSet<u16> = remote.listeners.keys().copied().collect();
-        // Without the rule, a listener could block a local program that needs the same port on all addresses.
-        let all = found.iter().flat_map(|found| found.ports.keys().copied());
-        let (reserved, free): (BTreeSet<u16>, BTreeSet<u16>) = all.partition(|port| {
-            let by = if redirected { UsedBy::Nobody } else { used_by(local, *port) };
-            listeners::is_reserved(*port, by, listening.contains(port), &mut remote.beside)
-        });
-        let change = listeners::change(&listening, exported && !redirected, found.is_some().then_some(&free));
-        let mut further = BTreeSet::new();
-        if let Some(found) = found {
-            (remote.ports, further, remote.udp.ports) = (found.ports, found.further, found.udp);
-        }
-        if !exported {
-            remote.ports.clear();
-            remote.udp.ports.clear();
-        }
-        self.reconcile_udp(remote, host, &path);
-        remote.failed.retain(|port, _| !redirected && remote.ports.contains_key(port));
-        for port in reserved {
-            let text = format!("port {port} is left to a service that is registered on this machine and does not run");
-            if remote.failed.insert(port, text).is_none() {
-                tracing::warn!(%host, port, "a service that is registered on this machine may start at this port; run `causeway reach enable`");
-            }
-        }
-        for port in change.close {
-            if let Some(listener) = remote.listeners.remove(&port) {
-                tracing::debug!(%host, port, "stopped listening");
-                listener.stop.cancel();
-            }
-        }
-        for port in change.open {
-            let now = Instant::now();
-            let opened = match open(remote.address, port) {
-                Ok(_) if state.in_use.get(&port).is_some_and(|seen| now < *seen + LEFT_ALONE) => {
-                    let text = || format!("port {port} is left to a program of this machine that had it a moment ago");
-                    remote.failed.entry(port).or_insert_with(text);
-                    continue;
-                }
-                opened => opened.and_then(|socket| socket.listen(BACKLOG)),
-            };
-            match opened {
-                Ok(socket) => {
-                    tracing::debug!(%host, address = %remote.address, port, "listening");
-                    remote.failed.remove(&port);
-                    let stop = self.stop.child_token();
-                    remote.listeners.insert(port, Listener { stop: stop.clone() });
-                    let (inner, path, metrics) = (self.clone(), path.clone(), remote.metrics.clone());
-                    let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
-                    self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run(socket)).await });
-                }
-                Err(error) => {
-                    // A port that is taken only at this address, by another name or agent, does not concern other names.
-                    if error.kind() == ErrorKind::AddrInUse && is_used_everywhere(port) {
-                        state.in_use.insert(port, now);
-                    }
-                    let text = format!("cannot listen on {}:{port}: {error}", remote.address);
-                    if remote.failed.insert(port, text).is_none() {
-                        tracing::warn!(
-                            %host, address = %remote.address, port, %error,
-                            "cannot listen for a service or node of another datacenter; run `causeway reach enable`"
-                        );
-                    }
-                }
-            }
-        }
-        // A service needs all its own ports. A node is useful with any.
-        let lacks = host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
-        let works = if redirected { !remote.ports.is_empty() } else { !lacks && !remote.listeners.is_empty() };
-        remote.is_told |= works;
-        let addressing = Some(if works { Addressing::Virtual(remote.address) } else { Addressing::Direct });
-        std::mem::replace(&mut remote.addressing, addressing) != addressing
-    }
-
-    /// As [`Inner::reconcile`], for UDP. A firewall rule cannot help there, since it would hide the destination of a datagram.
-    fn reconcile_udp(self: &Arc<Self>, remote: &mut RemoteHost, host: &Host, path: &Arc<Path>) {
-        let (address, UdpListeners { ports, listeners, failed }) = (remote.address, &mut remote.udp);
-        listeners.retain(|port, listener| {
-            let wanted = ports.contains_key(port);
-            if !wanted {
-                listener.stop.cancel();
-            }
-            wanted
-        });
-        failed.retain(|port, _| ports.contains_key(port));
-        for port in ports.keys().filter(|port| !listeners.contains_key(port)).copied().collect::<Vec<u16>>() {
-            match bind_udp(address, port) {
-                Ok(socket) => {
-                    failed.remove(&port);
-                    let stop = self.stop.child_token();
-                    listeners.insert(port, Listener { stop: stop.clone() });
-                    let (inner, path, metrics) = (self.clone(), path.clone(), remote.metrics.clone());
-                    let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
-                    self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run_udp(socket)).await });
-                }
-                Err(error) => {
-                    let text = format!("cannot listen on {address}:{port}, UDP: {error}");
-                    if failed.insert(port, text).is_none() {
-                        tracing::warn!(%host, %address, port, %error, "cannot listen on a UDP port");
-                    }
-                }
-            }
-        }
-    }
-
     /// The exported service that a port belongs to.
     fn service_at_port(&self, host: &Host, port: u16, udp: bool) -> Option<Arc<str>> {
         let state = self.state.lock();
@@ -736,7 +540,7 @@ impl Inner {
     /// Restores the names from the last run, and returns them.
     async fn restore(self: &Arc<Self>) -> Vec<Host> {
         let Some(path) = self.parts.names_file.clone() else { return Vec::new() };
-        let hosts = tokio::task::spawn_blocking(move || names::read(&path)).await.unwrap_or_default();
+        let hosts = tokio::task::spawn_blocking(move || names_file::read(&path)).await.unwrap_or_default();
         if hosts.is_empty() {
             return hosts;
         }
@@ -796,7 +600,7 @@ impl Inner {
         let used = self.used();
         let Some(saved) = saved.as_mut().filter(|saved| saved.is_due(Instant::now().into_std(), &used)) else { return };
         let write = move || {
-            let written = names::write(&path, &used);
+            let written = names_file::write(&path, &used);
             (path, used, written)
         };
         // Fails only when the runtime shuts down.
@@ -838,43 +642,4 @@ impl Inner {
         });
         asked.await;
     }
-}
-
-fn bind_udp(address: Ipv4Addr, port: u16) -> std::io::Result<UdpSocket> {
-    let socket = std::net::UdpSocket::bind((address, port))?;
-    socket.set_nonblocking(true)?;
-    UdpSocket::from_std(socket)
-}
-
-/// Binds a port without listening yet, so that a program that starts at the same moment can still take it.
-fn open(address: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpSocket> {
-    let at = SocketAddr::new(address.into(), port);
-    let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // Needed after a restart, while old connections are in TIME_WAIT.
-    socket.set_reuseaddr(true)?;
-    socket.bind(at)?;
-    Ok(socket)
-}
-
-fn bind(address: Ipv4Addr, port: u16) -> std::io::Result<TcpListener> {
-    open(address, port)?.listen(BACKLOG)
-}
-
-/// Whether a program listens on this port of all addresses.
-fn is_used_everywhere(port: u16) -> bool {
-    open(address::PROBE, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-}
-
-/// The state of local services that are registered with this port.
-fn used_by(local: &LocalPorts, port: u16) -> UsedBy {
-    let mut by = UsedBy::Nobody;
-    for ip in local.get(&port).into_iter().flatten() {
-        match open(*ip, port) {
-            Ok(_) => return UsedBy::Stopped,
-            Err(error) if error.kind() == ErrorKind::AddrInUse => by = UsedBy::Running,
-            // Usually not an address of this machine.
-            Err(_) => {}
-        }
-    }
-    by
 }

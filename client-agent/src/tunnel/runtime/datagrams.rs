@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::accept::AcceptLoop;
+use super::accept_loop::AcceptLoop;
 use super::metrics::Metrics;
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};

@@ -10,10 +10,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
-use super::end::{Channels, NextChannel, ReplacementChannel};
+use super::dial_queue::{LastUse, Turns};
+use super::flow_task::{Channels, NextChannel, ReplacementChannel};
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
-use super::turns::{LastUse, Turns};
 
 /// Timeout for the other end's answer on a new channel.
 const ANSWER: Duration = Duration::from_secs(3);

@@ -11,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{interval, sleep, timeout};
 
 use super::super::address::{PROBE, REDIRECT_PORT};
-use super::{Inner, PAUSE, bind, end};
+use super::reconcile::bind;
+use super::{Inner, PAUSE, flow_task};
 
 /// Interval of checks for the rule.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
@@ -87,13 +88,13 @@ impl Inner {
 
     /// Passes a connection to the service at its original destination.
     fn route(self: &Arc<Self>, socket: TcpStream) {
-        let Some(destination) = destination(&socket) else { return end::reset(socket) };
+        let Some(destination) = destination(&socket) else { return flow_task::reset(socket) };
         if *destination.ip() == PROBE {
             return self.set_redirected(true);
         }
         match self.accepting_at(destination) {
             Some(accepting) => accepting.take(socket),
-            None => end::reset(socket),
+            None => flow_task::reset(socket),
         }
     }
 }

@@ -15,7 +15,7 @@ use tonic::body::Body;
 
 use super::super::frame::{Decoder, Frame, Position};
 
-/// Capacity of the send queue, in pieces of up to [`super::end::BATCH`] bytes of data.
+/// Capacity of the send queue, in pieces of up to [`super::flow_task::BATCH`] bytes of data.
 const QUEUE: usize = 2;
 
 /// Why a channel ended.

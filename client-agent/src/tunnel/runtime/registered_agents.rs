@@ -3,7 +3,7 @@
 //!
 //! An agent registers with each gateway ([`tunnel::ATTACH`]). For each flow to its node it receives a ticket, and fetches the
 //! stream with it ([`tunnel::TAKE`]). The agent always dials, so it needs no port of its own. This is the gateway's side,
-//! [`super::offer`] the agent's.
+//! [`super::register_with_gateways`] the agent's.
 
 use std::collections::HashMap;
 use std::time::Duration;

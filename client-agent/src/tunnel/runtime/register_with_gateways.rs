@@ -1,5 +1,5 @@
 //! The agent's side of flows that end beside their services: registers with the gateways of its datacenter and fetches the
-//! streams for its node. See [`super::attach`].
+//! streams for its node. See [`super::registered_agents`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tonic::body::Body;
 
-use super::serve::{FlowServer, Services};
+use super::flow_server::{FlowServer, Services};
 use super::tickets::{self, Ticket, hex};
 use super::tunnel_stream::{Incoming, TunnelStream, outgoing, refusal};
 use super::{GatewaysByName, LocalServices};

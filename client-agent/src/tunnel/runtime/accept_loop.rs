@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use super::dial::{Dial, Path};
-use super::end::{End, reset, tune};
+use super::flow_task::{End, reset, tune};
 use super::metrics::Metrics;
 use super::tunnel_stream::TunnelStream;
 use super::{Inner, MAX_FLOWS, MAX_FLOWS_EACH, PAUSE, WINDOW};

@@ -25,15 +25,16 @@ use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::super::host::{Host, Kind};
 use super::super::instances::healthy;
 use super::WINDOW;
-use super::attach::FlowAgents;
-use super::connect::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
+use super::connector::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
 use super::datagrams::{self, Local};
-use super::end::{Budgets, Channels, End, NextChannel, ReplacementChannel, tune};
+use super::dial_queue::LastUse;
 use super::exports::{Exports, FRESH};
+use super::flow_task::{Channels, End, NextChannel, ReplacementChannel, tune};
+use super::memory_budget::Budgets;
 use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
+use super::registered_agents::FlowAgents;
 use super::tunnel_stream::{Incoming, TunnelStream, outgoing};
-use super::turns::LastUse;
 use crate::views::Views;
 
 /// Timeout for the first frame of a channel.

@@ -1,16 +1,14 @@
 //! Runs one end of a flow: moves bytes between a program's TCP connection and the channel to the other end, which is replaced
 //! when it breaks.
 
-use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
@@ -19,10 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::flow::{Flow, Violation};
 use super::super::frame::{Frame, Position, Refusal};
+use super::dial_queue::LastUse;
+use super::memory_budget::{Budget, BudgetShare};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
-use super::turns::LastUse;
 
 /// Maximum number of bytes moved at once.
 pub(super) const BATCH: usize = 64 << 10;
@@ -42,83 +41,6 @@ const LAST_WORD: Duration = Duration::from_millis(500);
 const LINGER: Duration = Duration::from_secs(5);
 /// Idle time after which keep-alive probes the program's connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
-
-/// Bytes that all flows of a process may buffer beyond their initial windows, and those with one datacenter.
-const AHEAD: u64 = 256 << 20;
-const AHEAD_EACH: u64 = AHEAD / 4;
-
-/// Memory budget for the flows with one datacenter, a part of the common budget.
-#[derive(Debug)]
-pub(super) struct Budget {
-    left: AtomicU64,
-    all: Arc<AtomicU64>,
-}
-
-fn take(left: &AtomicU64, bytes: u64) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
-}
-
-impl Budget {
-    fn take(&self, bytes: u64) -> bool {
-        let taken = take(&self.left, bytes);
-        if taken && !take(&self.all, bytes) {
-            self.left.fetch_add(bytes, Ordering::Relaxed);
-            return false;
-        }
-        taken
-    }
-
-    fn give_back(&self, bytes: u64) {
-        self.left.fetch_add(bytes, Ordering::Relaxed);
-        self.all.fetch_add(bytes, Ordering::Relaxed);
-    }
-}
-
-/// Budgets of all datacenters with flows.
-#[derive(Debug)]
-pub(super) struct Budgets {
-    all: Arc<AtomicU64>,
-    each: Mutex<HashMap<String, Weak<Budget>>>,
-}
-
-impl Default for Budgets {
-    fn default() -> Self {
-        Self { all: Arc::new(AtomicU64::new(AHEAD)), each: Mutex::default() }
-    }
-}
-
-impl Budgets {
-    pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
-        let mut each = self.each.lock();
-        if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
-            return budget;
-        }
-        each.retain(|_, budget| budget.strong_count() > 0);
-        let budget = Arc::new(Budget { left: AtomicU64::new(AHEAD_EACH), all: self.all.clone() });
-        each.insert(datacenter.to_owned(), Arc::downgrade(&budget));
-        budget
-    }
-}
-
-/// A flow's share of the budget; released on drop.
-struct BudgetShare {
-    budget: Arc<Budget>,
-    taken: u64,
-}
-
-impl BudgetShare {
-    fn take(&mut self, bytes: u64) -> bool {
-        let taken = self.budget.take(bytes);
-        self.taken += if taken { bytes } else { 0 };
-        taken
-    }
-}
-
-impl Drop for BudgetShare {
-    fn drop(&mut self) {
-        self.budget.give_back(self.taken);
-    }
-}
 
 /// A replacement for a lost channel, with the position of the other end.
 pub(super) struct ReplacementChannel {
@@ -314,7 +236,7 @@ impl<C: Channels> End<C> {
         let mut joining: Option<NextChannel> = None;
         // The reason of an abort that the other end does not know yet.
         let mut aborted: Option<Outcome> = None;
-        let (began, mut share) = (Instant::now(), BudgetShare { budget: self.budget.clone(), taken: 0 });
+        let (began, mut share) = (Instant::now(), BudgetShare::new(self.budget.clone()));
         let mut used = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN);
@@ -502,6 +424,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::super::dial::Dial;
+    use super::super::memory_budget::Budgets;
     use super::super::metrics::Side;
     use super::super::tunnel_stream::{Incoming, outgoing};
     use super::*;
@@ -605,21 +528,5 @@ mod tests {
         // The gateway that does answer knows more than the one that does not.
         let Outcome::Lost(text) = end_through(vec![unlinked(), rejecting()]).await else { panic!("not told") };
         assert!(text.contains("dc2 is not linked") && text.contains("federation doctor"), "{text}");
-    }
-
-    #[test]
-    fn flows_with_one_datacenter_have_their_part_of_the_memory() {
-        let budgets = Budgets::default();
-        let (greedy, other) = (budgets.of("dc2"), budgets.of("dc3"));
-        assert!(greedy.take(AHEAD_EACH) && !greedy.take(1) && !budgets.of("dc2").take(1));
-        assert!(other.take(AHEAD_EACH));
-        greedy.give_back(AHEAD_EACH);
-        assert!(budgets.of("dc2").take(AHEAD_EACH));
-        // The sum is limited as well.
-        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.of(name)).collect();
-        assert_eq!(more.iter().map(|budget| budget.take(AHEAD_EACH)).collect::<Vec<_>>(), [true, true, false]);
-        assert!(!more[2].take(1), "what could not be had is not counted either");
-        greedy.give_back(AHEAD_EACH);
-        assert!(more[2].take(AHEAD_EACH));
     }
 }

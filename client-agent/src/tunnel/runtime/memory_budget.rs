@@ -1,0 +1,111 @@
+//! Memory budget of flows: limits how far their windows grow, for each datacenter and in all.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+/// Bytes that all flows of a process may buffer beyond their initial windows.
+const AHEAD: u64 = 256 << 20;
+/// The part of them that the flows with one datacenter may use.
+const AHEAD_EACH: u64 = AHEAD / 4;
+
+/// Memory budget for the flows with one datacenter, a part of the common budget.
+#[derive(Debug)]
+pub(super) struct Budget {
+    left: AtomicU64,
+    all: Arc<AtomicU64>,
+}
+
+fn take(left: &AtomicU64, bytes: u64) -> bool {
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+}
+
+impl Budget {
+    fn take(&self, bytes: u64) -> bool {
+        let taken = take(&self.left, bytes);
+        if taken && !take(&self.all, bytes) {
+            self.left.fetch_add(bytes, Ordering::Relaxed);
+            return false;
+        }
+        taken
+    }
+
+    fn give_back(&self, bytes: u64) {
+        self.left.fetch_add(bytes, Ordering::Relaxed);
+        self.all.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Budgets of all datacenters with flows.
+#[derive(Debug)]
+pub(super) struct Budgets {
+    all: Arc<AtomicU64>,
+    each: Mutex<HashMap<String, Weak<Budget>>>,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self { all: Arc::new(AtomicU64::new(AHEAD)), each: Mutex::default() }
+    }
+}
+
+impl Budgets {
+    pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
+        let mut each = self.each.lock();
+        if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
+            return budget;
+        }
+        each.retain(|_, budget| budget.strong_count() > 0);
+        let budget = Arc::new(Budget { left: AtomicU64::new(AHEAD_EACH), all: self.all.clone() });
+        each.insert(datacenter.to_owned(), Arc::downgrade(&budget));
+        budget
+    }
+}
+
+/// A flow's share of the budget; released on drop.
+pub(super) struct BudgetShare {
+    budget: Arc<Budget>,
+    taken: u64,
+}
+
+impl BudgetShare {
+    pub(super) fn new(budget: Arc<Budget>) -> Self {
+        Self { budget, taken: 0 }
+    }
+
+    /// Reserves more bytes. Returns whether the budget has them.
+    pub(super) fn take(&mut self, bytes: u64) -> bool {
+        let taken = self.budget.take(bytes);
+        self.taken += if taken { bytes } else { 0 };
+        taken
+    }
+}
+
+impl Drop for BudgetShare {
+    fn drop(&mut self) {
+        self.budget.give_back(self.taken);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flows_with_one_datacenter_have_their_part_of_the_memory() {
+        let budgets = Budgets::default();
+        let (greedy, other) = (budgets.of("dc2"), budgets.of("dc3"));
+        assert!(greedy.take(AHEAD_EACH) && !greedy.take(1) && !budgets.of("dc2").take(1));
+        assert!(other.take(AHEAD_EACH));
+        greedy.give_back(AHEAD_EACH);
+        assert!(budgets.of("dc2").take(AHEAD_EACH));
+        // The sum is limited as well.
+        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.of(name)).collect();
+        assert_eq!(more.iter().map(|budget| budget.take(AHEAD_EACH)).collect::<Vec<_>>(), [true, true, false]);
+        assert!(!more[2].take(1), "what could not be had is not counted either");
+        greedy.give_back(AHEAD_EACH);
+        assert!(more[2].take(AHEAD_EACH));
+    }
+}
