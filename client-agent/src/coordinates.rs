@@ -24,12 +24,12 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Time until the next update for this number of members. `chance`, 0 to 1, adds jitter of up to the same time.
-    pub fn next(&self, members: usize, chance: f64) -> Duration {
+    /// Time until the next update for this number of members. `jitter`, 0 to 1, adds jitter of up to the same time.
+    pub fn next(&self, members: usize, jitter: f64) -> Duration {
         let shared = members as f64 / self.rate_target;
         // A rate of zero means no limit, as in Consul.
         let shared = if shared.is_finite() && self.rate_target > 0.0 { shared.min(86_400.0) } else { 0.0 };
-        Duration::from_secs_f64(shared).max(self.interval_min).mul_f64(1.0 + chance.clamp(0.0, 1.0))
+        Duration::from_secs_f64(shared).max(self.interval_min).mul_f64(1.0 + jitter.clamp(0.0, 1.0))
     }
 }
 

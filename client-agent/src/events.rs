@@ -24,7 +24,7 @@ pub use ring::Ring;
 /// The supported version of the event format.
 pub const VERSION: u8 = 1;
 /// Consul's event for remote execution. It goes to [`crate::exec`] and is not listed.
-const INTERNAL: &str = "_rexec";
+const REMOTE_EXEC_EVENT: &str = "_rexec";
 
 /// Broadcasts events to the datacenter: gossip, or a fake in tests.
 pub trait EventBroadcaster: Send + Sync + 'static {

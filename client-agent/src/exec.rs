@@ -35,14 +35,14 @@ mod tests {
 
     #[test]
     fn keys_are_joined_as_go_does() {
-        for (pieces, joined) in [
+        for (parts, joined) in [
             (vec!["lk", ".lock"], "lk/.lock"),
             (vec!["a//b/", "c"], "a/b/c"),
             (vec!["", ".lock"], ".lock"),
             (vec!["a/../b", "./c"], "b/c"),
             (vec!["/a", "b"], "/a/b"),
         ] {
-            assert_eq!(join(&pieces), joined, "{pieces:?}");
+            assert_eq!(join(&parts), joined, "{parts:?}");
         }
     }
 

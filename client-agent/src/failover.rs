@@ -21,6 +21,7 @@ pub use tracker::{ClientFailover, Failover, FailoverQuery, Guard, RemoteServices
 
 /// A datacenter as known to the gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// rename-later: KnownDatacenter
 pub struct Site {
     /// Name.
     pub datacenter: std::sync::Arc<str>,

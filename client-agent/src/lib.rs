@@ -17,4 +17,4 @@ pub mod watches;
 
 /// Timeout of tests that wait for a condition. Generous, since it does not measure speed.
 #[cfg(test)]
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

@@ -18,6 +18,7 @@ use self::names::MetricNames;
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// Length of an interval in seconds.
+// rename-later: INTERVAL_SECONDS
 pub const INTERVAL: u64 = 10;
 
 /// Consul's names of our metrics, as in its JSON. In Prometheus' names, `_` replaces all other characters than letters and
@@ -58,8 +59,8 @@ struct SummaryMetric {
     count: u64,
     sum: f64,
     /// Minimum and maximum of the last minutes, as the exporter reports them.
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
 /// All metrics at one moment. Counters are totals since the start.
@@ -116,8 +117,8 @@ impl MetricsSnapshot {
                     let quantile = labels.remove("quantile");
                     let sample = reading.samples.entry((name.to_owned(), labels)).or_default();
                     match quantile.as_deref() {
-                        Some("0") => sample.least = value,
-                        Some("1") => sample.most = value,
+                        Some("0") => sample.min = value,
+                        Some("1") => sample.max = value,
                         _ => {}
                     }
                 }
@@ -152,17 +153,17 @@ impl MetricsSnapshot {
                 "consul_dns_query_seconds" => &mut dns,
                 _ => continue,
             };
-            sum.least = if sum.count == 0 { sample.least * 1e3 } else { sum.least.min(sample.least * 1e3) };
-            sum.most = sum.most.max(sample.most * 1e3);
+            sum.min = if sum.count == 0 { sample.min * 1e3 } else { sum.min.min(sample.min * 1e3) };
+            sum.max = sum.max.max(sample.max * 1e3);
             sum.count += sample.count;
             sum.sum += sample.sum * 1e3;
         }
         if dns.count > 0 {
             // The duration is measured once for a batch of queries, but the count has to be that of queries.
-            let asked = self.counters.iter().filter(|((name, _), _)| name == "consul_dns_queries").map(|(_, n)| n);
-            let (measured, asked) = (float(dns.count), asked.sum::<f64>());
-            dns.sum = dns.sum / measured * asked;
-            dns.count = whole(asked);
+            let queries = self.counters.iter().filter(|((name, _), _)| name == "consul_dns_queries").map(|(_, n)| n);
+            let (measured, queries) = (float(dns.count), queries.sum::<f64>());
+            dns.sum = dns.sum / measured * queries;
+            dns.count = whole(queries);
             http.insert("consul.dns.domain_query".into(), dns);
         }
         http.into_iter().collect()
@@ -244,8 +245,8 @@ pub struct Measurement {
     pub count: u64,
     /// Value of a gauge, otherwise the sum over the interval.
     pub sum: f64,
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
 impl Measurement {
@@ -256,8 +257,8 @@ impl Measurement {
             count: self.count,
             rate: self.sum / float(INTERVAL),
             sum: self.sum,
-            min: self.least,
-            max: self.most,
+            min: self.min,
+            max: self.max,
             mean: if self.kind == Kind::Counter { 1.0 } else { self.sum / count },
             stddev: 0.0,
             labels: self.labels,
@@ -268,7 +269,7 @@ impl Measurement {
 /// The metrics of the interval between two snapshots, by kind and name.
 fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames) -> Vec<Measurement> {
     let none = BTreeMap::new();
-    let figure = |kind, name: &str, labels: &BTreeMap<String, String>, count, sum, (least, most)| {
+    let figure = |kind, name: &str, labels: &BTreeMap<String, String>, count, sum, (min, max)| {
         let name = dotted(name);
         let gauge = kind == Kind::Gauge;
         naming.shows(name, gauge).then(|| Measurement {
@@ -278,8 +279,8 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
             labels: labels.clone(),
             count,
             sum,
-            least,
-            most,
+            min,
+            max,
         })
     };
     let gauges = now.gauges.iter().filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
@@ -289,7 +290,7 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
     });
     let sampled = |name: &str, labels: &BTreeMap<String, String>, now: SummaryMetric, before: SummaryMetric| {
         let (count, sum) = (now.count.saturating_sub(before.count), now.sum - before.sum);
-        (count > 0).then(|| figure(Kind::Sample, name, labels, count, sum, (now.least, now.most))).flatten()
+        (count > 0).then(|| figure(Kind::Sample, name, labels, count, sum, (now.min, now.max))).flatten()
     };
     let own = now.samples.iter().filter_map(|(key, sample)| {
         sampled(&key.0, &key.1, *sample, before.samples.get(key).copied().unwrap_or_default())
@@ -332,7 +333,7 @@ pub struct Metrics {
 /// Maximum number of clients that follow the metrics.
 const MAX_FOLLOWERS: usize = 16;
 /// Number of intervals queued for a client before it is dropped.
-const FOLLOWER_QUEUE: usize = 6;
+const FOLLOWER_QUEUE_CAPACITY: usize = 6;
 
 struct State {
     /// Start of the current interval in seconds since 1970.
@@ -369,12 +370,12 @@ impl Metrics {
         state.before = reading;
         state.began = now - now % INTERVAL;
         drop(state);
-        self.tell(&all, began);
+        self.notify_followers(&all, began);
         all
     }
 
     /// Sends an interval to the followers. Slow ones are dropped.
-    fn tell(&self, all: &[Measurement], began: u64) {
+    fn notify_followers(&self, all: &[Measurement], began: u64) {
         let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
         if followers.is_empty() {
@@ -388,7 +389,7 @@ impl Metrics {
     pub fn follow(&self, write: Write) -> Option<mpsc::Receiver<Bytes>> {
         let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
-        let (sender, lines) = mpsc::channel(FOLLOWER_QUEUE);
+        let (sender, lines) = mpsc::channel(FOLLOWER_QUEUE_CAPACITY);
         (followers.len() < MAX_FOLLOWERS).then(|| {
             followers.push((write, sender));
             lines
@@ -422,8 +423,8 @@ impl Metrics {
             }
             if let Some((name, kind)) = row.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
                 family = name;
-                let wanted = naming.shows(dotted(name), kind == "gauge");
-                shown = wanted.then(|| underscored(&naming.plain(dotted(name))));
+                let is_shown = naming.shows(dotted(name), kind == "gauge");
+                shown = is_shown.then(|| underscored(&naming.plain(dotted(name))));
                 let help = help.take();
                 if let Some(name) = &shown {
                     out.push_str(&format!("# HELP {name} {}\n", help.unwrap_or(name)));
@@ -477,8 +478,8 @@ mod tests {
         let line = lines.try_recv().unwrap();
         let shown: serde_json::Value = serde_json::from_slice(&line).unwrap();
         assert!(shown["Gauges"].as_array().is_some_and(|gauges| !gauges.is_empty()));
-        (0..=FOLLOWER_QUEUE).for_each(|_| drop(metrics.tick(120)));
-        assert!((0..FOLLOWER_QUEUE).all(|_| lines.try_recv().is_ok()));
+        (0..=FOLLOWER_QUEUE_CAPACITY).for_each(|_| drop(metrics.tick(120)));
+        assert!((0..FOLLOWER_QUEUE_CAPACITY).all(|_| lines.try_recv().is_ok()));
         assert_eq!(lines.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
         let all: Vec<_> = (0..MAX_FOLLOWERS).map(|_| metrics.follow(write)).collect();
         assert!(all.iter().all(Option::is_some) && metrics.follow(write).is_none());

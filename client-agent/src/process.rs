@@ -34,21 +34,21 @@ impl Drop for Group {
 #[derive(Debug)]
 pub(crate) struct Tail {
     limit: usize,
-    kept: VecDeque<u8>,
+    tail: VecDeque<u8>,
     total: u64,
 }
 
 impl Tail {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, kept: VecDeque::new(), total: 0 }
+        Self { limit, tail: VecDeque::new(), total: 0 }
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) {
         self.total += bytes.len() as u64;
         let bytes = bytes.get(bytes.len().saturating_sub(self.limit)..).unwrap_or_default();
-        let excess = (self.kept.len() + bytes.len()).saturating_sub(self.limit);
-        self.kept.drain(..excess.min(self.kept.len()));
-        self.kept.extend(bytes);
+        let excess = (self.tail.len() + bytes.len()).saturating_sub(self.limit);
+        self.tail.drain(..excess.min(self.tail.len()));
+        self.tail.extend(bytes);
     }
 
     pub(crate) fn total(&self) -> u64 {
@@ -57,7 +57,7 @@ impl Tail {
 
     /// The stored bytes as text.
     pub(crate) fn text(&self) -> String {
-        let (a, b) = self.kept.as_slices();
+        let (a, b) = self.tail.as_slices();
         String::from_utf8_lossy(&[a, b].concat()).into_owned()
     }
 
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn the_tail_is_kept() {
-        for pieces in [vec!["abcdefghij"], vec!["abc", "defgh", "ij"], vec!["a", "", "bcdefghi", "j"]] {
+        for chunks in [vec!["abcdefghij"], vec!["abc", "defgh", "ij"], vec!["a", "", "bcdefghi", "j"]] {
             let mut tail = Tail::new(4);
-            pieces.iter().for_each(|p| tail.write(p.as_bytes()));
+            chunks.iter().for_each(|p| tail.write(p.as_bytes()));
             assert_eq!(tail.captured(), "Captured 4 of 10 bytes\n...\nghij");
         }
         let mut tail = Tail::new(4);

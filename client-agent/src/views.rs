@@ -32,7 +32,7 @@ pub use table::{LiveValue, ViewVersion};
 pub use view::{NamesView, NodeView, ServiceView, State};
 
 /// Largest message accepted from a server, in bytes.
-const MAX_MESSAGE: usize = 16 << 20;
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// Why a lookup has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

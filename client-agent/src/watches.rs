@@ -26,13 +26,13 @@ use crate::process::{Group, Tail, read_both};
 use crate::registry::{HttpCheck, Secret, Status};
 
 /// Longest wait of a blocking query.
-const WAIT: Duration = Duration::from_secs(300);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(300);
 /// Timeout of a query: the wait, its jitter and some seconds.
-const ANSWER: Duration = Duration::from_secs(345);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(345);
 /// Minimum time between queries if the server answers without a change instead of waiting.
-const TOO_SOON: Duration = Duration::from_secs(1);
+const MIN_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit of a handler's output in the log, in bytes.
-const OUTPUT: usize = 4096;
+const MAX_OUTPUT_BYTES: usize = 4096;
 
 /// A response of the HTTP API.
 #[derive(Debug, Clone)]
@@ -51,8 +51,8 @@ pub type SendRequest = Arc<dyn Fn(String, Secret) -> AnswerFuture + Send + Sync>
 
 /// The watches of this agent. Dropping this ends them and kills running handlers.
 pub struct Watches {
-    ask: SendRequest,
-    hands: Arc<HandlerContext>,
+    send_request: SendRequest,
+    handlers: Arc<HandlerContext>,
     running: Mutex<WatchTasks>,
 }
 
@@ -71,9 +71,9 @@ struct HandlerContext {
 
 impl Watches {
     /// Starts without watches. `ca_files`: authorities that HTTP handlers trust in addition to the system's.
-    pub fn new(ask: SendRequest, ca_files: Vec<PathBuf>) -> Self {
-        let hands = Arc::new(HandlerContext { ca_files, tls: OnceLock::new() });
-        Self { ask, hands, running: Mutex::default() }
+    pub fn new(send_request: SendRequest, ca_files: Vec<PathBuf>) -> Self {
+        let handlers = Arc::new(HandlerContext { ca_files, tls: OnceLock::new() });
+        Self { send_request, handlers, running: Mutex::default() }
     }
 
     /// Replaces the watches. Call it inside a Tokio runtime. Unchanged watches continue; the handlers of removed ones are killed.
@@ -83,7 +83,7 @@ impl Watches {
         for plan in plans {
             let handle = match before.iter().position(|(other, _)| *other == plan) {
                 Some(at) => before.swap_remove(at).1,
-                None => running.tasks.spawn(follow(plan.clone(), self.ask.clone(), self.hands.clone())),
+                None => running.tasks.spawn(follow(plan.clone(), self.send_request.clone(), self.handlers.clone())),
             };
             running.plans.push((plan, handle));
         }
@@ -105,12 +105,12 @@ impl Watches {
     }
 }
 
-async fn follow(plan: Plan, ask: SendRequest, hands: Arc<HandlerContext>) {
+async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerContext>) {
     let mut progress = Progress::default();
     loop {
         let (began, before) = (Instant::now(), progress.index());
-        let question = ask(plan.watch.path(before, WAIT), plan.watch.token.clone());
-        let answer = match timeout(ANSWER, question).await {
+        let question = send_request(plan.watch.path(before, BLOCKING_QUERY_WAIT), plan.watch.token.clone());
+        let answer = match timeout(QUERY_TIMEOUT, question).await {
             Ok(answer) => answer,
             Err(_) => Err("no answer in time".to_owned()),
         };
@@ -124,8 +124,8 @@ async fn follow(plan: Plan, ask: SendRequest, hands: Arc<HandlerContext>) {
             Ok((index, data)) => {
                 // Without an index the server cannot wait for a change, so the next query follows soon.
                 match progress.answered(&plan.watch, index.max(1), data) {
-                    Some(data) => hands.handle(&plan, index, &data).await,
-                    None if index <= before => sleep(TOO_SOON.saturating_sub(began.elapsed())).await,
+                    Some(data) => handlers.handle(&plan, index, &data).await,
+                    None if index <= before => sleep(MIN_QUERY_INTERVAL.saturating_sub(began.elapsed())).await,
                     None => {}
                 }
             }
@@ -167,7 +167,7 @@ impl HandlerContext {
 
         // The output goes to the log, and the path of a webhook is often its password.
         let without_path = |output: String| output.replace(&redact::url(&request.url), &redact::origin(&request.url));
-        match timeout(within, checks::http::run(&request, OUTPUT, tls)).await {
+        match timeout(within, checks::http::run(&request, MAX_OUTPUT_BYTES, tls)).await {
             Err(_) => Err(without_path(checks::http::timed_out(&request))),
             Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
             Ok(outcome) => Err(without_path(outcome.output)),
@@ -184,14 +184,14 @@ async fn script(program: &str, args: &[String], index: u64, input: &str) -> Resu
     let mut child = command.spawn().map_err(|e| format!("fork/exec {program}: {e}"))?;
     let group = Group::of(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let mut tail = Tail::new(OUTPUT);
-    let tell = async {
+    let mut tail = Tail::new(MAX_OUTPUT_BYTES);
+    let write_input = async {
         if let Some(mut stdin) = stdin {
             // Fails if the handler does not read its input, which it need not.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
     };
-    tokio::join!(tell, read_both(stdout, stderr, &mut tail));
+    tokio::join!(write_input, read_both(stdout, stderr, &mut tail));
     let status = child.wait().await.map_err(|e| format!("waiting for {program}: {e}"))?;
     group.release();
     let output = tail.captured();
@@ -210,9 +210,9 @@ mod tests {
     /// Returns these responses, then waits for ever. The channel receives the paths.
     fn fake(answers: &[(u64, &'static str)]) -> (SendRequest, mpsc::UnboundedReceiver<String>) {
         let answers = Arc::new(Mutex::new(answers.iter().copied().collect::<VecDeque<_>>()));
-        let (asked, paths) = mpsc::unbounded_channel();
-        let ask: SendRequest = Arc::new(move |path, _| {
-            let _ = asked.send(path);
+        let (requested, paths) = mpsc::unbounded_channel();
+        let send_request: SendRequest = Arc::new(move |path, _| {
+            let _ = requested.send(path);
             let next = answers.lock().pop_front();
             Box::pin(async move {
                 match next {
@@ -221,7 +221,7 @@ mod tests {
                 }
             })
         });
-        (ask, paths)
+        (send_request, paths)
     }
 
     fn plan(line: &str) -> Plan {
@@ -231,7 +231,7 @@ mod tests {
     async fn until(what: &str, done: impl Fn() -> bool) {
         let began = Instant::now();
         while !done() {
-            assert!(began.elapsed() < crate::PATIENCE, "{what}");
+            assert!(began.elapsed() < crate::TEST_TIMEOUT, "{what}");
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -240,8 +240,8 @@ mod tests {
     async fn handlers_get_each_new_answer_and_end_with_the_watch() {
         let dir = tempfile::tempdir().unwrap();
         let (out, pid) = (dir.path().join("out"), dir.path().join("pid"));
-        let (ask, mut paths) = fake(&[(3, "[1]"), (4, "[1]"), (5, "[2]")]);
-        let watches = Watches::new(ask, Vec::new());
+        let (send_request, mut paths) = fake(&[(3, "[1]"), (4, "[1]"), (5, "[2]")]);
+        let watches = Watches::new(send_request, Vec::new());
         let first = plan(&format!("(echo $CONSUL_INDEX; cat) >> {}", out.display()));
         watches.set(vec![first.clone()]);
         let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap_or_default();
@@ -254,8 +254,8 @@ mod tests {
         assert!(paths.try_recv().is_err());
         watches.stop().await;
         // A hanging handler is killed when its watch ends.
-        let (ask, _paths) = fake(&[(3, "[]")]);
-        let watches = Watches::new(ask, Vec::new());
+        let (send_request, _paths) = fake(&[(3, "[]")]);
+        let watches = Watches::new(send_request, Vec::new());
         watches.set(vec![plan(&format!("echo $$ > {}; sleep 600", pid.display()))]);
         until("the handler to start", || read(&pid).ends_with('\n')).await;
         let child = read(&pid).trim().to_owned();

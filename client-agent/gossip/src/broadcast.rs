@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// Number of updates to try for a packet; more would not fit.
-const TRIED: usize = 64;
+const MAX_UPDATES_TRIED: usize = 64;
 
 /// Subject of an update. A newer update about the same subject replaces the older one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// Whether a member is alive, failed or left.
-    Life(Arc<str>),
+    Liveness(Arc<str>),
     /// A member's own record.
     Record(Arc<str>),
     /// A member that is forced to leave.
@@ -28,20 +28,20 @@ type Priority = (Reverse<u8>, Reverse<u64>);
 /// The queue of updates.
 #[derive(Debug, Default)]
 pub struct BroadcastQueue {
-    pieces: BTreeMap<Priority, (Subject, Vec<u8>)>,
-    places: HashMap<Subject, Priority>,
+    updates: BTreeMap<Priority, (Subject, Vec<u8>)>,
+    priorities: HashMap<Subject, Priority>,
     count: u64,
 }
 
 impl BroadcastQueue {
     /// Number of updates.
     pub fn len(&self) -> usize {
-        self.pieces.len()
+        self.updates.len()
     }
 
     /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.updates.is_empty()
     }
 
     /// Discards all updates.
@@ -50,36 +50,36 @@ impl BroadcastQueue {
     }
 
     /// Adds an update, to be transmitted `times` times.
-    pub fn add(&mut self, about: Subject, bytes: Vec<u8>, times: u8) {
+    pub fn add(&mut self, subject: Subject, bytes: Vec<u8>, times: u8) {
         self.count += 1;
-        let place = (Reverse(times.max(1)), Reverse(self.count));
-        if let Some(old) = self.places.insert(about.clone(), place) {
-            self.pieces.remove(&old);
+        let priority = (Reverse(times.max(1)), Reverse(self.count));
+        if let Some(old) = self.priorities.insert(subject.clone(), priority) {
+            self.updates.remove(&old);
         }
-        self.pieces.insert(place, (about, bytes));
+        self.updates.insert(priority, (subject, bytes));
     }
 
     /// Appends updates to a packet as long as it stays within `limit`. Returns their number.
     pub fn fill(&mut self, packet: &mut Vec<u8>, limit: usize) -> u16 {
-        let mut told = Vec::new();
-        for (place, (_, bytes)) in self.pieces.iter().take(TRIED) {
+        let mut sent = Vec::new();
+        for (priority, (_, bytes)) in self.updates.iter().take(MAX_UPDATES_TRIED) {
             if packet.len() + bytes.len() <= limit {
                 packet.extend_from_slice(bytes);
-                told.push(*place);
+                sent.push(*priority);
             }
         }
-        for place in &told {
-            let Some((about, bytes)) = self.pieces.remove(place) else { continue };
-            let (Reverse(left), number) = *place;
+        for priority in &sent {
+            let Some((subject, bytes)) = self.updates.remove(priority) else { continue };
+            let (Reverse(left), number) = *priority;
             if left > 1 {
-                let place = (Reverse(left - 1), number);
-                self.places.insert(about.clone(), place);
-                self.pieces.insert(place, (about, bytes));
+                let priority = (Reverse(left - 1), number);
+                self.priorities.insert(subject.clone(), priority);
+                self.updates.insert(priority, (subject, bytes));
             } else {
-                self.places.remove(&about);
+                self.priorities.remove(&subject);
             }
         }
-        told.len() as u16
+        sent.len() as u16
     }
 }
 
@@ -87,23 +87,23 @@ impl BroadcastQueue {
 mod tests {
     use super::*;
 
-    fn life(name: &str) -> Subject {
-        Subject::Life(name.into())
+    fn liveness(name: &str) -> Subject {
+        Subject::Liveness(name.into())
     }
 
     #[test]
     fn each_is_told_so_often_and_the_least_told_first() {
-        let mut news = BroadcastQueue::default();
-        news.add(life("a"), vec![b'a'; 4], 3);
-        news.add(life("b"), vec![b'b'; 4], 3);
+        let mut queue = BroadcastQueue::default();
+        queue.add(liveness("a"), vec![b'a'; 4], 3);
+        queue.add(liveness("b"), vec![b'b'; 4], 3);
         let mut packet = |limit| {
             let mut packet = Vec::new();
-            let count = news.fill(&mut packet, limit);
+            let count = queue.fill(&mut packet, limit);
             (count, String::from_utf8(packet).unwrap())
         };
         assert_eq!(packet(3), (0, String::new()), "nothing is cut");
-        for wanted in ["bbbb", "aaaa", "bbbb"] {
-            assert_eq!(packet(7), (1, wanted.to_owned()));
+        for expected in ["bbbb", "aaaa", "bbbb"] {
+            assert_eq!(packet(7), (1, expected.to_owned()));
         }
         assert_eq!(packet(100), (2, "aaaabbbb".to_owned()));
         assert_eq!(packet(100), (1, "aaaa".to_owned()));
@@ -112,13 +112,13 @@ mod tests {
 
     #[test]
     fn the_newer_takes_the_place_of_the_older() {
-        let mut news = BroadcastQueue::default();
-        news.add(life("a"), vec![1], 1);
-        news.add(Subject::Record("a".into()), vec![2], 1);
-        news.add(life("a"), vec![3], 1);
-        assert_eq!(news.len(), 2);
+        let mut queue = BroadcastQueue::default();
+        queue.add(liveness("a"), vec![1], 1);
+        queue.add(Subject::Record("a".into()), vec![2], 1);
+        queue.add(liveness("a"), vec![3], 1);
+        assert_eq!(queue.len(), 2);
         let mut packet = Vec::new();
-        assert_eq!(news.fill(&mut packet, 10), 2);
-        assert_eq!((packet, news.is_empty(), news.places.len()), (vec![3, 2], true, 0));
+        assert_eq!(queue.fill(&mut packet, 10), 2);
+        assert_eq!((packet, queue.is_empty(), queue.priorities.len()), (vec![3, 2], true, 0));
     }
 }

@@ -1,7 +1,7 @@
 //! User events: size limits, encoding, deduplication.
 //!
 //! Every live agent receives an event once: it retransmits the event when it first receives it, as with all gossip. At most the
-//! latest [`QUEUE`] events are retransmitted at a time. A node remembers the IDs of the last [`REMEMBERED`] events. An event with
+//! latest [`MAX_RETRANSMITTED_EVENTS`] events are retransmitted at a time. A node remembers the IDs of the last [`MAX_REMEMBERED_IDS`] events. An event with
 //! an older Lamport time than all of these never counts as new, so that a node which was frozen cannot revive old events.
 //!
 //! With enough packet loss a member misses an event, so state exchanges contain those of the last minutes.
@@ -10,19 +10,19 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 /// Maximum number of events in retransmission. A new one replaces the oldest.
-pub const QUEUE: u64 = 256;
+pub const MAX_RETRANSMITTED_EVENTS: u64 = 256;
 /// Number of event IDs remembered.
-pub const REMEMBERED: usize = 4096;
+pub const MAX_REMEMBERED_IDS: usize = 4096;
 /// Number of the machine's ticks (half a second each) for which an event is part of state exchanges.
-const TOLD: u64 = 600;
+const EXCHANGE_RETENTION_TICKS: u64 = 600;
 /// Maximum number of received events that wait for the driver.
-const WAITING: usize = 1024;
+const MAX_WAITING_EVENTS: usize = 1024;
 /// Lamport times further ahead than this are rejected as invalid.
-const LEAP: u64 = 1 << 32;
+const MAX_LAMPORT_LEAP: u64 = 1 << 32;
 /// Consul's limit on the size of an event, in bytes of its own encoding.
-const MAX_SIZE: usize = 512;
+const MAX_EVENT_BYTES: usize = 512;
 /// Consul's prefix of event names on the wire.
-const PREFIX: usize = "consul:event:".len();
+const NAME_PREFIX_BYTES: usize = "consul:event:".len();
 
 /// A user event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -97,12 +97,12 @@ impl Event {
             + optional(3, self.service_filter.len())
             + optional(3, self.tag_filter.len());
         let inner = 1 + 3 + text(36, true) + 2 + text(self.name.len(), true) + payload + filters + 2 + 1;
-        let name = PREFIX + self.name.len();
-        if name + inner > MAX_SIZE {
+        let name = NAME_PREFIX_BYTES + self.name.len();
+        if name + inner > MAX_EVENT_BYTES {
             return Err(FireError::TooLarge);
         }
         let outer = 1 + 1 + 6 + number(self.ltime) + 5 + text(name, false) + 8 + text(inner, false) + 3 + 1;
-        if outer > MAX_SIZE { Err(FireError::EncodedTooLarge) } else { Ok(()) }
+        if outer > MAX_EVENT_BYTES { Err(FireError::EncodedTooLarge) } else { Ok(()) }
     }
 }
 
@@ -140,7 +140,7 @@ impl EventHistory {
     /// Merges another node's clock. Events from before the first contact are not for this node.
     pub fn witness(&mut self, clock: u64) {
         let met = std::mem::replace(&mut self.met, true);
-        if clock > self.clock.saturating_add(LEAP) {
+        if clock > self.clock.saturating_add(MAX_LAMPORT_LEAP) {
             return;
         }
         self.clock = self.clock.max(clock);
@@ -152,7 +152,7 @@ impl EventHistory {
     /// Called every half a second.
     pub fn tick(&mut self) {
         self.ticks += 1;
-        while self.recent.front().is_some_and(|(at, _)| at + TOLD < self.ticks) {
+        while self.recent.front().is_some_and(|(at, _)| at + EXCHANGE_RETENTION_TICKS < self.ticks) {
             self.recent.pop_front();
         }
     }
@@ -163,32 +163,37 @@ impl EventHistory {
     }
 
     /// Whether an event is new.
+    // rename: is_new
     pub fn is_news(&self, event: &Event) -> bool {
-        event.ltime > self.floor && event.ltime <= self.clock.saturating_add(LEAP) && !self.ids.contains(&event.id)
+        event.ltime > self.floor
+            && event.ltime <= self.clock.saturating_add(MAX_LAMPORT_LEAP)
+            && !self.ids.contains(&event.id)
     }
 
     /// Records an event. Returns whether it is new.
+    // rename: record
     pub fn learn(&mut self, event: Event) -> bool {
-        let news =
-            event.ltime > self.floor && event.ltime <= self.clock.saturating_add(LEAP) && !self.ids.contains(&event.id);
-        if !news {
+        let is_new = event.ltime > self.floor
+            && event.ltime <= self.clock.saturating_add(MAX_LAMPORT_LEAP)
+            && !self.ids.contains(&event.id);
+        if !is_new {
             return false;
         }
         self.clock = self.clock.max(event.ltime);
         self.count += 1;
         self.ids.insert(event.id);
         self.order.push_back((event.id, event.ltime));
-        if self.order.len() > REMEMBERED
+        if self.order.len() > MAX_REMEMBERED_IDS
             && let Some((id, ltime)) = self.order.pop_front()
         {
             self.ids.remove(&id);
             self.floor = self.floor.max(ltime);
         }
-        if self.waiting.len() >= WAITING {
+        if self.waiting.len() >= MAX_WAITING_EVENTS {
             self.waiting.pop_front();
         }
         let event = Arc::new(event);
-        if self.recent.len() >= QUEUE as usize {
+        if self.recent.len() >= MAX_RETRANSMITTED_EVENTS as usize {
             self.recent.pop_front();
         }
         self.recent.push_back((self.ticks, Arc::clone(&event)));
@@ -197,8 +202,9 @@ impl EventHistory {
     }
 
     /// Slot of the latest event among those in retransmission.
+    // rename: slot
     pub fn place(&self) -> u64 {
-        self.count % QUEUE
+        self.count % MAX_RETRANSMITTED_EVENTS
     }
 
     /// Events received since the last call.
@@ -249,69 +255,75 @@ mod tests {
 
     #[test]
     fn heard_once() {
-        let mut heard = EventHistory::default();
-        assert_eq!(heard.next(), 1);
-        assert!(heard.learn(event(7, 5)));
-        assert!(!heard.learn(event(7, 5)));
-        assert!(!heard.learn(event(7, 9)), "the same event, fired by two servers");
-        assert!(heard.learn(event(8, 5)), "two at the same time");
-        assert!(heard.learn(event(9, 2)), "late, and never heard");
-        assert_eq!((heard.next(), heard.take().len(), heard.take().len()), (6, 3, 0));
-        assert!(!heard.learn(event(10, 0)), "not fired");
-        assert!(!heard.learn(event(11, u64::MAX)), "from the end of time");
-        assert_eq!(heard.next(), 6);
+        let mut history = EventHistory::default();
+        assert_eq!(history.next(), 1);
+        assert!(history.learn(event(7, 5)));
+        assert!(!history.learn(event(7, 5)));
+        assert!(!history.learn(event(7, 9)), "the same event, fired by two servers");
+        assert!(history.learn(event(8, 5)), "two at the same time");
+        assert!(history.learn(event(9, 2)), "late, and never heard");
+        assert_eq!((history.next(), history.take().len(), history.take().len()), (6, 3, 0));
+        assert!(!history.learn(event(10, 0)), "not fired");
+        assert!(!history.learn(event(11, u64::MAX)), "from the end of time");
+        assert_eq!(history.next(), 6);
     }
 
     #[test]
     fn what_is_forgotten_does_not_come_back() {
-        let mut heard = EventHistory::default();
-        let all = REMEMBERED as u128 * 2;
+        let mut history = EventHistory::default();
+        let all = MAX_REMEMBERED_IDS as u128 * 2;
         for id in 1..=all {
-            assert!(heard.learn(event(id, id as u64)));
+            assert!(history.learn(event(id, id as u64)));
         }
-        assert_eq!((heard.ids.len(), heard.order.len(), heard.waiting.len()), (REMEMBERED, REMEMBERED, WAITING));
+        assert_eq!(
+            (history.ids.len(), history.order.len(), history.waiting.len()),
+            (MAX_REMEMBERED_IDS, MAX_REMEMBERED_IDS, MAX_WAITING_EVENTS)
+        );
         for id in 1..=all {
-            assert!(!heard.learn(event(id, id as u64)), "{id}");
+            assert!(!history.learn(event(id, id as u64)), "{id}");
         }
     }
 
     #[test]
     fn who_joins_hears_only_what_comes_after() {
-        let mut heard = EventHistory::default();
-        heard.witness(50);
-        assert!(!heard.learn(event(1, 50)));
-        assert!(heard.learn(event(2, 51)));
-        heard.witness(90);
-        assert!(heard.learn(event(3, 60)), "missed until states were exchanged");
-        heard.witness(u64::MAX);
-        assert_eq!(heard.next(), 91);
+        let mut history = EventHistory::default();
+        history.witness(50);
+        assert!(!history.learn(event(1, 50)));
+        assert!(history.learn(event(2, 51)));
+        history.witness(90);
+        assert!(history.learn(event(3, 60)), "missed until states were exchanged");
+        history.witness(u64::MAX);
+        assert_eq!(history.next(), 91);
     }
 
     #[test]
     fn the_recent_is_bounded_in_time_and_number() {
-        let mut heard = EventHistory::default();
+        let mut history = EventHistory::default();
         for id in 1..=1000 {
-            heard.learn(event(id, id as u64));
+            history.learn(event(id, id as u64));
         }
-        assert_eq!((heard.recent().len() as u64, heard.recent()[0].id), (QUEUE, 1001 - u128::from(QUEUE)));
-        for _ in 0..TOLD {
-            heard.tick();
+        assert_eq!(
+            (history.recent().len() as u64, history.recent()[0].id),
+            (MAX_RETRANSMITTED_EVENTS, 1001 - u128::from(MAX_RETRANSMITTED_EVENTS))
+        );
+        for _ in 0..EXCHANGE_RETENTION_TICKS {
+            history.tick();
         }
-        heard.learn(event(2000, 2000));
-        assert_eq!(heard.recent().len() as u64, QUEUE);
-        heard.tick();
-        assert_eq!(heard.recent().iter().map(|e| e.id).collect::<Vec<_>>(), [2000]);
+        history.learn(event(2000, 2000));
+        assert_eq!(history.recent().len() as u64, MAX_RETRANSMITTED_EVENTS);
+        history.tick();
+        assert_eq!(history.recent().iter().map(|e| e.id).collect::<Vec<_>>(), [2000]);
     }
 
     #[test]
     fn places_are_bounded() {
-        let mut heard = EventHistory::default();
-        let places: HashSet<u64> = (1..=3 * u128::from(QUEUE))
+        let mut history = EventHistory::default();
+        let places: HashSet<u64> = (1..=3 * u128::from(MAX_RETRANSMITTED_EVENTS))
             .map(|id| {
-                heard.learn(event(id, id as u64));
-                heard.place()
+                history.learn(event(id, id as u64));
+                history.place()
             })
             .collect();
-        assert_eq!(places.len() as u64, QUEUE);
+        assert_eq!(places.len() as u64, MAX_RETRANSMITTED_EVENTS);
     }
 }

@@ -8,7 +8,7 @@ use causeway_proto::member::tag;
 
 use super::envelope::{Envelope, PLAIN, SEALED};
 use super::key::Key;
-use super::machine::{Effect, MAX_SENT, Machine, Timing};
+use super::machine::{Effect, MAX_SENT_PACKET_BYTES, Machine, Timing};
 use super::wire::{Frame, Id, Item, sender};
 
 /// The key of sealed packets in the corpus.
@@ -22,13 +22,13 @@ fn member(name: &str, host: u8) -> Machine {
 }
 
 /// Splits the input into pieces: kind, length in two bytes, and up to that many bytes.
-fn pieces(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+fn chunks(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let ([kind, a, b], rest) = data.split_first_chunk::<3>()?;
         let len = usize::from(u16::from_be_bytes([*a, *b])).min(rest.len());
-        let (piece, rest) = rest.split_at(len);
+        let (chunk, rest) = rest.split_at(len);
         data = rest;
-        Some((*kind, piece))
+        Some((*kind, chunk))
     })
 }
 
@@ -40,9 +40,9 @@ pub fn packets(data: &[u8]) {
     for (host, name) in [(2, "b"), (3, "c")] {
         machine.merge(now, &member(name, host).snapshot(now));
     }
-    let mut given = 0;
-    for (kind, bytes) in pieces(data).take(64) {
-        given += bytes.len();
+    let mut input_bytes = 0;
+    for (kind, bytes) in chunks(data).take(64) {
+        input_bytes += bytes.len();
         round_trips(bytes);
         match kind % 8 {
             0 => {
@@ -70,8 +70,8 @@ pub fn packets(data: &[u8]) {
                 let packet = sealed.seal([7; 12], bytes);
                 assert_eq!(sealed.open(&packet).as_deref(), Ok(bytes));
                 let mut touched = packet;
-                let at = given % touched.len();
-                touched[at] ^= 1 << (given % 8);
+                let at = input_bytes % touched.len();
+                touched[at] ^= 1 << (input_bytes % 8);
                 assert!(sealed.open(&touched).is_err(), "byte {at}");
             }
             5 => machine.refused(now, SocketAddr::from(([10, 0, 0, bytes.len() as u8], 8301))),
@@ -81,11 +81,15 @@ pub fn packets(data: &[u8]) {
             }
             _ => machine.gossip(),
         }
-        drain(&mut machine, given);
+        drain(&mut machine, input_bytes);
     }
     assert_eq!(machine.id().name.as_ref(), "a");
     // Each member takes at least ten bytes of a packet.
-    assert!(machine.members().len() <= 3 + given / 10, "{} members of {given} bytes", machine.members().len());
+    assert!(
+        machine.members().len() <= 3 + input_bytes / 10,
+        "{} members of {input_bytes} bytes",
+        machine.members().len()
+    );
     let known = Frame::State(machine.snapshot(now));
     assert_eq!(Frame::decode(&known.encode()), Ok(known), "what we tell can be read");
 }
@@ -124,11 +128,11 @@ fn round_trips(bytes: &[u8]) {
 
 /// Checks a packet that the machine sends: it fits into a datagram, and our parser accepts it.
 fn sound(packet: &[u8]) {
-    assert!(packet.len() <= MAX_SENT, "{} bytes", packet.len());
+    assert!(packet.len() <= MAX_SENT_PACKET_BYTES, "{} bytes", packet.len());
     assert!(sender(packet).is_some_and(|id| id.name.as_ref() == "a"));
 }
 
-fn drain(machine: &mut Machine, given: usize) {
+fn drain(machine: &mut Machine, input_bytes: usize) {
     let mut sent = 0;
     while let Some(effect) = machine.poll_effect() {
         if let Effect::Send { packet, .. } | Effect::ByTcp { packet, .. } = effect {
@@ -136,7 +140,7 @@ fn drain(machine: &mut Machine, given: usize) {
             sent += 1;
         }
     }
-    assert!(sent <= 64 + given, "{sent} packets for {given} bytes");
+    assert!(sent <= 64 + input_bytes, "{sent} packets for {input_bytes} bytes");
 }
 
 #[cfg(test)]

@@ -51,11 +51,11 @@ impl Intents {
     /// Keeps a record until its member is known. Returns whether it is new.
     pub fn keep_record(&mut self, record: &Arc<Record>) -> bool {
         let full = self.early.len() >= MAX_MEMBERS as usize;
-        let news = self.early.get(&record.name).map_or(!full, |known| record.beats(known));
-        if news {
+        let is_newer = self.early.get(&record.name).map_or(!full, |known| record.beats(known));
+        if is_newer {
             self.early.insert(Arc::clone(&record.name), Arc::clone(record));
         }
-        news
+        is_newer
     }
 
     /// Takes the record of a member that is now known.
@@ -101,8 +101,8 @@ mod tests {
             intents.force(&name, 1, false);
             intents.renew(&name, 1);
         }
-        let most = MAX_MEMBERS as usize;
-        assert_eq!((intents.early.len(), intents.forced.len(), intents.renews.len()), (most, most, most));
+        let max = MAX_MEMBERS as usize;
+        assert_eq!((intents.early.len(), intents.forced.len(), intents.renews.len()), (max, max, max));
         intents.retain(|name| name == "n1");
         assert_eq!((intents.early.len(), intents.forced.len(), intents.renews.len()), (0, 1, 1));
     }

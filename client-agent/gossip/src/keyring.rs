@@ -250,11 +250,11 @@ pub type MemberReply = Result<Result<Ring, KeyringError>, String>;
 
 impl Report {
     /// Summarises the replies. As in Consul, failures take precedence over missing answers.
-    pub fn of(operation: &KeyringOperation, said: Vec<(String, MemberReply)>) -> Self {
-        let mut report = Self { nodes: u32::try_from(said.len()).unwrap_or(u32::MAX), ..Self::default() };
+    pub fn of(operation: &KeyringOperation, replies: Vec<(String, MemberReply)>) -> Self {
+        let mut report = Self { nodes: u32::try_from(replies.len()).unwrap_or(u32::MAX), ..Self::default() };
         let (mut failed, mut silent, mut by_hand) = (0, 0, 0);
-        for (name, said) in said {
-            match said {
+        for (name, reply) in replies {
+            match reply {
                 Ok(Ok(ring)) if *operation == KeyringOperation::List => {
                     for (at, key) in ring.keys().iter().enumerate() {
                         *report.keys.entry(key.base64()).or_default() += 1;
@@ -351,39 +351,40 @@ mod tests {
 
     #[test]
     fn reports_count_as_consuls() {
-        let said = |name: &str, said: MemberReply| (name.to_owned(), said);
-        let both = vec![said("a", Ok(Ok(ring(&[1, 2])))), said("b", Ok(Ok(ring(&[2]))))];
+        let from_member = |name: &str, reply: MemberReply| (name.to_owned(), reply);
+        let both = vec![from_member("a", Ok(Ok(ring(&[1, 2])))), from_member("b", Ok(Ok(ring(&[2]))))];
         let report = Report::of(&KeyringOperation::List, both);
         assert_eq!((report.nodes, &report.error), (2, &None));
         assert_eq!(report.keys.into_values().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(report.primary.into_values().collect::<Vec<_>>(), [1, 1]);
         let some = vec![
-            said("a", Ok(Err(KeyringError::Primary))),
-            said("b", Err("late".into())),
-            said("c", Ok(Ok(ring(&[1])))),
+            from_member("a", Ok(Err(KeyringError::Primary))),
+            from_member("b", Err("late".into())),
+            from_member("c", Ok(Ok(ring(&[1])))),
         ];
         let report = Report::of(&KeyringOperation::Remove(key(1)), some);
         assert_eq!(report.error.as_deref(), Some("1/3 nodes reported failure"));
         assert_eq!(report.messages["a"], "Removing the primary key is not allowed");
         assert_eq!(report.messages["b"], "no answer: late");
         assert!(report.keys.is_empty());
-        let late = vec![said("a", Ok(Ok(ring(&[1])))), said("b", Err("late".into()))];
+        let late = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Err("late".into()))];
         assert_eq!(Report::of(&KeyringOperation::List, late).error.as_deref(), Some("1/2 nodes reported success"));
         // A pending member needs only a retry.
-        let by_hand = || said("a", Ok(Err(KeyringError::ByHand("make a certificate".into()))));
+        let by_hand = || from_member("a", Ok(Err(KeyringError::ByHand("make a certificate".into()))));
         let report = Report::of(&KeyringOperation::List, vec![by_hand()]);
         assert_eq!((report.by_hand, report.messages["a"].as_str()), (true, "make a certificate"));
         let ends = KeyringOperation::Ending([[1; 32]].into());
-        let in_the_way = || vec![said("a", Ok(Err(KeyringError::Shared))), said("b", Ok(Err(KeyringError::Earlier)))];
+        let in_the_way =
+            || vec![from_member("a", Ok(Err(KeyringError::Shared))), from_member("b", Ok(Err(KeyringError::Earlier)))];
         assert!(Report::of(&ends, in_the_way()).by_hand);
         // An earlier release is found at the first step, and reported at once.
         for (step, by_hand) in [(Step::Trust, true), (Step::Renew, false), (Step::Retire, true)] {
             let change = AuthorityChange { step: step.into(), ..AuthorityChange::default() };
-            let said = vec![said("a", Ok(Ok(ring(&[1])))), said("b", Ok(Err(KeyringError::Earlier)))];
-            assert_eq!(Report::of(&KeyringOperation::Authority(change.into()), said).by_hand, by_hand, "{step:?}");
+            let replies = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Ok(Err(KeyringError::Earlier)))];
+            assert_eq!(Report::of(&KeyringOperation::Authority(change.into()), replies).by_hand, by_hand, "{step:?}");
         }
         for other in [Ok(Err(KeyringError::Pending)), Err("late".into())] {
-            assert!(!Report::of(&KeyringOperation::List, vec![by_hand(), said("b", other)]).by_hand);
+            assert!(!Report::of(&KeyringOperation::List, vec![by_hand(), from_member("b", other)]).by_hand);
         }
         let report = Report::refused(vec!["a".into(), "b".into()], "no");
         assert_eq!((report.error.as_deref(), report.messages.len()), (Some("2/2 nodes reported failure"), 2));

@@ -111,7 +111,7 @@ pub enum StartError {
     #[error("{0}; set node_name")]
     Name(#[from] causeway_proto::name::NameError),
     /// Too many tags.
-    #[error("the tags need {0} bytes; {max} are allowed: shorten node_meta or advertised addresses", max = wire::MAX_TAGS)]
+    #[error("the tags need {0} bytes; {max} are allowed: shorten node_meta or advertised addresses", max = wire::MAX_TAGS_BYTES)]
     Tags(usize),
     /// The keyring file is unusable.
     #[error(
@@ -150,4 +150,4 @@ impl std::error::Error for JoinError {}
 
 /// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
 #[cfg(test)]
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

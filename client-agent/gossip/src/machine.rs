@@ -44,31 +44,31 @@ use super::table::Table;
 use super::wire::{Claim, Header, Id, Item, MAX_MEMBERS, Message, Packet, Record, State, Update, WireError, sender};
 
 /// Largest datagram accepted, in bytes, envelope included.
-pub const MAX_PACKET: usize = 1400;
+pub const MAX_RECEIVED_PACKET_BYTES: usize = 1400;
 /// Largest datagram sent. With the IPv6 and UDP headers it has 1280 bytes, which every path carries, tunnels included.
-pub const MAX_SENT: usize = 1232;
-/// As [`MAX_SENT`], without the envelope.
-const ROOM: usize = MAX_SENT - OVERHEAD;
+pub const MAX_SENT_PACKET_BYTES: usize = 1232;
+/// As [`MAX_SENT_PACKET_BYTES`], without the envelope.
+const MAX_PAYLOAD_BYTES: usize = MAX_SENT_PACKET_BYTES - OVERHEAD;
 /// How long a member without a known record stays hidden, so that clients do not see it without tags.
-const RECORD_GRACE: Duration = Duration::from_secs(5);
+const RECORD_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Time without a record after which the member is asked for its state.
-const RECORD_ASK: Duration = Duration::from_secs(2);
+const RECORD_REQUEST_DELAY: Duration = Duration::from_secs(2);
 /// How long members that left are listed.
-const LEFT_LISTED: Duration = Duration::from_secs(24 * 3600);
+const LEFT_MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Interval of attempts to reach a failed member, before jitter.
-const RECONNECT_EVERY: Duration = Duration::from_secs(10);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval of state exchanges, before jitter and scaling with the number of members.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(30);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval of housekeeping.
-const TICK_EVERY: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without late timers after which the health score improves by one.
-const CALM_AFTER: Duration = Duration::from_secs(10);
+const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval of clean-ups of the intents. Records that are dropped before their member appeared are requested again.
-const CLEAN_EVERY: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Size of the table above which members that are down are evicted.
-const CROWDED: usize = (MAX_MEMBERS - MAX_MEMBERS / 8) as usize;
+const EVICTION_THRESHOLD: usize = (MAX_MEMBERS - MAX_MEMBERS / 8) as usize;
 /// Minimum interval of gossip rounds, whatever is configured.
-const SHORTEST: Duration = Duration::from_millis(1);
+const MIN_GOSSIP_INTERVAL: Duration = Duration::from_millis(1);
 /// Worst local health score. Timeouts are multiplied by the score plus one.
 const MAX_HEALTH: u32 = 3;
 
@@ -192,9 +192,9 @@ pub struct Machine {
     /// Only of members that are down or lack a record. Ordered, so that simulations are reproducible.
     since: BTreeMap<Arc<str>, MemberTimes>,
     intents: Intents,
-    heard: EventHistory,
+    event_history: EventHistory,
     /// Updates about whether members are alive.
-    lives: BroadcastQueue,
+    liveness_updates: BroadcastQueue,
     /// All other items.
     items: BroadcastQueue,
     /// Whether the next packet reserves more room for items, which would otherwise wait for minutes behind many updates.
@@ -252,8 +252,8 @@ impl Machine {
             table: Table::default(),
             since: BTreeMap::new(),
             intents: Intents::default(),
-            heard: EventHistory::default(),
-            lives: BroadcastQueue::default(),
+            event_history: EventHistory::default(),
+            liveness_updates: BroadcastQueue::default(),
             items: BroadcastQueue::default(),
             items_first: false,
             probe: None,
@@ -262,11 +262,11 @@ impl Machine {
             suspects: BTreeMap::new(),
             probe_at: Duration::MAX,
             gossip_at: Duration::MAX,
-            tick_at: now + TICK_EVERY,
+            tick_at: now + TICK_INTERVAL,
             exchange_at: now,
             reconnect_at: now,
             list_at: Duration::MAX,
-            clean_at: now + CLEAN_EVERY,
+            clean_at: now + CLEANUP_INTERVAL,
             caught_up: now,
             health: 0,
             calm_at: now,
@@ -277,8 +277,8 @@ impl Machine {
             effects: VecDeque::new(),
             timing,
         };
-        machine.exchange_at = now + machine.jittered(EXCHANGE_EVERY);
-        machine.reconnect_at = now + machine.jittered(RECONNECT_EVERY);
+        machine.exchange_at = now + machine.jittered(EXCHANGE_INTERVAL);
+        machine.reconnect_at = now + machine.jittered(RECONNECT_INTERVAL);
         machine.announce_self();
         machine
     }
@@ -305,7 +305,7 @@ impl Machine {
 
     /// Number of updates with transmissions left.
     pub fn backlog(&self) -> usize {
-        self.lives.len() + self.items.len()
+        self.liveness_updates.len() + self.items.len()
     }
 
     /// Whether we left, or gave up our name.
@@ -353,8 +353,8 @@ impl Machine {
             return Ok(());
         }
         let from = Arc::new(from);
-        let lives = Update { id: Arc::clone(&from), incarnation, state: State::Alive, left: false };
-        if !self.apply(now, &lives, Duration::ZERO, true) {
+        let sender_alive = Update { id: Arc::clone(&from), incarnation, state: State::Alive, left: false };
+        if !self.apply(now, &sender_alive, Duration::ZERO, true) {
             // We have the sender as dead, so its other updates may be outdated. Each side may have the other as dead.
             if message == Message::Dead {
                 self.refute_death(now);
@@ -362,8 +362,8 @@ impl Machine {
             }
             // With a lower generation than the one we know, it would work its way up one by one, notifying all members each time.
             // A sender missing from the table found no room in it.
-            if let Some(held) = self.table.get(&from.name).map(|entry| entry.id.generation) {
-                let to = Id { generation: from.generation.max(held), ..(*from).clone() };
+            if let Some(known_generation) = self.table.get(&from.name).map(|entry| entry.id.generation) {
+                let to = Id { generation: from.generation.max(known_generation), ..(*from).clone() };
                 self.send(&to, Message::Dead);
             }
             return Ok(());
@@ -412,9 +412,9 @@ impl Machine {
     /// Runs all timers that are due.
     pub fn handle_timeout(&mut self, now: Duration) {
         if self.is_silent() {
-            self.tick_at = now + TICK_EVERY;
-            self.exchange_at = now + EXCHANGE_EVERY;
-            self.reconnect_at = now + RECONNECT_EVERY;
+            self.tick_at = now + TICK_INTERVAL;
+            self.exchange_at = now + EXCHANGE_INTERVAL;
+            self.reconnect_at = now + RECONNECT_INTERVAL;
             (self.probe_at, self.gossip_at, self.probe) = (Duration::MAX, Duration::MAX, None);
             self.suspects.clear();
             return;
@@ -427,24 +427,24 @@ impl Machine {
         }
         self.end_suspicions(now);
         if self.gossip_at <= now {
-            self.gossip_at = now + self.timing.gossip_interval.max(SHORTEST);
+            self.gossip_at = now + self.timing.gossip_interval.max(MIN_GOSSIP_INTERVAL);
             if self.backlog() > 0 {
                 self.gossip();
             }
         }
         if self.tick_at <= now {
-            self.tick_at = now + TICK_EVERY;
+            self.tick_at = now + TICK_INTERVAL;
             self.tick(now);
         }
         if self.exchange_at <= now {
             let scale = (self.active() as f64 / 32.0).max(1.0).log2() + 1.0;
-            self.exchange_at = now + self.jittered(EXCHANGE_EVERY.mul_f64(scale));
+            self.exchange_at = now + self.jittered(EXCHANGE_INTERVAL.mul_f64(scale));
             if let Some(with) = self.table.sample(&mut self.rng, 1, None).pop() {
                 self.effects.push_back(Effect::Exchange { with: with.addr, expect: None });
             }
         }
         if self.reconnect_at <= now {
-            self.reconnect_at = now + self.jittered(RECONNECT_EVERY);
+            self.reconnect_at = now + self.jittered(RECONNECT_INTERVAL);
             self.reconnect_failed_member();
         }
     }
@@ -474,8 +474,8 @@ impl Machine {
     /// Declares ourselves down. [`Self::gossip`] tells further members, until [`Self::silence`].
     pub fn leave(&mut self) {
         self.departed = true;
-        let gone = Update { state: State::Down, left: true, ..self.life() };
-        self.tell(&gone);
+        let gone = Update { state: State::Down, left: true, ..self.alive_update() };
+        self.broadcast_update(&gone);
         self.gossip();
     }
 
@@ -497,7 +497,7 @@ impl Machine {
         if self.is_silent() {
             return Err(FireError::Stopped);
         }
-        event.ltime = self.heard.next();
+        event.ltime = self.event_history.next();
         event.check_size()?;
         self.apply_item(now, Item::Event(event));
         self.gossip();
@@ -521,9 +521,9 @@ impl Machine {
     fn tick(&mut self, now: Duration) {
         if self.health > 0 && self.calm_at <= now {
             self.health -= 1;
-            self.calm_at = now + CALM_AFTER;
+            self.calm_at = now + HEALTH_RECOVERY_INTERVAL;
         }
-        self.heard.tick();
+        self.event_history.tick();
         if self.timing.lifeguard {
             self.notify_suspects();
         }
@@ -534,14 +534,14 @@ impl Machine {
             self.refresh_listing(now);
         }
         if self.clean_at <= now {
-            self.clean_at = now + CLEAN_EVERY;
+            self.clean_at = now + CLEANUP_INTERVAL;
             self.clean(now);
         }
     }
 
     /// Removes members that failed long ago, and what is stored about unknown names.
     fn clean(&mut self, now: Duration) {
-        let limit = self.timing.reconnect_timeout.max(CLEAN_EVERY);
+        let limit = self.timing.reconnect_timeout.max(CLEANUP_INTERVAL);
         let gone = |since: &MemberTimes| since.down.is_some_and(|at| now.saturating_sub(at) > limit);
         let table = &mut self.table;
         self.since.retain(|name, since| {
@@ -552,7 +552,7 @@ impl Machine {
             stays
         });
         // Makes room for new members: those that have been down for longest are evicted first.
-        let excess = self.table.iter().len().saturating_sub(CROWDED);
+        let excess = self.table.iter().len().saturating_sub(EVICTION_THRESHOLD);
         if excess > 0 {
             let down = self.since.iter().filter_map(|(name, since)| Some((since.down?, Arc::clone(name))));
             let mut down: Vec<_> = down.collect();
@@ -592,16 +592,17 @@ impl Machine {
         packet.extend_from_slice(&[0, 0]);
         packet.extend(first.into_iter().flat_map(Update::encode));
         self.items_first = !self.items_first && !self.items.is_empty();
-        let room = if self.items_first { ROOM / 4 } else { ROOM };
-        let count = u16::from(first.is_some()) + self.lives.fill(&mut packet, room);
+        let room = if self.items_first { MAX_PAYLOAD_BYTES / 4 } else { MAX_PAYLOAD_BYTES };
+        let count = u16::from(first.is_some()) + self.liveness_updates.fill(&mut packet, room);
         if let Some(at) = packet.get_mut(tally..tally + 2) {
             at.copy_from_slice(&count.to_be_bytes());
         }
-        self.items.fill(&mut packet, ROOM);
+        self.items.fill(&mut packet, MAX_PAYLOAD_BYTES);
         packet
     }
 
     /// Number of times that each member transmits an update.
+    // rename: transmissions
     fn times(&self) -> u8 {
         // If each of n members transmits an update t times, a share of e^-t misses it. The plain logarithm would leave out one in
         // a thousand now and then.

@@ -11,12 +11,12 @@ use causeway_proto::member::Member;
 use causeway_util::backoff;
 
 /// Pause after the first attempt. It doubles with each further one.
-pub const FIRST_PAUSE: Duration = Duration::from_millis(250);
+pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest pause between attempts in a small pool, unless `retry_interval` is longer.
-pub const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Up to twice this number of live members, a pool is small. Each doubling adds as much to the longest pause, so that ten thousand members
 /// do not flood an address that is no longer in use. Pools that are apart find each other by the pauses of the smaller one.
-const SMALL_POOL: usize = 32;
+const SMALL_POOL_MEMBERS: usize = 32;
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -59,8 +59,9 @@ impl JoinSchedule {
     }
 
     /// Records an attempt, and returns the pause before the next one. `None`: no node was joined in the permitted number of attempts.
-    /// `chance`: from 0 to 1.
-    pub fn pause(&mut self, has_joined: bool, members: &[Member], chance: f64) -> Option<Duration> {
+    /// `jitter`: from 0 to 1.
+    // rename: next_delay
+    pub fn pause(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {
         if has_joined && !self.has_joined {
             (self.has_joined, self.attempts) = (true, 0);
         }
@@ -68,15 +69,15 @@ impl JoinSchedule {
         if !self.has_joined && self.max != 0 && self.attempts >= self.max {
             return None;
         }
-        let (mut first, mut longest) = (FIRST_PAUSE, self.interval);
+        let (mut first, mut longest) = (MIN_RETRY_DELAY, self.interval);
         if self.has_joined {
             // Many nodes may have started at once.
             let alive = members.iter().filter(|member| member.is_alive()).count();
-            let pools = u32::try_from(alive / SMALL_POOL).unwrap_or(u32::MAX).max(1);
-            longest = longest.max(LONGEST_PAUSE).saturating_mul(1 + pools.ilog2());
+            let pools = u32::try_from(alive / SMALL_POOL_MEMBERS).unwrap_or(u32::MAX).max(1);
+            longest = longest.max(MAX_RETRY_DELAY).saturating_mul(1 + pools.ilog2());
             first = first.saturating_mul(pools).min(longest);
         }
-        Some(backoff::pause(first, longest, self.attempts, chance))
+        Some(backoff::pause(first, longest, self.attempts, jitter))
     }
 }
 
@@ -132,10 +133,10 @@ mod tests {
     #[test]
     fn attempts_are_limited_until_the_first_join() {
         let mut schedule = schedule(3);
-        let mut pause = |has_joined| schedule.pause(has_joined, &[], 1.0);
+        let mut delay = |has_joined| schedule.pause(has_joined, &[], 1.0);
         let ms = |ms| Some(Duration::from_millis(ms));
-        assert_eq!([pause(false), pause(false)], [ms(250), ms(500)]);
-        assert_eq!([pause(true), pause(false), pause(false), pause(false)], [ms(250), ms(500), ms(1000), ms(2000)]);
+        assert_eq!([delay(false), delay(false)], [ms(250), ms(500)]);
+        assert_eq!([delay(true), delay(false), delay(false), delay(false)], [ms(250), ms(500), ms(1000), ms(2000)]);
         let mut lonely = self::schedule(3);
         assert_eq!([false; 3].map(|joined| lonely.pause(joined, &[], 1.0)), [ms(250), ms(500), None]);
     }

@@ -37,21 +37,21 @@ use super::event::{Event, FireError};
 use super::keyring::Report;
 use super::machine::{ForceLeaveError, Machine};
 use super::settings::SettingsBackend;
-use super::wire::{Claim, Id, MAX_TAGS, Snapshot, tags_len};
+use super::wire::{Claim, Id, MAX_TAGS_BYTES, Snapshot, tags_len};
 use super::{Config, JoinError, StartError};
 
 /// Maximum number of incoming connections, and of outgoing ones.
-const CONNECTIONS: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 /// Maximum number of incoming connections from one address.
-const CONNECTIONS_EACH: usize = 8;
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 8;
 /// Minimum time between two writes of the file of members.
-const FILE_EVERY: Duration = Duration::from_secs(10);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Capacity of the event channel. A subscriber that lags further behind misses the oldest events.
-const EVENTS: usize = 1024;
+const EVENT_QUEUE_CAPACITY: usize = 1024;
 /// Timeout for leaving.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between gossip rounds while leaving.
-const LEAVE_ROUND: Duration = Duration::from_millis(50);
+const LEAVE_GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request to the task that owns the machine.
 enum Command {
@@ -106,7 +106,7 @@ struct Counters {
 /// State shared by the tasks.
 struct Link {
     envelope: Envelope,
-    chance: SystemRandom,
+    random: SystemRandom,
     commands: mpsc::Sender<Command>,
     counters: Counters,
     /// Default port of addresses without one.
@@ -129,7 +129,7 @@ impl Link {
     fn seal(&self, plain: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = [0; 12];
         if self.envelope.encrypts() {
-            self.chance.fill(&mut nonce).ok()?;
+            self.random.fill(&mut nonce).ok()?;
         }
         Some(self.envelope.seal(nonce, plain))
     }
@@ -181,7 +181,7 @@ impl Gossip {
     async fn open(config: Config, stop: CancellationToken) -> Result<Self, StartError> {
         causeway_proto::name::node(&config.name)?;
         let tags = tags_len(&config.tags);
-        if tags > MAX_TAGS {
+        if tags > MAX_TAGS_BYTES {
             return Err(StartError::Tags(tags));
         }
         let ring = keyring::open(config.keyring.as_deref(), config.keys).await?;
@@ -196,9 +196,9 @@ impl Gossip {
         let known = load(config.snapshot.clone()).await;
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let generation = u64::try_from(unix_ms).unwrap_or(0).max(known.generation.saturating_add(1));
-        let chance = SystemRandom::new();
+        let random = SystemRandom::new();
         let mut seed = [0; 8];
-        chance.fill(&mut seed).map_err(|_| StartError::Chance)?;
+        random.fill(&mut seed).map_err(|_| StartError::Chance)?;
         let start = Instant::now();
         let id = Id { name: config.name.as_str().into(), generation, addr: advertise };
         let machine = Machine::new(id, config.tags.clone(), config.timing, u64::from_be_bytes(seed), Duration::ZERO);
@@ -209,7 +209,7 @@ impl Gossip {
         let (tags, tags_rx) = watch::channel(config.tags);
         let link = Arc::new(Link {
             envelope: Envelope::new(ring.keys(), config.encrypt_verify_incoming, config.encrypt_verify_outgoing),
-            chance,
+            random,
             commands,
             counters: Counters::default(),
             port: advertise.port(),
@@ -221,7 +221,7 @@ impl Gossip {
             allowed: config.allowed,
             stop: stop.clone(),
         });
-        let events = broadcast::Sender::new(EVENTS);
+        let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let tracker = Tasks::new();
         let owner = Owner {
             events: events.clone(),
@@ -231,12 +231,12 @@ impl Gossip {
             link: Arc::clone(&link),
             members: members_tx,
             coordinate: coordinate_tx,
-            dial: Arc::new(Semaphore::new(CONNECTIONS)),
+            dial: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             tracker: tracker.clone(),
             file: config.snapshot,
             rejoin: config.rejoin_after_leave,
             saved: SavedContent::default(),
-            file_at: start + FILE_EVERY,
+            file_at: start + MIN_SAVE_INTERVAL,
             writing: None,
         };
         tracker.spawn(owner.run(inbox, tags_rx));
@@ -294,13 +294,13 @@ impl Gossip {
             self.rounds().await;
         };
         // Reserves some time for the last step.
-        let _ = timeout(LEAVE_DEADLINE - Duration::from_millis(100), goodbye).await;
+        let _ = timeout(LEAVE_TIMEOUT - Duration::from_millis(100), goodbye).await;
         let _ = timeout(Duration::from_millis(100), self.leave_step(LeaveStep::End)).await;
     }
 
     async fn rounds(&self) {
         for _ in 0..20 {
-            tokio::time::sleep(LEAVE_ROUND).await;
+            tokio::time::sleep(LEAVE_GOSSIP_INTERVAL).await;
             if self.leave_step(LeaveStep::Round).await {
                 return;
             }
@@ -335,8 +335,8 @@ impl Gossip {
     /// Replaces this node's tags. Tags beyond 512 bytes in all are not gossiped.
     pub fn set_tags(&self, tags: BTreeMap<String, String>) {
         let len = tags_len(&tags);
-        if len > MAX_TAGS {
-            tracing::warn!(bytes = len, allowed = MAX_TAGS, "node tags exceed the limit; some are not gossiped");
+        if len > MAX_TAGS_BYTES {
+            tracing::warn!(bytes = len, allowed = MAX_TAGS_BYTES, "node tags exceed the limit; some are not gossiped");
         }
         self.0.tags.send_replace(tags);
     }
@@ -346,13 +346,13 @@ impl Gossip {
         self.0.tags.send_if_modified(|tags| {
             let mut more = tags.clone();
             more.insert(name.to_owned(), value.to_owned());
-            let fits = tags_len(&more) <= MAX_TAGS;
+            let fits = tags_len(&more) <= MAX_TAGS_BYTES;
             if fits {
                 *tags = more;
             } else {
                 tracing::warn!(
                     tag = name,
-                    allowed = MAX_TAGS,
+                    allowed = MAX_TAGS_BYTES,
                     "node tags would exceed the limit; this one is not updated"
                 );
             }
@@ -438,7 +438,7 @@ async fn bind(addr: SocketAddr) -> Result<(UdpSocket, TcpListener, u16), StartEr
 }
 
 async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
-    let seats: Arc<Quotas<IpAddr>> = Arc::default();
+    let quotas: Arc<Quotas<IpAddr>> = Arc::default();
     while let Some(accepted) = link.stop.run_until_cancelled(causeway_rpc::serve::accept(&listener)).await {
         match accepted {
             Ok((_, from)) if !link.admits(from.ip()) => {
@@ -449,8 +449,8 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 let from = from.ip().to_canonical();
                 // The peer has not proved to have a key yet. On loopback, many nodes share one address.
                 let own = from == Ipv4Addr::LOCALHOST || from == Ipv6Addr::LOCALHOST;
-                let each = if own { CONNECTIONS } else { CONNECTIONS_EACH };
-                let Some(seat) = seats.take(from, 1, each, CONNECTIONS) else {
+                let each = if own { MAX_CONNECTIONS } else { MAX_CONNECTIONS_PER_ADDRESS };
+                let Some(quota) = quotas.take(from, 1, each, MAX_CONNECTIONS) else {
                     link.counters.refused_connections.fetch_add(1, Relaxed);
                     causeway_rpc::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
                     continue;
@@ -458,7 +458,7 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 let link = Arc::clone(&link);
                 tracker.spawn(async move {
                     link.stop.run_until_cancelled(listener::serve(&link, stream)).await;
-                    drop(seat);
+                    drop(quota);
                 });
             }
             Err(error) => {

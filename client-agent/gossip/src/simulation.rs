@@ -17,7 +17,7 @@ use causeway_proto::vivaldi;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::machine::{Effect, ForceLeaveError, MAX_SENT, Machine, StateOffer, Timing};
+use super::machine::{Effect, ForceLeaveError, MAX_SENT_PACKET_BYTES, Machine, StateOffer, Timing};
 use super::wire::Id;
 
 fn timing() -> Timing {
@@ -58,7 +58,7 @@ struct World {
     failures: Vec<(Duration, SocketAddr, String)>,
     was: HashMap<(SocketAddr, String), MemberStatus>,
     /// Names of the user events that each member received.
-    heard: BTreeMap<SocketAddr, Vec<String>>,
+    received: BTreeMap<SocketAddr, Vec<String>>,
 }
 
 fn addr(n: u16) -> SocketAddr {
@@ -84,7 +84,7 @@ impl World {
             udp_blocked: BTreeSet::new(),
             failures: Vec::new(),
             was: HashMap::new(),
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
         }
     }
 
@@ -176,7 +176,7 @@ impl World {
             let delay = Duration::from_micros(self.rng.random_range(100..2000));
             match effect {
                 Effect::Send { to, packet } => {
-                    assert!(packet.len() + super::envelope::OVERHEAD <= MAX_SENT, "seed {}", self.seed);
+                    assert!(packet.len() + super::envelope::OVERHEAD <= MAX_SENT_PACKET_BYTES, "seed {}", self.seed);
                     let blocked = self.udp_blocked.contains(&to) || self.udp_blocked.contains(&at);
                     let apart = self.halls.get(&at) != self.halls.get(&to);
                     let blocked = blocked || (apart && self.tcp_between_halls);
@@ -187,7 +187,7 @@ impl World {
                 }
                 Effect::ByTcp { to, packet } => self.push(3 * delay, Event::ByTcp(at, to, packet)),
                 Effect::Exchange { with, expect } => self.push(3 * delay, Event::Exchange(at, with, expect)),
-                Effect::Event(event) => self.heard.entry(at).or_default().push(event.name.clone()),
+                Effect::Event(event) => self.received.entry(at).or_default().push(event.name.clone()),
                 Effect::Changed(name) => {
                     if let Some(member) = self.nodes[&at].member(&name) {
                         let was = self.was.insert((at, member.name.clone()), member.status);

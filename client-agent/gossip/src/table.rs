@@ -12,7 +12,7 @@ use rand::seq::SliceRandom;
 use super::wire::{Id, MAX_MEMBERS, Record, State, Update};
 
 /// Random draws for a live member before the table is scanned.
-const DRAWS: usize = 16;
+const MAX_RANDOM_DRAWS: usize = 16;
 
 /// Another member.
 #[derive(Debug)]
@@ -33,6 +33,7 @@ pub struct Entry {
 
 impl Entry {
     /// Whether it is not down.
+    // rename: is_active
     pub fn answers(&self) -> bool {
         self.state != State::Down
     }
@@ -44,24 +45,24 @@ impl Entry {
 
     /// Applies an update if it is newer, and returns whether it is. Within a generation, a higher incarnation wins, then
     /// suspicion; down is final.
-    fn learn(&mut self, said: &Update) -> bool {
-        let news = if self.id != said.id {
-            said.id.beats(&self.id)
+    fn learn(&mut self, update: &Update) -> bool {
+        let is_newer = if self.id != update.id {
+            update.id.beats(&self.id)
         } else {
-            match (self.state, said.state) {
+            match (self.state, update.state) {
                 (State::Down, _) => false,
                 (_, State::Down) => true,
-                (State::Alive, State::Suspect) => said.incarnation >= self.incarnation,
-                _ => said.incarnation > self.incarnation,
+                (State::Alive, State::Suspect) => update.incarnation >= self.incarnation,
+                _ => update.incarnation > self.incarnation,
             }
         };
-        if news {
-            if self.id != said.id {
-                self.id = Arc::clone(&said.id);
+        if is_newer {
+            if self.id != update.id {
+                self.id = Arc::clone(&update.id);
             }
-            (self.state, self.incarnation) = (said.state, said.incarnation);
+            (self.state, self.incarnation) = (update.state, update.incarnation);
         }
-        news
+        is_newer
     }
 }
 
@@ -69,11 +70,11 @@ impl Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateOutcome {
     /// New information about the member at this position.
-    News(usize),
+    Changed(usize),
     /// Already known about the member at this position.
     Known(usize),
     /// About an earlier generation, or the table is full.
-    Past,
+    Ignored,
 }
 
 /// FNV-1a. Names that are chosen to collide are compared, as many as a binary search visits.
@@ -85,6 +86,7 @@ fn hash(name: &str) -> u32 {
 #[derive(Debug, Default)]
 pub struct Table {
     all: Vec<Entry>,
+    // rename: active_count
     answering: usize,
     /// Positions still to be probed in this round.
     round: Vec<u16>,
@@ -97,6 +99,7 @@ impl Table {
     }
 
     /// Number of members that are not down.
+    // rename: active_count
     pub fn answering(&self) -> usize {
         self.answering
     }
@@ -111,6 +114,7 @@ impl Table {
         self.place(name).ok()
     }
 
+    // rename: search
     fn place(&self, name: &str) -> Result<usize, usize> {
         let hash = hash(name);
         self.all.binary_search_by(|entry| entry.hash.cmp(&hash).then_with(|| (*entry.id.name).cmp(name)))
@@ -122,51 +126,51 @@ impl Table {
     }
 
     /// The member at a position returned by [`Self::find`] or [`Self::learn`].
-    pub fn at(&self, place: usize) -> Option<&Entry> {
-        self.all.get(place)
+    pub fn at(&self, index: usize) -> Option<&Entry> {
+        self.all.get(index)
     }
 
     /// As [`Self::at`], mutable. Change its state only through [`Self::learn`].
-    pub fn at_mut(&mut self, place: usize) -> Option<&mut Entry> {
-        self.all.get_mut(place)
+    pub fn at_mut(&mut self, index: usize) -> Option<&mut Entry> {
+        self.all.get_mut(index)
     }
 
     /// Applies an update about a member. `record` is called if the member is new.
-    pub fn learn(&mut self, said: &Update, record: impl FnOnce() -> Option<Arc<Record>>) -> UpdateOutcome {
-        match self.place(&said.id.name) {
-            Ok(place) => {
-                let Some(entry) = self.all.get_mut(place) else { return UpdateOutcome::Past };
+    pub fn learn(&mut self, update: &Update, record: impl FnOnce() -> Option<Arc<Record>>) -> UpdateOutcome {
+        match self.place(&update.id.name) {
+            Ok(index) => {
+                let Some(entry) = self.all.get_mut(index) else { return UpdateOutcome::Ignored };
                 let answered = entry.answers();
-                let news = entry.learn(said);
+                let is_newer = entry.learn(update);
                 self.answering += usize::from(entry.answers());
                 self.answering -= usize::from(answered);
-                match (news, entry.id == said.id) {
-                    (true, _) => UpdateOutcome::News(place),
-                    (false, true) => UpdateOutcome::Known(place),
-                    (false, false) => UpdateOutcome::Past,
+                match (is_newer, entry.id == update.id) {
+                    (true, _) => UpdateOutcome::Changed(index),
+                    (false, true) => UpdateOutcome::Known(index),
+                    (false, false) => UpdateOutcome::Ignored,
                 }
             }
-            Err(_) if self.all.len() >= MAX_MEMBERS as usize => UpdateOutcome::Past,
-            Err(place) => {
+            Err(_) if self.all.len() >= MAX_MEMBERS as usize => UpdateOutcome::Ignored,
+            Err(index) => {
                 let entry = Entry {
-                    hash: hash(&said.id.name),
-                    id: Arc::clone(&said.id),
+                    hash: hash(&update.id.name),
+                    id: Arc::clone(&update.id),
                     record: record(),
-                    incarnation: said.incarnation,
-                    state: said.state,
+                    incarnation: update.incarnation,
+                    state: update.state,
                     listed: None,
                 };
                 self.answering += usize::from(entry.answers());
-                self.all.insert(place, entry);
-                UpdateOutcome::News(place)
+                self.all.insert(index, entry);
+                UpdateOutcome::Changed(index)
             }
         }
     }
 
     /// Removes a member.
     pub fn remove(&mut self, name: &str) {
-        if let Some(place) = self.find(name) {
-            let entry = self.all.remove(place);
+        if let Some(index) = self.find(name) {
+            let entry = self.all.remove(index);
             self.answering -= usize::from(entry.answers());
         }
     }
@@ -178,44 +182,44 @@ impl Table {
             return None;
         }
         loop {
-            let Some(place) = self.round.pop() else {
+            let Some(index) = self.round.pop() else {
                 // [`MAX_MEMBERS`] fits into 16 bits.
-                self.round = (0..self.all.len()).map(|place| place as u16).collect();
+                self.round = (0..self.all.len()).map(|index| index as u16).collect();
                 self.round.shuffle(rng);
                 continue;
             };
-            if self.all.get(usize::from(place)).is_some_and(Entry::answers) {
-                return self.all.get(usize::from(place));
+            if self.all.get(usize::from(index)).is_some_and(Entry::answers) {
+                return self.all.get(usize::from(index));
             }
         }
     }
 
     /// The next live member behind this name. The order by hash forms a ring, in which each member has one successor.
     pub fn successor(&self, name: &str) -> Option<&Entry> {
-        let place = self.place(name).unwrap_or_else(|place| place);
-        let (before, behind) = self.all.split_at_checked(place)?;
+        let index = self.place(name).unwrap_or_else(|index| index);
+        let (before, behind) = self.all.split_at_checked(index)?;
         behind.iter().chain(before).find(|entry| entry.answers())
     }
 
     /// Gives a member the next turn.
     pub fn probe_next(&mut self, name: &str) {
-        self.round.extend(self.find(name).map(|place| place as u16));
+        self.round.extend(self.find(name).map(|index| index as u16));
     }
 
-    /// Random live members, without `but`.
-    pub fn sample(&self, rng: &mut SmallRng, wanted: usize, but: Option<&Id>) -> Vec<Arc<Id>> {
+    /// Random live members, without `except`.
+    pub fn sample(&self, rng: &mut SmallRng, count: usize, except: Option<&Id>) -> Vec<Arc<Id>> {
         let mut chosen: Vec<Arc<Id>> = Vec::new();
-        while chosen.len() < wanted.min(self.answering) {
-            let fits = |place: &usize| {
-                self.all.get(*place).is_some_and(|e| e.answers() && but != Some(&*e.id) && !chosen.contains(&e.id))
+        while chosen.len() < count.min(self.answering) {
+            let fits = |index: &usize| {
+                self.all.get(*index).is_some_and(|e| e.answers() && but != Some(&*e.id) && !chosen.contains(&e.id))
             };
             let len = self.all.len();
-            let mut drawn = std::iter::repeat_with(|| rng.random_range(0..len)).take(DRAWS);
+            let mut drawn = std::iter::repeat_with(|| rng.random_range(0..len)).take(MAX_RANDOM_DRAWS);
             let found = drawn.find(fits).or_else(|| {
                 let start = rng.random_range(0..len);
                 (start..len).chain(0..start).find(fits)
             });
-            let Some(entry) = found.and_then(|place| self.all.get(place)) else { break };
+            let Some(entry) = found.and_then(|index| self.all.get(index)) else { break };
             chosen.push(Arc::clone(&entry.id));
         }
         chosen
@@ -228,7 +232,7 @@ mod tests {
 
     use super::*;
 
-    fn said(name: &str, generation: u64, incarnation: u16, state: State) -> Update {
+    fn update(name: &str, generation: u64, incarnation: u16, state: State) -> Update {
         let id = Id { name: name.into(), generation, addr: ([10, 0, 0, 1], 8301).into() };
         Update { id: Arc::new(id), incarnation, state, left: false }
     }
@@ -242,7 +246,7 @@ mod tests {
     fn what_counts_more() {
         use State::{Alive, Down, Suspect};
         // Updates about a member of generation 5 with incarnation 1, and whether they are news.
-        for (is, generation, incarnation, state, news) in [
+        for (is, generation, incarnation, state, is_newer) in [
             (Alive, 5, 1, Alive, false),
             (Alive, 5, 2, Alive, true),
             (Alive, 5, 0, Suspect, false),
@@ -258,15 +262,15 @@ mod tests {
             (Alive, 6, 0, Down, true),
         ] {
             let mut table = Table::default();
-            assert_eq!(table.learn(&said("a", 5, 1, is), || None), UpdateOutcome::News(0));
-            let learned = table.learn(&said("a", generation, incarnation, state), || None);
-            let wanted = match (news, generation) {
-                (true, _) => UpdateOutcome::News(0),
+            assert_eq!(table.learn(&update("a", 5, 1, is), || None), UpdateOutcome::Changed(0));
+            let learned = table.learn(&update("a", generation, incarnation, state), || None);
+            let expected = match (is_newer, generation) {
+                (true, _) => UpdateOutcome::Changed(0),
                 (false, 5) => UpdateOutcome::Known(0),
-                (false, _) => UpdateOutcome::Past,
+                (false, _) => UpdateOutcome::Ignored,
             };
-            assert_eq!(learned, wanted, "{is:?} {generation} {incarnation} {state:?}");
-            let answers = if news { state != Down } else { is != Down };
+            assert_eq!(learned, expected, "{is:?} {generation} {incarnation} {state:?}");
+            let answers = if is_newer { state != Down } else { is != Down };
             assert_eq!(table.answering(), usize::from(answers));
         }
     }
@@ -277,7 +281,7 @@ mod tests {
         assert!(table.next(&mut rng).is_none() && table.sample(&mut rng, 3, None).is_empty());
         for i in 0..100 {
             let state = if i % 4 == 0 { State::Down } else { State::Alive };
-            table.learn(&said(&format!("n{i}"), 1, 0, state), || None);
+            table.learn(&update(&format!("n{i}"), 1, 0, state), || None);
         }
         for _ in 0..3 {
             let mut round: Vec<_> = (0..75).map(|_| table.next(&mut rng).unwrap().id.name.clone()).collect();
@@ -285,10 +289,10 @@ mod tests {
             round.dedup();
             assert_eq!(round.len(), 75);
         }
-        let but = Arc::clone(&table.get("n1").unwrap().id);
-        let all = table.sample(&mut rng, 100, Some(&but));
+        let except = Arc::clone(&table.get("n1").unwrap().id);
+        let all = table.sample(&mut rng, 100, Some(&except));
         assert_eq!(all.len(), 74, "all others that answer, each once");
-        assert!(!all.contains(&but));
+        assert!(!all.contains(&except));
         table.probe_next("n7");
         assert_eq!(&*table.next(&mut rng).unwrap().id.name, "n7");
         table.remove("n1");
@@ -302,7 +306,7 @@ mod tests {
             let mut table = Table::default();
             for name in names.iter().filter(|name| *name != own) {
                 let state = if name == "n7" { State::Down } else { State::Alive };
-                table.learn(&said(name, 1, 0, state), || None);
+                table.learn(&update(name, 1, 0, state), || None);
             }
             table.successor(own).unwrap().id.name.to_string()
         });
@@ -319,7 +323,10 @@ mod tests {
         assert_eq!(hash(one), hash(other));
         let mut table = Table::default();
         for (name, generation) in [(one, 1), (other, 2), ("a", 3), (other, 4)] {
-            assert!(matches!(table.learn(&said(name, generation, 0, State::Alive), || None), UpdateOutcome::News(_)));
+            assert!(matches!(
+                table.learn(&update(name, generation, 0, State::Alive), || None),
+                UpdateOutcome::Changed(_)
+            ));
         }
         let generation = |name| table.get(name).map(|entry| entry.id.generation);
         assert_eq!([one, other, "a", "b"].map(generation), [Some(1), Some(4), Some(3), None]);
@@ -329,7 +336,7 @@ mod tests {
     fn names_are_bounded() {
         let mut table = Table::default();
         for i in 0..MAX_MEMBERS + 10 {
-            table.learn(&said(&format!("n{i:05}"), 1, 0, State::Alive), || None);
+            table.learn(&update(&format!("n{i:05}"), 1, 0, State::Alive), || None);
         }
         assert_eq!(table.iter().len(), MAX_MEMBERS as usize);
     }

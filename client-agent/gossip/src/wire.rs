@@ -23,11 +23,11 @@ pub use packet::{Header, Message, Packet, sender};
 use super::event::Event;
 
 /// Maximum length of a node name in bytes, as in `causeway_proto::name::node`.
-pub const MAX_NAME: usize = 128;
+pub const MAX_NAME_BYTES: usize = 128;
 /// Maximum size of a member's encoded tags, in bytes.
-pub const MAX_TAGS: usize = 512;
+pub const MAX_TAGS_BYTES: usize = 512;
 /// Maximum size of a TCP frame, in bytes.
-pub const MAX_FRAME: usize = 8 << 20;
+pub const MAX_FRAME_BYTES: usize = 8 << 20;
 
 /// Maximum number of members.
 pub const MAX_MEMBERS: u32 = 32_768;
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
 
     fn name(&mut self) -> Result<Arc<str>, WireError> {
         let len = usize::from(self.u8()?);
-        if len == 0 || len > MAX_NAME {
+        if len == 0 || len > MAX_NAME_BYTES {
             return Err(WireError::Bad("name"));
         }
         let name = self.text(len)?;
@@ -233,7 +233,7 @@ impl<'a> Reader<'a> {
     fn record(&mut self) -> Result<Record, WireError> {
         let (name, generation, version, leaving) = (self.name()?, self.u64()?, self.u64()?, self.flag()?);
         let len = usize::from(self.u16()?);
-        if len > MAX_TAGS {
+        if len > MAX_TAGS_BYTES {
             return Err(WireError::Bad("length of tags"));
         }
         let mut tags = Reader(self.take(len)?);
@@ -257,7 +257,7 @@ impl<'a> Reader<'a> {
 fn put_name(out: &mut Vec<u8>, name: &str) {
     // Names are checked at their origin. A longer one is truncated instead of corrupting the packet.
     let bytes = name.as_bytes();
-    let bytes = bytes.get(..MAX_NAME).unwrap_or(bytes);
+    let bytes = bytes.get(..MAX_NAME_BYTES).unwrap_or(bytes);
     out.put_u8(bytes.len() as u8);
     out.put_slice(bytes);
 }
@@ -286,7 +286,7 @@ fn put_tags(tags: &BTreeMap<String, String>) -> Vec<u8> {
     let mut out = Vec::new();
     for (key, value) in tags {
         let (Ok(key_len), Ok(value_len)) = (u8::try_from(key.len()), u16::try_from(value.len())) else { continue };
-        if out.len() + 3 + key.len() + value.len() > MAX_TAGS {
+        if out.len() + 3 + key.len() + value.len() > MAX_TAGS_BYTES {
             continue;
         }
         out.put_u8(key_len);
@@ -319,7 +319,7 @@ fn put_event(out: &mut Vec<u8>, event: &Event) {
     }
 }
 
-/// Size of encoded tags. Tags beyond [`MAX_TAGS`] are not sent.
+/// Size of encoded tags. Tags beyond [`MAX_TAGS_BYTES`] are not sent.
 pub fn tags_len(tags: &BTreeMap<String, String>) -> usize {
     tags.iter().map(|(k, v)| 3 + k.len() + v.len()).sum()
 }

@@ -44,7 +44,7 @@ struct Known {
 }
 
 struct CacheEntry {
-    who: Result<Known, AclError>,
+    identity: Result<Known, AclError>,
     at: Instant,
     /// Expiry of the token.
     until: Option<Instant>,
@@ -114,33 +114,33 @@ impl Acls {
             if entry.until.is_some_and(|until| until <= Instant::now()) {
                 return Err(AclError::NotFound);
             }
-            if entry.at.elapsed() < if entry.who.is_ok() { max_age } else { UNKNOWN_TTL } {
-                return entry.who.clone();
+            if entry.at.elapsed() < if entry.identity.is_ok() { max_age } else { UNKNOWN_TTL } {
+                return entry.identity.clone();
             }
-            before = entry.who.clone().ok();
+            before = entry.identity.clone().ok();
         }
 
         let late = || Err(Reason::Deadline.status("no server says in time what this token may do"));
-        match tokio::time::timeout(SERVER_TIMEOUT, self.ask(secret)).await.unwrap_or_else(|_| late()) {
+        match tokio::time::timeout(SERVER_TIMEOUT, self.resolve_at_servers(secret)).await.unwrap_or_else(|_| late()) {
             Ok(reply) => {
                 let now = Instant::now();
                 let until =
                     (reply.expires_in_ms > 0).then(|| now.checked_add(Duration::from_millis(reply.expires_in_ms)));
-                let who = self.identify(reply, before);
-                self.remember(key, CacheEntry { who: who.clone(), at: now, until: until.flatten() });
-                who
+                let identity = self.identify(reply, before);
+                self.remember(key, CacheEntry { identity: identity.clone(), at: now, until: until.flatten() });
+                identity
             }
             Err(status) if Reason::of(&status) == Reason::Denied => {
                 let reason =
                     if is_acl_not_bootstrapped(&status) { AclError::NotBootstrapped } else { AclError::NotFound };
-                self.remember(key, CacheEntry { who: Err(reason.clone()), at: Instant::now(), until: None });
+                self.remember(key, CacheEntry { identity: Err(reason.clone()), at: Instant::now(), until: None });
                 Err(reason)
             }
             // No server answered.
             Err(status) => {
                 let holds =
                     |entry: &&CacheEntry| settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl;
-                let cached = self.cache().get(&key).filter(holds).and_then(|entry| entry.who.clone().ok());
+                let cached = self.cache().get(&key).filter(holds).and_then(|entry| entry.identity.clone().ok());
                 cached.ok_or_else(|| AclError::Unanswered(Reason::of(&status), status.message().to_owned()))
             }
         }
@@ -164,12 +164,12 @@ impl Acls {
     pub async fn primary(&self) -> Option<String> {
         let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
         let mut client = AclClient::new(self.0.channel.clone());
-        let asked = client.replication(meta.request(ReplicationRequest {}));
-        let reply = tokio::time::timeout(SERVER_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
+        let call = client.replication(meta.request(ReplicationRequest {}));
+        let reply = tokio::time::timeout(SERVER_TIMEOUT, call).await.ok()?.ok()?.into_inner();
         Some(reply.primary).filter(|name| !name.is_empty())
     }
 
-    async fn ask(&self, secret: Option<&str>) -> Result<ResolveReply, Status> {
+    async fn resolve_at_servers(&self, secret: Option<&str>) -> Result<ResolveReply, Status> {
         let meta = Meta { token: secret.map(str::to_owned), consistency: Consistency::Stale, ..Meta::default() };
         let mut client = AclClient::new(self.0.channel.clone());
         match client.resolve(meta.request(ResolveRequest::default())).await {
@@ -207,11 +207,11 @@ impl Acls {
     fn remember(&self, key: [u8; 32], new: CacheEntry) {
         let mut cache = self.cache();
         if cache.len() >= MAX_TOKENS {
-            cache.retain(|_, entry| entry.who.is_ok());
+            cache.retain(|_, entry| entry.identity.is_ok());
         }
         if cache.len() >= MAX_TOKENS && !cache.contains_key(&key) {
             // Unknown tokens do not evict valid ones.
-            if new.who.is_err() {
+            if new.identity.is_err() {
                 return;
             }
             let oldest = cache.iter().min_by_key(|(_, entry)| entry.at).map(|(key, _)| *key);
@@ -240,7 +240,7 @@ mod tests {
     #[derive(Default)]
     struct Servers {
         down: AtomicU8,
-        asked: AtomicUsize,
+        requests: AtomicUsize,
     }
 
     /// A value of `down`: the token was deleted, and then the leader was lost.
@@ -251,7 +251,7 @@ mod tests {
     #[tonic::async_trait]
     impl Acl for Fake {
         async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveReply>, Status> {
-            self.0.asked.fetch_add(1, Ordering::SeqCst);
+            self.0.requests.fetch_add(1, Ordering::SeqCst);
             if self.0.down.load(Ordering::SeqCst) == 1 {
                 return Err(Reason::Unreachable.status("down"));
             }
@@ -350,24 +350,24 @@ mod tests {
         for _ in 0..3 {
             assert!(acls.resolve(Some("good")).await.is_ok());
         }
-        assert_eq!(servers.asked.load(Ordering::SeqCst), 1);
+        assert_eq!(servers.requests.load(Ordering::SeqCst), 1);
     }
 
     #[tokio::test]
     async fn the_last_token_is_remembered_however_many_came_before() {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::from_secs(30));
-        let who = acls.lookup(Some("good"), Duration::ZERO).await.unwrap();
+        let identity = acls.lookup(Some("good"), Duration::ZERO).await.unwrap();
         acls.cache().clear();
         for n in 0..=MAX_TOKENS {
             let mut key = [0; 32];
             key[..8].copy_from_slice(&n.to_be_bytes());
-            acls.remember(key, CacheEntry { who: Ok(who.clone()), at: Instant::now(), until: None });
+            acls.remember(key, CacheEntry { identity: Ok(identity.clone()), at: Instant::now(), until: None });
         }
-        let before = servers.asked.load(Ordering::SeqCst);
+        let before = servers.requests.load(Ordering::SeqCst);
         for _ in 0..10 {
             acls.resolve(Some("good")).await.unwrap();
         }
-        assert_eq!(servers.asked.load(Ordering::SeqCst), before + 1);
+        assert_eq!(servers.requests.load(Ordering::SeqCst), before + 1);
         assert!(acls.cache().len() <= MAX_TOKENS);
     }
 
@@ -375,8 +375,8 @@ mod tests {
     async fn the_recovery_token_mends_this_agent_and_no_other() {
         let (acls, servers) = agent(DownPolicy::Deny, Duration::ZERO);
         servers.down.store(1, Ordering::SeqCst);
-        let who = acls.resolve(Some("mend")).await.unwrap();
-        let may = &who.authorizer;
+        let identity = acls.resolve(Some("mend")).await.unwrap();
+        let may = &identity.authorizer;
         assert!(may.agent("n1", Access::Write) && !may.agent("n2", Access::Read) && may.node("n2", Access::Read));
         assert!(!may.key("a", Access::Read) && !may.operator(Access::Read));
     }

@@ -9,14 +9,14 @@ use http_body_util::Full;
 use tokio::net::UnixStream;
 
 use super::Outcome;
-use super::http::over;
+use super::http::send_over;
 use crate::process::Tail;
 use crate::registry::{ScriptCheck, Status};
 
 /// Maximum size of the API's own responses, in bytes.
-const ANSWER: usize = 64 << 10;
+const MAX_API_RESPONSE_BYTES: usize = 64 << 10;
 /// Default shell.
-const SHELL: &str = "/bin/sh";
+const DEFAULT_SHELL: &str = "/bin/sh";
 
 /// Runs the check. Exit status 0 is passing, 1 a warning, anything else critical.
 pub(super) async fn run(socket: &Path, container: &str, shell: &str, script: &ScriptCheck, limit: usize) -> Outcome {
@@ -40,14 +40,15 @@ async fn exec(
     script: &ScriptCheck,
     limit: usize,
 ) -> Result<(i64, String), String> {
-    let shell = if shell.is_empty() { SHELL } else { shell };
+    let shell = if shell.is_empty() { DEFAULT_SHELL } else { shell };
     let command = match script {
         ScriptCheck::Args(args) => args.clone(),
         ScriptCheck::Shell(line) => vec![shell.to_owned(), "-c".to_owned(), line.clone()],
     };
     let create = docker::create(&command);
     let (code, text) =
-        call(socket, Method::POST, &format!("/containers/{}/exec", name(container)?), create, ANSWER).await?;
+        call(socket, Method::POST, &format!("/containers/{}/exec", name(container)?), create, MAX_API_RESPONSE_BYTES)
+            .await?;
     match code {
         StatusCode::CREATED => {}
         StatusCode::NOT_FOUND => return Err(format!("create exec failed for unknown container {container:?}")),
@@ -68,7 +69,8 @@ async fn exec(
     if code != StatusCode::OK {
         return Err(format!("start exec failed for container {container:?} with status {}", code.as_u16()));
     }
-    let (code, text) = call(socket, Method::GET, &format!("/exec/{}/json", name(&id)?), String::new(), ANSWER).await?;
+    let (code, text) =
+        call(socket, Method::GET, &format!("/exec/{}/json", name(&id)?), String::new(), MAX_API_RESPONSE_BYTES).await?;
     if code != StatusCode::OK {
         return Err(format!("inspect exec failed for container {container:?} with status {}", code.as_u16()));
     }
@@ -104,7 +106,7 @@ async fn call(
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(Bytes::from(body)))
         .map_err(|e| e.to_string())?;
-    let answer = over(io, request, limit).await?;
+    let answer = send_over(io, request, limit).await?;
     Ok((answer.status, answer.output))
 }
 
@@ -125,23 +127,25 @@ mod tests {
     /// A Docker daemon with one container, `web`. `Cmd` is its output, and the length determines the exit code.
     fn daemon(socket: &Path) {
         let listener = UnixListener::bind(socket).unwrap();
-        let said = Arc::new(Mutex::new(Vec::<String>::new()));
+        let command = Arc::new(Mutex::new(Vec::<String>::new()));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let said = said.clone();
+                let command = command.clone();
                 let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-                    let said = said.clone();
+                    let command = command.clone();
                     async move {
                         let path = request.uri().path().to_owned();
                         let body = request.into_body().collect().await.unwrap().to_bytes();
                         let (code, text) = match path.as_str() {
                             "/containers/web/exec" => {
-                                let asked: Value = serde_json::from_slice(&body).unwrap();
-                                *said.lock().unwrap() = serde_json::from_value(asked["Cmd"].clone()).unwrap();
+                                let exec_config: Value = serde_json::from_slice(&body).unwrap();
+                                *command.lock().unwrap() = serde_json::from_value(exec_config["Cmd"].clone()).unwrap();
                                 (201, r#"{"Id":"e1"}"#.to_owned())
                             }
-                            "/exec/e1/start" => (200, said.lock().unwrap().join(" ")),
-                            "/exec/e1/json" => (200, json!({"ExitCode": said.lock().unwrap().len() - 1}).to_string()),
+                            "/exec/e1/start" => (200, command.lock().unwrap().join(" ")),
+                            "/exec/e1/json" => {
+                                (200, json!({"ExitCode": command.lock().unwrap().len() - 1}).to_string())
+                            }
                             _ => (404, r#"{"message":"No such container"}"#.to_owned()),
                         };
                         let response = http::Response::builder().status(code).body(Full::<Bytes>::from(text));

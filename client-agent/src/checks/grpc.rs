@@ -27,7 +27,7 @@ const SERVING: i32 = 1;
 /// Checks `host:port` or `host:port/service`. Passing if the status is `SERVING`.
 pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    match ask(address, service, with.on.then_some((tls, with))).await {
+    match query_health(address, service, with.on.then_some((tls, with))).await {
         Ok(SERVING) => Outcome::new(Status::Passing, format!("gRPC check {target}: success")),
         Ok(status) => {
             let name = match status {
@@ -42,10 +42,10 @@ pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     }
 }
 
-async fn ask(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Result<i32, String> {
+async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Result<i32, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| format!("{address:?}: {e}"))?;
     let channel: Channel = match tls {
-        None => endpoint.connect().await.map_err(chain)?,
+        None => endpoint.connect().await.map_err(with_causes)?,
         Some((tls, with)) => {
             let connector = tls.connector(with.skip_verify, true);
             let (to, name) = (address.to_owned(), tls.name(&with.server_name, address)?);
@@ -56,11 +56,11 @@ async fn ask(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Re
                     connector.connect(name, tcp).await.map(TokioIo::new)
                 }
             });
-            endpoint.connect_with_connector(connect).await.map_err(chain)?
+            endpoint.connect_with_connector(connect).await.map_err(with_causes)?
         }
     };
     let mut client = tonic::client::Grpc::new(channel);
-    client.ready().await.map_err(chain)?;
+    client.ready().await.map_err(with_causes)?;
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
     let request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
@@ -71,7 +71,7 @@ async fn ask(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Re
 }
 
 /// Formats an error with its causes, since tonic's own text is just "transport error".
-fn chain(error: impl std::error::Error) -> String {
+fn with_causes(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -102,10 +102,10 @@ mod tests {
         let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| async move {
             assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
             let body = request.into_body().collect().await.unwrap().to_bytes();
-            let asked = HealthCheckRequest::decode(&body[5..]).unwrap();
+            let health_request = HealthCheckRequest::decode(&body[5..]).unwrap();
             let answer = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, status]));
             let mut trailers = http::HeaderMap::new();
-            let code = if asked.service == "web" { "0" } else { "5" };
+            let code = if health_request.service == "web" { "0" } else { "5" };
             trailers.insert("grpc-status", code.parse().unwrap());
             let answer = answer.with_trailers(async move { Some(Ok::<_, Infallible>(trailers)) });
             let response = http::Response::builder().header("content-type", "application/grpc");

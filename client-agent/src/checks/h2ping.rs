@@ -15,21 +15,21 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const ACK: u8 = 1;
-const MARK: &[u8; 8] = b"causeway";
+const PING_PAYLOAD: &[u8; 8] = b"causeway";
 /// Maximum number of frames before the answer. A server sends its settings and little else.
-const FRAMES: usize = 32;
+const MAX_FRAMES: usize = 32;
 /// Maximum frame size, the default of HTTP/2.
-const FRAME: usize = 16_384;
+const MAX_FRAME_BYTES: usize = 16_384;
 
 /// Passing if the ping is answered.
 pub(super) async fn run(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Outcome {
-    match ask(address, tls, name).await {
+    match connect_and_ping(address, tls, name).await {
         Ok(()) => Outcome::new(Status::Passing, "HTTP2 ping was successful"),
         Err(error) => Outcome::critical(format!("HTTP2 ping failed: {error}")),
     }
 }
 
-async fn ask(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Result<(), String> {
+async fn connect_and_ping(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Result<(), String> {
     let tcp = TcpStream::connect(address).await.map_err(|e| dial_error(address, &e))?;
     match tls {
         None => ping(tcp).await.map_err(|e| e.to_string()),
@@ -51,21 +51,21 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
 async fn ping(mut io: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
     let mut hello = PREFACE.to_vec();
     hello.extend(frame(SETTINGS, 0, &[]));
-    hello.extend(frame(PING, 0, MARK));
+    hello.extend(frame(PING, 0, PING_PAYLOAD));
     io.write_all(&hello).await?;
     io.flush().await?;
-    for _ in 0..FRAMES {
+    for _ in 0..MAX_FRAMES {
         let mut head = [0; 9];
         io.read_exact(&mut head).await?;
         let [a, b, c, kind, flags, ..] = head;
         let length = usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
-        if length > FRAME {
+        if length > MAX_FRAME_BYTES {
             return Err(io::Error::other("the answer is not HTTP/2"));
         }
         let mut payload = vec![0; length];
         io.read_exact(&mut payload).await?;
         match kind {
-            PING if flags & ACK != 0 && payload == MARK => return Ok(()),
+            PING if flags & ACK != 0 && payload == PING_PAYLOAD => return Ok(()),
             SETTINGS if flags & ACK == 0 => {
                 io.write_all(&frame(SETTINGS, ACK, &[])).await?;
                 io.flush().await?;

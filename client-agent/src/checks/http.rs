@@ -16,9 +16,9 @@ use crate::process::Tail;
 use crate::registry::{HttpCheck, Status};
 
 /// Maximum number of redirects, as in Go.
-const REDIRECTS: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 /// Maximum number of bytes read from a response.
-const MAX_BODY: u64 = 16 << 20;
+const MAX_BODY_BYTES: u64 = 16 << 20;
 
 /// A parsed URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,8 +68,8 @@ fn follow(from: &Target, location: &str) -> String {
         format!("{scheme}://{}{location}", from.authority)
     } else {
         let path = from.path.split('?').next().unwrap_or("/");
-        let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
-        format!("{scheme}://{}{folder}/{location}", from.authority)
+        let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
+        format!("{scheme}://{}{directory}/{location}", from.authority)
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Answer {
 pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
     let method = if check.method.is_empty() { Method::GET.as_str() } else { &check.method };
     let url = redact::url(&check.url);
-    match ask(check, method, limit, tls).await {
+    match fetch(check, method, limit, tls).await {
         Err(error) => Outcome::critical(format!("{} {url:?}: {error}", go_method(method))),
         Ok(answer) => {
             let status = match answer.status.as_u16() {
@@ -109,12 +109,12 @@ pub(crate) fn timed_out(check: &HttpCheck) -> String {
     )
 }
 
-async fn ask(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result<Answer, String> {
+async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result<Answer, String> {
     let mut method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("invalid method {method:?}"))?;
     let mut body = Bytes::from(check.body.clone());
     let mut to = target(&check.url)?;
     let first = (to.host.clone(), to.port);
-    for _ in 0..=REDIRECTS {
+    for _ in 0..=MAX_REDIRECTS {
         // Credentials are not forwarded to other servers in a redirect.
         let trusted = (to.host.clone(), to.port) == first;
         let request = request(check, &method, body.clone(), &to, trusted)?;
@@ -134,7 +134,7 @@ async fn ask(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result
         }
         to = target(&follow(&to, location))?;
     }
-    Err(format!("stopped after {REDIRECTS} redirects"))
+    Err(format!("stopped after {MAX_REDIRECTS} redirects"))
 }
 
 fn request(
@@ -183,22 +183,22 @@ async fn exchange(
     let shown = format!("{}:{}", to.host, to.port);
     let tcp = TcpStream::connect((to.host.as_str(), to.port)).await.map_err(|e| dial_error(&shown, &e))?;
     if !to.https {
-        return over(tcp, request, limit).await;
+        return send_over(tcp, request, limit).await;
     }
     let name = tls.name(&check.tls_server_name, &to.host)?;
     let tls = tls.connector(check.tls_skip_verify, false).connect(name, tcp).await.map_err(|e| format!("tls: {e}"))?;
-    over(tls, request, limit).await
+    send_over(tls, request, limit).await
 }
 
 /// Sends one request over an established connection.
-pub(super) async fn over(
+pub(super) async fn send_over(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
     limit: usize,
 ) -> Result<Answer, String> {
     let mut response = http1::request(io, request).await.map_err(|e| e.to_string())?;
     let mut output = Tail::new(limit);
-    while output.total() < MAX_BODY
+    while output.total() < MAX_BODY_BYTES
         && let Some(frame) = response.body_mut().frame().await
     {
         match frame {

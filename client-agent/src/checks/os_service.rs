@@ -11,8 +11,8 @@ pub(super) const SYSTEMCTL: &str = "systemctl";
 /// Passing if the unit is active, a warning while it is starting or reloading.
 pub(super) async fn run(systemctl: &str, unit: &str, within: Duration) -> Outcome {
     let args = [systemctl, "is-active", "--", unit].map(str::to_owned).to_vec();
-    let said = script::run(&ScriptCheck::Args(args), 4096, within).await;
-    let state = said.output.trim();
+    let result = script::run(&ScriptCheck::Args(args), 4096, within).await;
+    let state = result.output.trim();
     match state {
         "active" => Outcome::new(Status::Passing, format!("Service \"{unit}\" is healthy")),
         "activating" | "reloading" => Outcome::new(Status::Warning, format!("Service \"{unit}\" is {state}")),

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 use crate::registry::Local;
 
 /// Minimum time a check must have been critical, as in Consul.
+// rename: MIN_CRITICAL_TIME
 pub const MINIMUM: Duration = Duration::from_secs(60);
 /// Interval of the search, as in Consul.
+// rename-later: REAP_INTERVAL
 pub const EVERY: Duration = Duration::from_secs(30);
 
 /// IDs of the services to deregister now, each with the decisive check.

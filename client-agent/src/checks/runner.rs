@@ -31,9 +31,9 @@ use crate::registry::state::{bounded, output_limit};
 use crate::registry::{CheckDefinition, CheckKind, Registry, RunRequest, Status};
 
 /// Default timeout of scripts.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default timeout of other checks.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings of the checks.
 #[derive(Debug, Clone)]
@@ -223,7 +223,7 @@ impl Runner {
             }
             for (id, service) in &self.aliases {
                 let outcome = alias::local(&local, id, service, &self.settings.node);
-                self.tell(id, &outcome);
+                self.report(id, &outcome);
             }
             drop(local);
             self.start_due();
@@ -321,7 +321,7 @@ impl Runner {
         let is_awaited = self.waiting.contains_key(&check_id);
         let result = (outcome.status, if is_awaited { outcome.output.clone() } else { String::new() });
         match self.schedule.finished(run, outcome, Instant::now().into_std()) {
-            CheckUpdate::Tell(outcome) => self.tell(&check_id, &outcome),
+            CheckUpdate::Tell(outcome) => self.report(&check_id, &outcome),
             CheckUpdate::Wait => {}
             // A run of the new definition follows.
             CheckUpdate::Stale => return,
@@ -332,7 +332,7 @@ impl Runner {
         }
     }
 
-    fn tell(&self, id: &str, outcome: &Outcome) {
+    fn report(&self, id: &str, outcome: &Outcome) {
         // Fails only if the check was removed just now.
         let _ = self.registry.set_status(id, outcome.status, &outcome.output);
     }
@@ -359,9 +359,9 @@ async fn next(requests: &mut Option<mpsc::Receiver<RunRequest>>) -> Option<RunRe
 async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
     let limit = output_limit(definition, context.output_max_size);
     let default = if matches!(definition.kind, CheckKind::Script(_) | CheckKind::Docker { .. }) {
-        SCRIPT_TIMEOUT
+        DEFAULT_SCRIPT_TIMEOUT
     } else {
-        TIMEOUT
+        DEFAULT_TIMEOUT
     };
     let within = if definition.timeout.is_zero() { default } else { definition.timeout };
     let in_use = context.tls.0.load_full();

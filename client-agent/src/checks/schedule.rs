@@ -333,8 +333,8 @@ mod tests {
         {
             now += 10 * SECOND;
             let (run, _) = schedule.pop_due(now).unwrap();
-            let told = schedule.finished(run, outcome(status), now) != CheckUpdate::Wait;
-            assert_eq!(told, counts, "step {step}");
+            let reported = schedule.finished(run, outcome(status), now) != CheckUpdate::Wait;
+            assert_eq!(reported, counts, "step {step}");
         }
     }
 
@@ -347,7 +347,7 @@ mod tests {
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));
         let mut now = t0;
-        for (step, (status, told)) in
+        for (step, (status, reported)) in
             [(C, None), (C, Some(W)), (C, Some(W)), (C, Some(C)), (C, Some(C)), (P, Some(P)), (C, None), (C, Some(W))]
                 .into_iter()
                 .enumerate()
@@ -355,7 +355,7 @@ mod tests {
             now += 10 * SECOND;
             let (run, _) = schedule.pop_due(now).unwrap();
             let verdict = schedule.finished(run, outcome(status), now);
-            assert_eq!(verdict, told.map_or(CheckUpdate::Wait, |s| CheckUpdate::Tell(outcome(s))), "step {step}");
+            assert_eq!(verdict, reported.map_or(CheckUpdate::Wait, |s| CheckUpdate::Tell(outcome(s))), "step {step}");
         }
     }
 

@@ -68,7 +68,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::PATIENCE;
+    use crate::TEST_TIMEOUT;
 
     fn shell(line: &str) -> ScriptCheck {
         ScriptCheck::Shell(line.into())
@@ -82,24 +82,24 @@ mod tests {
             ("echo bad >&2; exit 2", Status::Critical, "bad\n"),
             ("kill -9 $$", Status::Critical, ""),
         ] {
-            assert_eq!(run(&shell(line), 4096, PATIENCE).await, Outcome::new(status, output), "{line}");
+            assert_eq!(run(&shell(line), 4096, TEST_TIMEOUT).await, Outcome::new(status, output), "{line}");
         }
         let args = ScriptCheck::Args(vec!["echo".into(), "a b".into(), "$HOME".into()]);
-        assert_eq!(run(&args, 4096, PATIENCE).await.output, "a b $HOME\n", "no shell between");
+        assert_eq!(run(&args, 4096, TEST_TIMEOUT).await.output, "a b $HOME\n", "no shell between");
     }
 
     #[tokio::test]
     async fn programs_that_are_not_there() {
         let args = |p: &str| ScriptCheck::Args(vec![p.into()]);
-        let missing = run(&args("/nonexist"), 4096, PATIENCE).await;
+        let missing = run(&args("/nonexist"), 4096, TEST_TIMEOUT).await;
         assert_eq!(missing, Outcome::critical("fork/exec /nonexist: no such file or directory"));
-        assert_eq!(run(&args("no-such-program"), 4096, PATIENCE).await.status, Status::Critical);
-        assert_eq!(run(&ScriptCheck::Args(vec![]), 4096, PATIENCE).await.status, Status::Critical);
+        assert_eq!(run(&args("no-such-program"), 4096, TEST_TIMEOUT).await.status, Status::Critical);
+        assert_eq!(run(&ScriptCheck::Args(vec![]), 4096, TEST_TIMEOUT).await.status, Status::Critical);
     }
 
     #[tokio::test]
     async fn big_output_is_bounded() {
-        let outcome = run(&shell("yes | head -c 5000000"), 20, PATIENCE).await;
+        let outcome = run(&shell("yes | head -c 5000000"), 20, TEST_TIMEOUT).await;
         assert_eq!(outcome.output, format!("Captured 20 of 5000000 bytes\n...\n{}", "y\n".repeat(10)));
     }
 
@@ -112,7 +112,7 @@ mod tests {
     async fn ends(pid: &str) {
         let start = Instant::now();
         while lives(pid) {
-            assert!(start.elapsed() < PATIENCE, "its child {pid} lives on");
+            assert!(start.elapsed() < TEST_TIMEOUT, "its child {pid} lives on");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -130,7 +130,7 @@ mod tests {
                 break child.trim().to_owned();
             }
             seconds *= 2;
-            assert!(time < PATIENCE, "{outcome:?}");
+            assert!(time < TEST_TIMEOUT, "{outcome:?}");
         };
         ends(&child).await;
     }
@@ -140,7 +140,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!("sleep 600 & echo $! > {}; wait", file.path().display());
         let script = shell(&line);
-        let mut running = Box::pin(run(&script, 4096, PATIENCE));
+        let mut running = Box::pin(run(&script, 4096, TEST_TIMEOUT));
         let start = Instant::now();
         let child = loop {
             let _ = timeout(Duration::from_millis(5), &mut running).await;
@@ -148,7 +148,7 @@ mod tests {
             if text.ends_with('\n') {
                 break text.trim().to_owned();
             }
-            assert!(start.elapsed() < PATIENCE, "it says nothing");
+            assert!(start.elapsed() < TEST_TIMEOUT, "it says nothing");
         };
         assert!(lives(&child));
         drop(running);

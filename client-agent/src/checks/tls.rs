@@ -26,6 +26,7 @@ impl Tls {
     }
 
     /// As [`Tls::new`], with a client certificate (PEM of the chain and its key) and a default `name` to verify.
+    // rename: with_client_certificate
     pub(crate) fn showing(
         authorities: &[Vec<u8>],
         own: Option<(&[u8], &[u8])>,
@@ -51,12 +52,13 @@ impl Tls {
     }
 
     /// The name to verify for `host` or `host:port`.
-    pub(super) fn name(&self, wanted: &str, address: &str) -> Result<ServerName<'static>, String> {
+    // rename: server_name
+    pub(super) fn name(&self, configured: &str, address: &str) -> Result<ServerName<'static>, String> {
         let with_port = address
             .rsplit_once(':')
             .filter(|(host, port)| port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')));
         let host = with_port.map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        let name = [wanted, &self.name, host].into_iter().find(|n| !n.is_empty()).unwrap_or_default();
+        let name = [configured, &self.name, host].into_iter().find(|n| !n.is_empty()).unwrap_or_default();
         ServerName::try_from(name.to_owned()).map_err(|e| format!("{name:?}: {e}"))
     }
 

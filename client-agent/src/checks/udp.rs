@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(outcome, Outcome::new(Status::Passing, format!("UDP connect {address}: Success")));
         // Refuses all other senders. Closing it would not do while a child of another test still has a copy.
         socket.connect(&address).await.unwrap();
-        let outcome = timeout(crate::PATIENCE, run(&address)).await.unwrap();
+        let outcome = timeout(crate::TEST_TIMEOUT, run(&address)).await.unwrap();
         assert_eq!(outcome, Outcome::critical(format!("read udp {address}: connection refused")));
         assert_eq!(run("no address").await.status, Status::Critical);
     }

@@ -11,6 +11,7 @@ use super::*;
 /// Replaces gossip: every fired event is received.
 #[derive(Debug)]
 pub struct Echo {
+    // rename-later: received
     pub heard: broadcast::Sender<Arc<Event>>,
     pub fired: Mutex<Vec<Event>>,
 }

@@ -5,7 +5,7 @@ use regex::{Regex, RegexBuilder};
 use super::Event;
 
 /// Maximum size of a compiled expression in bytes, since other machines send them.
-const MAX_COMPILED: usize = 1 << 20;
+const MAX_COMPILED_BYTES: usize = 1 << 20;
 
 /// Why filters are invalid, in Consul's wording.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ fn explain(pattern: &str, error: &regex::Error) -> String {
     }
     let text = error.to_string();
     let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
-    let from = |wanted: &[char]| pattern.find(wanted).and_then(|at| pattern.get(at..)).unwrap_or(pattern);
+    let from = |starts: &[char]| pattern.find(starts).and_then(|at| pattern.get(at..)).unwrap_or(pattern);
     match reason {
         "unclosed group" => format!("missing closing ): `{pattern}`"),
         "unopened group" => format!("unexpected ): `{pattern}`"),
@@ -55,7 +55,7 @@ fn compile(which: &'static str, pattern: &str) -> Result<Option<Regex>, FilterEr
     if pattern.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(pattern).size_limit(MAX_COMPILED).dfa_size_limit(MAX_COMPILED).build();
+    let built = RegexBuilder::new(pattern).size_limit(MAX_COMPILED_BYTES).dfa_size_limit(MAX_COMPILED_BYTES).build();
     built.map(Some).map_err(|error| FilterError::Invalid { which, reason: explain(pattern, &error) })
 }
 

@@ -12,11 +12,11 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{Event, EventBroadcaster, EventError, Filters, INTERNAL, Ring, VERSION, from_message};
+use super::{Event, EventBroadcaster, EventError, Filters, REMOTE_EXEC_EVENT, Ring, VERSION, from_message};
 use crate::registry::Registry;
 
 /// Capacity of the queue for remote execution. A slower receiver misses the oldest events.
-const CALLS: usize = 16;
+const EXEC_QUEUE_CAPACITY: usize = 16;
 
 /// Whether filters match this node and its current services.
 pub type Services = Arc<dyn Fn(&Filters) -> bool + Send + Sync>;
@@ -41,36 +41,37 @@ impl Events {
     /// Starts to collect events for this node. The task ends with `stop` or when gossip ends.
     pub fn start(
         air: Arc<dyn EventBroadcaster>,
-        heard: broadcast::Receiver<Arc<Event>>,
+        received: broadcast::Receiver<Arc<Event>>,
         node: String,
         registry: Registry,
         stop: CancellationToken,
     ) -> Self {
-        Self::start_with(air, heard, is_meant(node, registry), stop)
+        Self::start_with(air, received, is_meant(node, registry), stop)
     }
 
     /// As [`Events::start`], with another way to match filters.
     pub(crate) fn start_with(
         air: Arc<dyn EventBroadcaster>,
-        heard: broadcast::Receiver<Arc<Event>>,
+        received: broadcast::Receiver<Arc<Event>>,
         meant: Services,
         stop: CancellationToken,
     ) -> Self {
         let events = Self(Arc::new(Inner {
             air,
             ring: watch::Sender::new(Ring::default()),
-            calls: broadcast::Sender::new(CALLS),
+            calls: broadcast::Sender::new(EXEC_QUEUE_CAPACITY),
         }));
         let keeper = events.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(keeper.keep(heard, meant)).await;
+            stop.run_until_cancelled(keeper.keep(received, meant)).await;
         });
         events
     }
 
-    async fn keep(self, mut heard: broadcast::Receiver<Arc<Event>>, meant: Services) {
+    // rename: receive_events
+    async fn keep(self, mut received: broadcast::Receiver<Arc<Event>>, meant: Services) {
         loop {
-            let event = match heard.recv().await {
+            let event = match received.recv().await {
                 Ok(event) => event,
                 Err(RecvError::Lagged(missed)) => {
                     tracing::warn!(missed, "user events dropped: they arrived faster than they were handled");
@@ -88,7 +89,7 @@ impl Events {
             }
             match Filters::of(&event) {
                 Ok(filters) if !meant(&filters) => continue,
-                Ok(_) if event.name == INTERNAL => {
+                Ok(_) if event.name == REMOTE_EXEC_EVENT => {
                     // Fails if remote execution is off.
                     let _ = self.0.calls.send(event);
                     continue;

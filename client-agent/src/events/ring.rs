@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::Event;
 
 /// Number of events kept, as in Consul.
+// rename-later: MAX_EVENTS
 pub const KEPT: usize = 256;
 
 /// The latest events for this agent, oldest first.

@@ -20,11 +20,11 @@ fn event(id: u128, name: &str) -> Event {
 /// Two responses of the real Consul 1.8.7: its IDs, and the indexes that it computed from them.
 #[test]
 fn the_index_is_consuls() {
-    for (id, wanted) in [
+    for (id, expected) in [
         ("9f8b43e1-cc52-e21a-8f05-c20eeadfcbaf", 1_193_033_815_443_712_437),
         ("43253f6d-d639-1de5-3e2c-513cd5fc5d48", 9_009_853_823_766_053_037),
     ] {
-        assert_eq!(index(&event(uuid::parse(id).unwrap(), "x")), wanted, "{id}");
+        assert_eq!(index(&event(uuid::parse(id).unwrap(), "x")), expected, "{id}");
     }
 }
 
@@ -55,7 +55,7 @@ fn filters(node: &str, service: &str, tag: &str) -> Result<Filters, FilterError>
 fn filters_are_of_node_and_service() {
     let tags = [vec!["v1".to_owned(), "blue".to_owned()], vec!["v2".to_owned()]];
     let services = [("web-1", tags[0].as_slice()), ("db", tags[1].as_slice())];
-    for (node, service, tag, wanted) in [
+    for (node, service, tag, expected) in [
         ("", "", "", true),
         ("s", "", "", true),
         ("^s1$", "", "", true),
@@ -72,7 +72,7 @@ fn filters_are_of_node_and_service() {
         ("", "cache", "", false),
     ] {
         let filters = filters(node, service, tag).unwrap();
-        assert_eq!(filters.take("s1", services), wanted, "{node:?} {service:?} {tag:?}");
+        assert_eq!(filters.take("s1", services), expected, "{node:?} {service:?} {tag:?}");
     }
     assert!(!filters("", "web", "").unwrap().take("s1", []));
 }
@@ -80,13 +80,13 @@ fn filters_are_of_node_and_service() {
 /// The texts are those of the real Consul 1.8.7.
 #[test]
 fn bad_filters_are_named() {
-    for (node, service, tag, wanted) in [
+    for (node, service, tag, expected) in [
         ("", "", "blu", "Cannot provide tag filter without service filter"),
         ("(", "", "", "Invalid node filter: error parsing regexp: missing closing ): `(`"),
         ("", "[", "", "Invalid service filter: error parsing regexp: missing closing ]: `[`"),
         ("", "a", "*", "Invalid tag filter: error parsing regexp: missing argument to repetition operator: `*`"),
     ] {
-        assert_eq!(filters(node, service, tag).unwrap_err().to_string(), wanted);
+        assert_eq!(filters(node, service, tag).unwrap_err().to_string(), expected);
     }
     assert!(filters("(a{1000}){1000}", "", "").is_err(), "one that would fill memory");
 }
@@ -94,7 +94,7 @@ fn bad_filters_are_named() {
 async fn names(events: &Events, count: usize) -> Vec<String> {
     let mut ring = events.watch();
     let full = ring.wait_for(|ring| ring.list("").0.len() >= count);
-    let full = tokio::time::timeout(crate::PATIENCE, full).await.expect("in time").unwrap();
+    let full = tokio::time::timeout(crate::TEST_TIMEOUT, full).await.expect("in time").unwrap();
     full.list("").0.iter().map(|e| e.name.clone()).collect()
 }
 
@@ -111,8 +111,8 @@ async fn only_what_is_meant_for_the_node_is_kept() {
         (5, "service", "", "web", 1),
         (6, "no such service", "", "db", 1),
         (7, "from the future", "", "", 2),
-        (8, INTERNAL, "", "", 1),
-        (10, INTERNAL, "s2", "", 1),
+        (8, REMOTE_EXEC_EVENT, "", "", 1),
+        (10, REMOTE_EXEC_EVENT, "s2", "", 1),
         (9, "last", "", "", 1),
     ] {
         let event = Event { node_filter: node.into(), service_filter: service.into(), version, ..event(id, name) };

@@ -29,15 +29,15 @@ use crate::events::Event;
 use crate::process::Group;
 
 /// Maximum number of concurrent jobs. Further ones are refused, and the client gets no answer from this node.
-const MAX: usize = 16;
+const MAX_JOBS: usize = 16;
 /// Timeout of a call to the servers.
-const CALL: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an incomplete piece of output is buffered, as in Consul.
-const HOLD: Duration = Duration::from_millis(500);
+const FLUSH_DELAY: Duration = Duration::from_millis(500);
 /// Exit code of a job that could not be started, as in Consul.
-const NOT_STARTED: i32 = 255;
+const EXIT_NOT_STARTED: i32 = 255;
 /// Exit code of a job that was killed by a signal, as in Consul.
-const SIGNALLED: i32 = -1;
+const EXIT_SIGNALLED: i32 = -1;
 
 /// Dependencies of jobs.
 #[derive(Clone)]
@@ -62,7 +62,7 @@ pub async fn serve(dependencies: Dependencies, mut calls: broadcast::Receiver<Ar
             () = stop.cancelled() => break,
             Some(_) = jobs.join_next() => {}
             call = calls.recv() => match call {
-                Ok(_) if jobs.len() >= MAX => {
+                Ok(_) if jobs.len() >= MAX_JOBS => {
                     tracing::warn!(running = jobs.len(), "remote exec: job refused, too many are running");
                 }
                 Ok(event) => {
@@ -90,7 +90,7 @@ impl Dependencies {
             Ok(code) => code,
             Err(error @ JobError::Start { .. }) => {
                 tracing::warn!(%error, "remote exec");
-                NOT_STARTED
+                EXIT_NOT_STARTED
             }
             Err(error) => return Err(error),
         };
@@ -105,7 +105,7 @@ impl Dependencies {
         for consistency in [Consistency::Stale, Consistency::Default] {
             let meta = Meta { consistency, ..Meta::default() };
             let mut client = KvClient::new(self.channel.clone());
-            let reply = timeout(CALL, client.get(meta.request(GetRequest { key: key.clone() }))).await;
+            let reply = timeout(RPC_TIMEOUT, client.get(meta.request(GetRequest { key: key.clone() }))).await;
             let failed = |reason| JobError::Store { key: key.clone(), what: "read", reason };
             let reply = reply.map_err(|_| failed("no answer in time".to_owned()))?;
             if let Some(entry) = reply.map_err(|s| failed(s.message().to_owned()))?.into_inner().entry {
@@ -127,7 +127,7 @@ impl Dependencies {
         };
         let mut client = KvClient::new(self.channel.clone());
         let failed = |reason| JobError::Store { key: key.clone(), what: "written", reason };
-        match timeout(CALL, client.apply(Meta::default().request(request))).await {
+        match timeout(RPC_TIMEOUT, client.apply(Meta::default().request(request))).await {
             Err(_) => Err(failed("no answer in time".to_owned())),
             // The only rule that can refuse this lock is the end of the session.
             Ok(Err(status)) if Reason::of(&status) == Reason::Refused => Err(JobError::Over(key)),
@@ -145,31 +145,31 @@ impl Dependencies {
         command.process_group(0).kill_on_drop(true);
         let mut child = command.spawn().map_err(|source| JobError::Start { what, source })?;
         let group = Group::of(&child);
-        self.tell(call, &mut child, job.heartbeat).await?;
+        self.upload_output(call, &mut child, job.heartbeat).await?;
         let status = child.wait().await;
         group.release();
-        Ok(status.ok().map_or(1, |s| s.code().unwrap_or(SIGNALLED)))
+        Ok(status.ok().map_or(1, |s| s.code().unwrap_or(EXIT_SIGNALLED)))
     }
 
     /// Writes the output as it arrives, and a heartbeat if there is none, until both pipes are closed.
-    async fn tell(&self, call: &Call, child: &mut Child, heartbeat: Duration) -> Result<(), JobError> {
+    async fn upload_output(&self, call: &Call, child: &mut Child, heartbeat: Duration) -> Result<(), JobError> {
         let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
         let (mut from_out, mut from_err) = (vec![0; 4096], vec![0; 4096]);
-        let mut pieces = OutputBuffer::default();
+        let mut buffer = OutputBuffer::default();
         let mut number = 0_u32;
         while out.is_some() || err.is_some() {
             let ready = tokio::select! {
-                n = read(&mut out, &mut from_out) => pieces.add(from_out.get(..n).unwrap_or_default()),
-                n = read(&mut err, &mut from_err) => pieces.add(from_err.get(..n).unwrap_or_default()),
-                () = sleep(if pieces.pending() { HOLD } else { heartbeat }) => vec![pieces.flush()],
+                n = read(&mut out, &mut from_out) => buffer.add(from_out.get(..n).unwrap_or_default()),
+                n = read(&mut err, &mut from_err) => buffer.add(from_err.get(..n).unwrap_or_default()),
+                () = sleep(if buffer.pending() { FLUSH_DELAY } else { heartbeat }) => vec![buffer.flush()],
             };
-            for piece in ready {
-                self.write(call, &format!("out/{number:05x}"), piece).await?;
+            for chunk in ready {
+                self.write(call, &format!("out/{number:05x}"), chunk).await?;
                 number += 1;
             }
         }
-        if pieces.pending() {
-            self.write(call, &format!("out/{number:05x}"), pieces.flush()).await?;
+        if buffer.pending() {
+            self.write(call, &format!("out/{number:05x}"), buffer.flush()).await?;
         }
         Ok(())
     }

@@ -11,11 +11,11 @@ use causeway_util::duration;
 use super::Site;
 
 /// Default time for which a preferred datacenter must be healthy before it answers again.
-pub const HYSTERESIS: Duration = Duration::from_secs(10);
+pub const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
 /// The servers' own service. It belongs to its datacenter, and the entry for all services does not apply to it.
-const SERVERS: &str = "consul";
+const SERVERS_SERVICE: &str = "consul";
 /// Maximum number of other datacenters considered for a service.
-const MAX: usize = 8;
+const MAX_CANDIDATES: usize = 8;
 
 /// Order of the datacenters for failover.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Definition {
             hysteresis: Some(&resolver.hysteresis)
                 .filter(|t| !t.is_empty())
                 .and_then(|t| duration::parse(t).ok())
-                .unwrap_or(HYSTERESIS),
+                .unwrap_or(DEFAULT_HYSTERESIS),
             only_passing: resolver.only_passing,
         }
     }
@@ -63,17 +63,22 @@ impl Definition {
         Self { order: Order::Nearest(None), hysteresis: Duration::ZERO, only_passing: false }
     }
 
-    /// The other datacenters, each with its cost (lower is preferred) and whether it is reachable. `sites`: the known
+    /// The other datacenters, each with its cost (lower is preferred) and whether it is reachable. `datacenters`: the known
     /// datacenters. `takes`: whether one may answer for the service.
-    pub fn candidates(&self, sites: &[Site], own: &str, takes: impl Fn(&str) -> bool) -> Vec<(Arc<str>, u64, bool)> {
-        let linked = |dc: &str| sites.iter().find(|s| &*s.datacenter == dc).is_none_or(|s| s.linked);
+    pub fn candidates(
+        &self,
+        datacenters: &[Site],
+        own: &str,
+        takes: impl Fn(&str) -> bool,
+    ) -> Vec<(Arc<str>, u64, bool)> {
+        let linked = |dc: &str| datacenters.iter().find(|s| &*s.datacenter == dc).is_none_or(|s| s.linked);
         let mut out: Vec<(Arc<str>, u64, bool)> = match &self.order {
             Order::Nowhere => Vec::new(),
             Order::Listed(list) => {
                 let places = list.iter().zip(0_u64..);
                 places.map(|(dc, place)| (Arc::from(dc.as_str()), place, linked(dc))).collect()
             }
-            Order::Nearest(only) => sites
+            Order::Nearest(only) => datacenters
                 .iter()
                 .filter(|s| only.as_ref().is_none_or(|only| only.iter().any(|dc| **dc == *s.datacenter)))
                 .map(|s| (s.datacenter.clone(), s.rtt_us.unwrap_or(u64::MAX), s.linked))
@@ -83,7 +88,7 @@ impl Definition {
         if matches!(self.order, Order::Nearest(_)) {
             out.sort_by_key(|(_, cost, linked)| (!linked, *cost));
         }
-        out.truncate(MAX);
+        out.truncate(MAX_CANDIDATES);
         out
     }
 
@@ -118,7 +123,7 @@ impl Definitions {
 
     /// The rule for a service (name in lower case); `None`: no failover.
     pub fn find(&self, name: &str) -> Option<&Arc<Definition>> {
-        let for_all = self.for_all.as_ref().filter(|_| name != SERVERS);
+        let for_all = self.for_all.as_ref().filter(|_| name != SERVERS_SERVICE);
         self.by_name.get(name).or(for_all).filter(|d| d.order != Order::Nowhere)
     }
 
@@ -128,6 +133,7 @@ impl Definitions {
     }
 
     /// Whether a datacenter may answer for a service of this one.
+    // rename-later: is_imported
     pub fn takes(&self, datacenter: &str, service: &str) -> bool {
         takes(self.imports.as_ref(), datacenter, service)
     }
@@ -175,7 +181,7 @@ mod tests {
             None,
         );
         assert_eq!(all.find("web").unwrap().hysteresis, Duration::from_secs(3));
-        assert_eq!(all.find("other").unwrap().hysteresis, HYSTERESIS);
+        assert_eq!(all.find("other").unwrap().hysteresis, DEFAULT_HYSTERESIS);
         assert_eq!(all.find("db"), None, "an entry without failover keeps its service here");
         assert_eq!(all.find("consul"), None);
         assert!(Definitions::default().is_empty() && Definitions::default().find("web").is_none());
@@ -183,7 +189,7 @@ mod tests {
 
     #[test]
     fn candidates_by_list_or_by_round_trip() {
-        let sites = [
+        let datacenters = [
             site("dc1", Some(0), true),
             site("far", Some(80_000), true),
             site("near", Some(2_000), true),
@@ -192,7 +198,10 @@ mod tests {
             site("stranger", Some(1), true),
         ];
         let names = |d: &Definition, own: &str| {
-            d.candidates(&sites, own, |dc| dc != "stranger").iter().map(|(dc, ..)| dc.to_string()).collect::<Vec<_>>()
+            d.candidates(&datacenters, own, |dc| dc != "stranger")
+                .iter()
+                .map(|(dc, ..)| dc.to_string())
+                .collect::<Vec<_>>()
         };
         let of = |f| Definition::of(&entry("web", f, ""));
         assert_eq!(names(&of(failover(&[], true)), "dc1"), ["near", "far", "new", "cut"]);

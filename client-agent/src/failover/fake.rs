@@ -12,7 +12,7 @@ use super::{Failover, FailoverQuery, Selection, Site};
 use crate::views::fake::{Fake, check, instance};
 use crate::views::{Limits, Lookup, Views};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Stage {
     pub fake: Fake,
@@ -48,26 +48,26 @@ pub fn plain(name: &str) -> FailoverQuery<'_> {
     FailoverQuery { name, tags: &[], strict: false, any: false }
 }
 
-pub fn at(pick: &Selection) -> &str {
-    pick.site.as_deref().unwrap_or("own")
+pub fn at(selection: &Selection) -> &str {
+    selection.site.as_deref().unwrap_or("own")
 }
 
 impl Stage {
-    pub async fn decide(&self, asked: FailoverQuery<'_>) -> Selection {
-        self.failover.decide(asked, Instant::now() + PATIENCE).await
+    pub async fn decide(&self, query: FailoverQuery<'_>) -> Selection {
+        self.failover.decide(query, Instant::now() + TEST_TIMEOUT).await
     }
 
     /// Waits until the lookup selects this datacenter, and runs the ticks.
-    pub async fn until(&self, asked: FailoverQuery<'_>, site: &str) {
-        let end = Instant::now() + PATIENCE;
+    pub async fn until(&self, query: FailoverQuery<'_>, datacenter: &str) {
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let now = Instant::now();
             self.failover.look_around(now);
-            let pick = self.decide(asked).await;
-            if at(&pick) == site {
+            let selection = self.decide(query).await;
+            if at(&selection) == datacenter {
                 return;
             }
-            assert!(now < end, "not from {site}: {pick:?}");
+            assert!(now < end, "not from {datacenter}: {selection:?}");
             sleep(Duration::from_millis(5)).await;
         }
     }

@@ -31,8 +31,10 @@ impl Availability {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The datacenter; `None`: the own.
+    // rename-later: datacenter
     pub site: Option<Arc<str>>,
     /// Whether it has a suitable instance.
+    // rename-later: availability
     pub fit: Availability,
     /// Lower is preferred. The own datacenter precedes all others.
     pub cost: u64,
@@ -43,7 +45,7 @@ pub struct Candidate {
 pub struct Machine {
     /// The datacenter that serves; `None`: the own.
     current: Option<Arc<str>>,
-    begun: bool,
+    has_decided: bool,
     /// The datacenter that serves other lookups of the same service.
     shared: Option<Arc<str>>,
     /// Since when preferred datacenters have been available.
@@ -69,67 +71,78 @@ impl Machine {
 
     /// Sets the datacenter that serves other lookups of the service. It wins over one at a similar distance, so that DNS and HTTP
     /// agree.
-    pub fn share(&mut self, site: Option<Arc<str>>) {
-        self.shared = site;
+    pub fn share(&mut self, datacenter: Option<Arc<str>>) {
+        self.shared = datacenter;
     }
 
     /// Updates the choice. If the current datacenter becomes unavailable, another one takes over at once. A preferred one takes
     /// over only after it has been available for `hysteresis`. Returns when to call this again without a change.
-    pub fn step(&mut self, now: Instant, hysteresis: Duration, measured: bool, seen: &[Candidate]) -> Option<Instant> {
-        let order = |s: &&Candidate| (s.fit != Availability::Yes, s.site.is_some(), s.cost);
-        let best = seen.iter().filter(|s| s.fit != Availability::No).min_by_key(order).map(|best| {
-            let shared = seen.iter().find(|s| s.site.is_some() && s.site == self.shared && s.fit == best.fit);
-            shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
-        });
-        let current = seen.iter().find(|s| s.site == self.current);
+    pub fn step(
+        &mut self,
+        now: Instant,
+        hysteresis: Duration,
+        measured: bool,
+        candidates: &[Candidate],
+    ) -> Option<Instant> {
+        let order =
+            |candidate: &&Candidate| (candidate.fit != Availability::Yes, candidate.site.is_some(), candidate.cost);
+        let best =
+            candidates.iter().filter(|candidate| candidate.fit != Availability::No).min_by_key(order).map(|best| {
+                let shared = candidates.iter().find(|candidate| {
+                    candidate.site.is_some() && candidate.site == self.shared && candidate.fit == best.fit
+                });
+                shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
+            });
+        let current = candidates.iter().find(|candidate| candidate.site == self.current);
         let stays = match current {
-            _ if !self.begun => None,
+            _ if !self.has_decided => None,
             // Current data wins over old data. Old data of the current datacenter is used only if there is nothing better.
-            Some(s)
-                if s.fit == Availability::Yes
-                    || (s.fit == Availability::Old && best.is_none_or(|b| b.fit == Availability::Old)) =>
+            Some(candidate)
+                if candidate.fit == Availability::Yes
+                    || (candidate.fit == Availability::Old && best.is_none_or(|b| b.fit == Availability::Old)) =>
             {
-                Some(s)
+                Some(candidate)
             }
             _ => None,
         };
-        self.begun = true;
+        self.has_decided = true;
         let Some(current) = stays else {
             self.better_since.clear();
-            self.current = best.and_then(|s| s.site.clone());
+            self.current = best.and_then(|candidate| candidate.site.clone());
             // Starts the hysteresis of preferred datacenters.
-            let current = seen.iter().find(|s| s.site == self.current)?;
-            return self.watch(now, hysteresis, measured, seen, current);
+            let current = candidates.iter().find(|candidate| candidate.site == self.current)?;
+            return self.watch(now, hysteresis, measured, candidates, current);
         };
-        let wakeup = self.watch(now, hysteresis, measured, seen, current);
-        let due = |s: &&Candidate| {
-            let since = self.better_since.get(&s.site);
+        let wakeup = self.watch(now, hysteresis, measured, candidates, current);
+        let due = |candidate: &&Candidate| {
+            let since = self.better_since.get(&candidate.site);
             since.is_some_and(|since| now.saturating_duration_since(*since) >= hysteresis)
         };
-        if let Some(next) = seen.iter().filter(due).min_by_key(order) {
+        if let Some(next) = candidates.iter().filter(due).min_by_key(order) {
             self.current = next.site.clone();
-            return self.watch(now, hysteresis, measured, seen, next);
+            return self.watch(now, hysteresis, measured, candidates, next);
         }
         wakeup
     }
 
     /// Records since when preferred datacenters have been available. Returns when the first one may take over.
+    // rename: track_preferred
     fn watch(
         &mut self,
         now: Instant,
         hysteresis: Duration,
         measured: bool,
-        seen: &[Candidate],
+        candidates: &[Candidate],
         current: &Candidate,
     ) -> Option<Instant> {
-        let better: Vec<_> = seen
+        let better: Vec<_> = candidates
             .iter()
-            .filter(|s| s.fit == Availability::Yes && is_better(s, current, measured))
-            .map(|s| &s.site)
+            .filter(|candidate| candidate.fit == Availability::Yes && is_better(candidate, current, measured))
+            .map(|candidate| &candidate.site)
             .collect();
-        self.better_since.retain(|site, _| better.contains(&site));
-        for site in better {
-            self.better_since.entry(site.clone()).or_insert(now);
+        self.better_since.retain(|datacenter, _| better.contains(&datacenter));
+        for datacenter in better {
+            self.better_since.entry(datacenter.clone()).or_insert(now);
         }
         self.better_since.values().min().map(|since| *since + hysteresis)
     }
@@ -143,7 +156,7 @@ mod tests {
 
     use super::*;
 
-    const HYST: Duration = Duration::from_secs(10);
+    const HYSTERESIS: Duration = Duration::from_secs(10);
 
     fn s(n: u64) -> Duration {
         Duration::from_secs(n)
@@ -164,7 +177,7 @@ mod tests {
         let (mut m, t) = (Machine::default(), Instant::now());
         let others = [("dc2", Availability::Yes, 2_000), ("dc3", Availability::Yes, 80_000)];
         let mut step = |after: u64, own| {
-            let wakeup = m.step(t + s(after), HYST, true, &seen(own, &others));
+            let wakeup = m.step(t + s(after), HYSTERESIS, true, &candidates(own, &others));
             (at(&m).to_owned(), wakeup.map(|w| w - t))
         };
         assert_eq!(step(0, Availability::Yes), ("own".into(), None));
@@ -181,7 +194,12 @@ mod tests {
     fn the_nearest_of_three_by_round_trip() {
         let (mut m, t) = (Machine::default(), Instant::now());
         let step = |m: &mut Machine, after: u64, dc2: (Availability, u64), dc3: (Availability, u64)| {
-            m.step(t + s(after), HYST, true, &seen(Availability::No, &[("dc2", dc2.0, dc2.1), ("dc3", dc3.0, dc3.1)]));
+            m.step(
+                t + s(after),
+                HYSTERESIS,
+                true,
+                &candidates(Availability::No, &[("dc2", dc2.0, dc2.1), ("dc3", dc3.0, dc3.1)]),
+            );
             at(m).to_owned()
         };
         assert_eq!(step(&mut m, 0, (Availability::Yes, 80_000), (Availability::Yes, 9_000)), "dc3");
@@ -200,12 +218,13 @@ mod tests {
 
     #[test]
     fn of_two_about_as_far_the_one_that_answers_already() {
-        let far =
-            |dc2, dc3| seen(Availability::No, &[("dc2", Availability::Yes, dc2), ("dc3", Availability::Yes, dc3)]);
-        let first = |shared: Option<&str>, measured, seen: &[Candidate]| {
+        let far = |dc2, dc3| {
+            candidates(Availability::No, &[("dc2", Availability::Yes, dc2), ("dc3", Availability::Yes, dc3)])
+        };
+        let first = |shared: Option<&str>, measured, candidates: &[Candidate]| {
             let mut m = Machine::default();
             m.share(shared.map(Arc::from));
-            m.step(Instant::now(), HYST, measured, seen);
+            m.step(Instant::now(), HYSTERESIS, measured, candidates);
             at(&m).to_owned()
         };
         assert_eq!(first(None, true, &far(9_000, 8_900)), "dc3");
@@ -218,15 +237,25 @@ mod tests {
     #[test]
     fn a_list_is_in_its_order() {
         let (mut m, t) = (Machine::default(), Instant::now());
-        m.step(t, HYST, false, &seen(Availability::No, &[("b", Availability::No, 0), ("a", Availability::Yes, 1)]));
-        assert_eq!(at(&m), "a");
-        m.step(t, HYST, false, &seen(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]));
+        m.step(
+            t,
+            HYSTERESIS,
+            false,
+            &candidates(Availability::No, &[("b", Availability::No, 0), ("a", Availability::Yes, 1)]),
+        );
         assert_eq!(at(&m), "a");
         m.step(
-            t + HYST,
-            HYST,
+            t,
+            HYSTERESIS,
             false,
-            &seen(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
+            &candidates(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
+        );
+        assert_eq!(at(&m), "a");
+        m.step(
+            t + HYSTERESIS,
+            HYSTERESIS,
+            false,
+            &candidates(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
         );
         assert_eq!(at(&m), "b");
     }
@@ -236,7 +265,7 @@ mod tests {
         use Availability::{No, Yes};
         let (mut m, t) = (Machine::default(), Instant::now());
         let mut step = |after: u64, own, first| {
-            m.step(t + s(after), HYST, false, &seen(own, &[("a", first, 0), ("b", Yes, 1)]));
+            m.step(t + s(after), HYSTERESIS, false, &candidates(own, &[("a", first, 0), ("b", Yes, 1)]));
             at(&m).to_owned()
         };
         assert_eq!([step(0, No, No), step(1, No, Yes), step(5, Yes, Yes)], ["b"; 3]);
@@ -246,9 +275,9 @@ mod tests {
     #[test]
     fn without_hysteresis_the_best_always() {
         let (mut m, t) = (Machine::default(), Instant::now());
-        m.step(t, s(0), true, &seen(Availability::No, &[("dc2", Availability::Yes, 5)]));
+        m.step(t, s(0), true, &candidates(Availability::No, &[("dc2", Availability::Yes, 5)]));
         assert_eq!(at(&m), "dc2");
-        m.step(t, s(0), true, &seen(Availability::Yes, &[("dc2", Availability::Yes, 5)]));
+        m.step(t, s(0), true, &candidates(Availability::Yes, &[("dc2", Availability::Yes, 5)]));
         assert_eq!(at(&m), "own");
     }
 
@@ -270,9 +299,9 @@ mod tests {
                     ("a", fits[rng.random_range(0..3)], rng.random_range(0..100_000)),
                     ("b", fits[rng.random_range(0..3)], rng.random_range(0..100_000)),
                 ];
-                let view = seen(own, &others);
+                let view = candidates(own, &others);
                 let before = m.current().cloned();
-                let wakeup = m.step(now, HYST, measured, &view);
+                let wakeup = m.step(now, HYSTERESIS, measured, &view);
                 let chosen = view.iter().find(|s| s.site.as_ref() == m.current()).unwrap();
                 let best = view.iter().map(|s| s.fit).max().unwrap();
                 assert!(
@@ -283,14 +312,17 @@ mod tests {
                 let came_home =
                     step > 0 && before.is_some() && m.current().is_none() && before_fit == Availability::Yes;
                 if came_home {
-                    assert!(well_since.is_some_and(|since| now - since >= HYST), "seed {seed} step {step}: too soon");
+                    assert!(
+                        well_since.is_some_and(|since| now - since >= HYSTERESIS),
+                        "seed {seed} step {step}: too soon"
+                    );
                 }
                 well_since = if own == Availability::Yes { well_since.or(Some(now)) } else { None };
                 assert!(wakeup.is_none_or(|w| w > now), "seed {seed} step {step}: a wake-up in the past");
             }
-            let all = seen(Availability::Yes, &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)]);
-            m.step(now, HYST, measured, &all);
-            m.step(now + HYST, HYST, measured, &all);
+            let all = candidates(Availability::Yes, &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)]);
+            m.step(now, HYSTERESIS, measured, &all);
+            m.step(now + HYSTERESIS, HYSTERESIS, measured, &all);
             assert_eq!(at(&m), "own", "seed {seed}");
         }
     }

@@ -13,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::fake::{at, entry, plain, site, stage};
 use super::{Failover, FailoverQuery, Selection, Site};
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::views::fake::{Fake, check, instance};
 use crate::views::{Limits, Lookup, Views};
 
 #[tokio::test]
 async fn nothing_defined_stays_here() {
     let s = stage();
-    let pick = s.decide(plain("web")).await;
-    assert_eq!((at(&pick), pick.turn), ("own", None));
+    let selection = s.decide(plain("web")).await;
+    assert_eq!((at(&selection), selection.turn), ("own", None));
     assert!(s.views.is_empty(), "no view is opened for it");
-    let guard = pick.guard.unwrap();
+    let guard = selection.guard.unwrap();
     assert!(guard.holds());
     s.failover.define(&[entry("web", &[], true, "")]);
     assert!(!guard.holds(), "what was kept is decided anew");
@@ -33,10 +33,10 @@ async fn nothing_defined_stays_here() {
 async fn the_nearest_takes_over_and_gives_back() {
     let s = stage();
     s.failover.define(&[entry("web", &[], true, "300ms")]);
-    let pick = s.decide(plain("web")).await;
-    assert_eq!((at(&pick), pick.turn), ("own", Some(0)));
+    let selection = s.decide(plain("web")).await;
+    assert_eq!((at(&selection), selection.turn), ("own", Some(0)));
     // Meanwhile the views of the other datacenters stay open.
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TEST_TIMEOUT;
     while s.views.peek_service("dc3", "web").is_none() || s.views.peek_service("dc2", "web").is_none() {
         s.failover.look_around(Instant::now());
         assert!(Instant::now() < end);
@@ -44,7 +44,7 @@ async fn the_nearest_takes_over_and_gives_back() {
     }
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
-    assert!(!pick.guard.unwrap().holds());
+    assert!(!selection.guard.unwrap().holds());
     // It takes over again only after the hysteresis.
     let back = Instant::now();
     s.set("dc1", 81, "passing");
@@ -70,9 +70,9 @@ async fn a_question_falls_over_when_nothing_would_do_for_it() {
     assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
     assert_eq!(at(&s.decide(FailoverQuery { tags: &tags, ..plain("web") }).await), "dc2");
     // A service that exists nowhere stays here, and no choice is kept for it.
-    let pick = s.decide(plain("none")).await;
-    assert_eq!((at(&pick), pick.turn), ("own", None));
-    assert!(pick.guard.is_none());
+    let selection = s.decide(plain("none")).await;
+    assert_eq!((at(&selection), selection.turn), ("own", None));
+    assert!(selection.guard.is_none());
     // It exists only elsewhere.
     s.fake.put("dc2", instance("n2", "10.0.0.2", "d", "db", 5432));
     s.until(plain("db"), "dc2").await;
@@ -114,7 +114,7 @@ async fn services_that_others_answer_for_are_listed() {
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
     s.until(plain("db"), "own").await;
-    let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+    let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
     assert_eq!((shown.found, shown.unasked), (vec![("web".to_owned(), Arc::from("dc3"))], vec![]));
 }
 
@@ -129,13 +129,13 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
     }
     let open = || names.iter().filter(|name| !matches!(s.views.look_service("dc2", name), Lookup::Cold)).count();
     for _ in 0..3 {
-        let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+        let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
         assert_eq!((shown.found.len(), shown.unasked.len(), open()), (32, 68, 32));
         s.failover.look_around(Instant::now());
     }
     // A service that was looked up is always reported.
     s.until(plain("s99"), "dc2").await;
-    let shown = s.failover.elsewhere(Instant::now() + PATIENCE).await;
+    let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
     assert!(shown.found.iter().any(|(name, site)| name == "s99" && **site == *"dc2"), "{shown:?}");
 }
 
@@ -145,21 +145,21 @@ async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
     let s = stage();
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     s.fake.hold(Some("dc2"));
-    let pick = s.decide(plain("web")).await;
-    assert_eq!((at(&pick), pick.turn), ("own", Some(0)));
+    let selection = s.decide(plain("web")).await;
+    assert_eq!((at(&selection), selection.turn), ("own", Some(0)));
     s.set("dc1", 81, "critical");
     let index = *s.fake.version.borrow();
     s.views.wait_for_service("dc1", "web", |live| live.index >= index).await;
-    let mut taken_over = pin!(s.failover.settle(plain("web"), &pick, index, Instant::now() + PATIENCE));
+    let mut taken_over = pin!(s.failover.settle(plain("web"), &selection, index, Instant::now() + TEST_TIMEOUT));
     assert!(futures::poll!(&mut taken_over).is_pending(), "dc2 may have an instance");
     s.fake.hold(None);
     assert_eq!(at(&taken_over.await), "dc2");
     // A refusal is an answer.
     s.fake.refuse("dc2", Some(Reason::Denied));
     s.until(plain("web"), "own").await;
-    let pick = s.decide(plain("web")).await;
-    let settled = s.failover.settle(plain("web"), &pick, index, Instant::now() + 2 * PATIENCE);
-    assert_eq!(at(&tokio::time::timeout(PATIENCE, settled).await.unwrap()), "own");
+    let selection = s.decide(plain("web")).await;
+    let settled = s.failover.settle(plain("web"), &selection, index, Instant::now() + 2 * TEST_TIMEOUT);
+    assert_eq!(at(&tokio::time::timeout(TEST_TIMEOUT, settled).await.unwrap()), "own");
 }
 
 /// The servers know of a change before the agent's view does.
@@ -167,9 +167,9 @@ async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
 async fn a_view_older_than_the_response_is_waited_for() {
     let s = stage();
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
-    let pick = s.decide(plain("web")).await;
+    let selection = s.decide(plain("web")).await;
     let index = *s.fake.version.borrow();
-    let settle = |index| s.failover.settle(plain("web"), &pick, index, Instant::now() + PATIENCE);
+    let settle = |index| s.failover.settle(plain("web"), &selection, index, Instant::now() + TEST_TIMEOUT);
     let same = settle(index).now_or_never().expect("the view is as new as the response");
     assert_eq!(at(&same), "own");
     let mut taken_over = pin!(settle(index + 1));
@@ -182,13 +182,13 @@ async fn a_view_older_than_the_response_is_waited_for() {
 async fn who_waits_is_told() {
     let s = stage();
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
-    let pick = s.decide(plain("web")).await;
+    let selection = s.decide(plain("web")).await;
     let failover = s.failover.clone();
-    let waiting = tokio::spawn(async move { failover.moved(plain("web"), &pick).await });
+    let waiting = tokio::spawn(async move { failover.moved(plain("web"), &selection).await });
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
-    let pick = s.decide(plain("web")).await;
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
+    let selection = s.decide(plain("web")).await;
     s.failover.define(&[]);
-    tokio::time::timeout(PATIENCE, s.failover.moved(plain("web"), &pick)).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, s.failover.moved(plain("web"), &selection)).await.unwrap();
 }

@@ -28,30 +28,32 @@ use super::{Definition, Definitions, Site, is_suitable};
 use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
-const TICK: Duration = Duration::from_millis(100);
+const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a gateway holds a request for datacenters, and so roughly the maximum age of round trip times. Changes of
 /// reachability are reported at once.
-const SITES_HELD: Duration = Duration::from_secs(5);
-/// Minimum pause between requests for datacenters: if the gateway holds them, and if it does not.
-const SITES_PAUSE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
+const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
+/// Minimum delay between requests for datacenters, if the gateway blocks them.
+const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
+/// The same delay if the gateway answers at once, or not at all.
+const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a call, on top of the time for which it is held.
-const CALL: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first lookup waits for other datacenters.
-const FIRST: Duration = Duration::from_secs(1);
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between attempts to open the views of a choice.
-const WARM_EVERY: Duration = Duration::from_secs(1);
+const MIN_PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of other datacenters whose views stay open while the own one answers.
-const WARM: usize = 3;
+const PREFETCHED_DATACENTERS: usize = 3;
 /// Idle time after which a choice is dropped.
-const IDLE: Duration = Duration::from_secs(600);
+const CHOICE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of choices. Beyond it, lookups are decided each time.
-const MAX: usize = 4096;
+const MAX_CHOICES: usize = 4096;
 /// Maximum number of services with a rule of their own that are checked for a report of failovers.
-const SHOWN: usize = 1000;
+const MAX_REPORTED_SERVICES: usize = 1000;
 /// Maximum number of services for which such a report opens views of other datacenters.
-const OPENED: usize = 32;
+const MAX_OPENED_FOR_REPORT: usize = 32;
 /// Maximum size of a response with entries or datacenters.
-const MAX_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A lookup to decide.
 #[derive(Debug, Clone, Copy)]
@@ -67,9 +69,9 @@ pub struct FailoverQuery<'a> {
 }
 
 /// Interval at which a service that exists nowhere is looked for again while a client waits.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const MISSING_SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause before a datacenter that did not answer is asked again while a client waits for failover.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Services that are served from other datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +79,7 @@ pub struct RemoteServices {
     /// Services with their datacenter.
     pub found: Vec<(String, Arc<str>)>,
     /// Services that are unavailable here, and that were not looked for elsewhere yet.
+    // rename-later: unchecked
     pub unasked: Vec<String>,
 }
 
@@ -89,6 +92,7 @@ pub struct Guard {
 
 impl Guard {
     /// Whether the selected datacenter is still valid.
+    // rename-later: is_valid
     pub fn holds(&self) -> bool {
         self.view_version.version() == self.version
     }
@@ -108,10 +112,12 @@ fn plain(name: &str) -> FailoverQuery<'_> {
 #[derive(Debug, Clone)]
 pub struct Selection {
     /// The datacenter; `None`: the own.
+    // rename-later: datacenter
     pub site: Option<Arc<str>>,
     /// `None`: the answer must not be cached.
     pub guard: Option<Guard>,
     /// Number of changes of datacenter; set if a definition or `any` applies.
+    // rename-later: change_count
     pub turn: Option<u64>,
     changes: Option<watch::Receiver<u64>>,
 }
@@ -125,12 +131,14 @@ impl Selection {
 /// A decision, and the versions of its inputs.
 #[derive(Debug, Default)]
 struct Decision {
+    // rename: datacenter
     site: Option<Arc<str>>,
+    // rename: change_count
     turn: u64,
     /// The views and their versions.
     from: Vec<(Arc<ViewVersion>, u64)>,
     /// Version of definitions and datacenters.
-    world: u64,
+    inputs_version: u64,
     /// Whether some view had no content yet.
     unsettled: bool,
     /// When to decide again even without a change.
@@ -138,8 +146,8 @@ struct Decision {
 }
 
 impl Decision {
-    fn is_current(&self, world: u64, now: Instant) -> bool {
-        self.world == world
+    fn is_current(&self, inputs_version: u64, now: Instant) -> bool {
+        self.inputs_version == inputs_version
             && self.wakeup.is_none_or(|at| now < at)
             && self.from.iter().all(|(view_version, version)| view_version.version() == *version)
     }
@@ -156,42 +164,43 @@ struct Choice {
     decided: ArcSwap<Decision>,
     view_version: Arc<ViewVersion>,
     changes: watch::Sender<u64>,
-    warmed: Mutex<Option<Instant>>,
+    prefetched_at: Mutex<Option<Instant>>,
 }
 
 impl Choice {
-    fn asked(&self) -> FailoverQuery<'_> {
+    fn query(&self) -> FailoverQuery<'_> {
         FailoverQuery { name: &self.name, tags: &self.tags, strict: self.strict, any: false }
     }
 }
 
 /// The known datacenters. `known`: whether a gateway has reported them.
 #[derive(Debug, Default)]
-struct Sites {
+struct Datacenters {
     list: Vec<Site>,
     known: bool,
 }
 
-/// The fields in an [`Arc`], and `heard`, are shared with the decisions for the tokens of clients.
+/// The fields in an [`Arc`], and `has_definitions`, are shared with the decisions for the tokens of clients.
 struct Inner {
     views: Views,
     channel: Channel,
     own: Arc<str>,
     definitions: Arc<ArcSwap<Definitions>>,
     /// Whether the servers have sent the definitions and imports. Until then nothing is imported.
-    heard: watch::Sender<bool>,
-    sites: Arc<ArcSwap<Sites>>,
+    has_definitions: watch::Sender<bool>,
+    // rename: datacenters
+    sites: Arc<ArcSwap<Datacenters>>,
     choices: RwLock<HashMap<Box<str>, Arc<Choice>>>,
     /// Wakes the re-evaluation of choices, which rests while there are none.
     chosen: Notify,
     /// Services that were looked for in other datacenters only for a report.
     opened: Mutex<BTreeSet<String>>,
     /// Version of the definitions.
-    epoch: Arc<ViewVersion>,
+    definitions_version: Arc<ViewVersion>,
     /// Version of definitions and datacenters.
-    world: Arc<AtomicU64>,
+    inputs_version: Arc<AtomicU64>,
     /// Whether the datacenters are needed.
-    wanted: Arc<AtomicBool>,
+    needs_datacenters: Arc<AtomicBool>,
     wake: Arc<Notify>,
     any: Arc<Definition>,
     clients: Clients,
@@ -215,9 +224,9 @@ impl Failover {
     pub fn start(channel: Channel, views: Views, stop: CancellationToken) -> Self {
         let failover = Self::idle(channel, views, stop);
         let inner = &failover.0;
-        inner.heard.send_replace(false);
+        inner.has_definitions.send_replace(false);
         inner.tasks.spawn(inner.clone().follow_definitions());
-        inner.tasks.spawn(inner.clone().follow_sites());
+        inner.tasks.spawn(inner.clone().follow_datacenters());
         inner.tasks.spawn(failover.clone().tick());
         inner.tasks.spawn(inner.clone().expire_clients());
         inner.tasks.close();
@@ -233,14 +242,14 @@ impl Failover {
             channel,
             own,
             definitions: Arc::default(),
-            heard: watch::Sender::new(true),
+            has_definitions: watch::Sender::new(true),
             sites: Arc::default(),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
-            epoch: Arc::new(ViewVersion::new(started)),
-            world: Arc::default(),
-            wanted: Arc::default(),
+            definitions_version: Arc::new(ViewVersion::new(started)),
+            inputs_version: Arc::default(),
+            needs_datacenters: Arc::default(),
             wake: Arc::default(),
             any: Arc::new(Definition::any()),
             clients: Clients::default(),
@@ -267,40 +276,42 @@ impl Failover {
     }
 
     /// The datacenter for a lookup, if known from memory.
-    pub fn look(&self, asked: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
-        self.pick(asked, now, false)
+    // rename-later: cached_selection
+    pub fn look(&self, query: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
+        self.pick(query, now, false)
     }
 
     /// As [`Failover::look`], but waits for the first snapshots of the views until the deadline.
-    pub async fn decide(&self, asked: FailoverQuery<'_>, deadline: Instant) -> Selection {
-        if let Some(pick) = self.pick(asked, Instant::now(), false) {
-            return pick;
+    pub async fn decide(&self, query: FailoverQuery<'_>, deadline: Instant) -> Selection {
+        if let Some(selection) = self.pick(query, Instant::now(), false) {
+            return selection;
         }
         let inner = &*self.0;
-        let Some(definition) = inner.definition(asked) else { return Selection::own(None) };
-        if asked.any {
-            let (mut heard, first) = (inner.heard.subscribe(), deadline.min(Instant::now() + FIRST));
-            let _ = timeout_at(first.into(), heard.wait_for(|heard| *heard)).await;
+        let Some(definition) = inner.definition(query) else { return Selection::own(None) };
+        if query.any {
+            let (mut has_definitions, first) =
+                (inner.has_definitions.subscribe(), deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT));
+            let _ = timeout_at(first.into(), has_definitions.wait_for(|has_definitions| *has_definitions)).await;
         }
-        let _ = inner.views.live_service(&inner.own, asked.name, deadline).await;
-        if !self.is_fit_here(asked, definition.only_passing) {
-            self.ask_candidates(asked, &definition, deadline.min(Instant::now() + FIRST)).await;
+        let _ = inner.views.live_service(&inner.own, query.name, deadline).await;
+        if !self.is_available_locally(query, definition.only_passing) {
+            self.query_candidates(query, &definition, deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT)).await;
         }
-        self.pick(asked, Instant::now(), true).unwrap_or_else(|| Selection::own(None))
+        self.pick(query, Instant::now(), true).unwrap_or_else(|| Selection::own(None))
     }
 
     /// Waits for the first snapshots of the other datacenters that may answer. Returns whether one of them can: it has a suitable instance, or
     /// it neither answered nor refused.
-    async fn ask_candidates(&self, asked: FailoverQuery<'_>, definition: &Definition, deadline: Instant) -> bool {
+    async fn query_candidates(&self, query: FailoverQuery<'_>, definition: &Definition, deadline: Instant) -> bool {
         let inner = &*self.0;
         if definition.is_measured() && !inner.sites.load().known {
-            let _ = timeout_at(deadline.into(), inner.ask_sites(0)).await;
+            let _ = timeout_at(deadline.into(), inner.fetch_datacenters(0)).await;
         }
-        let candidates = inner.candidates(definition, asked.name);
-        let asking = candidates.iter().map(|(dc, ..)| inner.views.live_service(dc, asked.name, deadline));
-        let found = futures::future::join_all(asking).await;
+        let candidates = inner.candidates(definition, query.name);
+        let lookups = candidates.iter().map(|(dc, ..)| inner.views.live_service(dc, query.name, deadline));
+        let found = futures::future::join_all(lookups).await;
         found.iter().any(|found| match found {
-            Ok(live) => fits(live, asked.tags, asked.strict || definition.only_passing),
+            Ok(live) => has_suitable_instance(live, query.tags, query.strict || definition.only_passing),
             Err(error) => error.is_transient(),
         })
     }
@@ -308,48 +319,55 @@ impl Failover {
     /// Call this after the servers of the selected datacenter returned no suitable instance, as of `index`. Waits until another datacenter
     /// takes over, or until it is certain that none does: the agent's view lags behind the servers, and others may not have answered yet.
     /// After the deadline, returns the decision so far.
-    pub async fn settle(&self, asked: FailoverQuery<'_>, pick: &Selection, index: u64, deadline: Instant) -> Selection {
+    pub async fn settle(
+        &self,
+        query: FailoverQuery<'_>,
+        selection: &Selection,
+        index: u64,
+        deadline: Instant,
+    ) -> Selection {
         let waits = async {
             tokio::select! {
                 // One datacenter may take over before all have answered.
-                () = self.moved(asked, pick) => {}
-                () = self.follow_up(asked, pick, index, deadline) => {}
+                () = self.moved(query, selection) => {}
+                () = self.follow_up(query, selection, index, deadline) => {}
             }
         };
         let _ = timeout_at(deadline.into(), waits).await;
-        self.decide(asked, deadline).await
+        self.decide(query, deadline).await
     }
 
     /// Whether the datacenter that was asked has a suitable instance again, in a view that is newer than `index`.
-    pub fn is_back(&self, asked: FailoverQuery<'_>, pick: &Selection, index: u64) -> bool {
+    pub fn is_back(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64) -> bool {
         let inner = &*self.0;
-        let strict = asked.strict || inner.definition(asked).is_some_and(|definition| definition.only_passing);
-        let from = pick.site.as_ref().unwrap_or(&inner.own);
-        let view = inner.views.look_service(from, asked.name);
-        matches!(view, Lookup::Warm(live) if live.index > index && fits(&live, asked.tags, strict))
+        let strict = query.strict || inner.definition(query).is_some_and(|definition| definition.only_passing);
+        let from = selection.site.as_ref().unwrap_or(&inner.own);
+        let view = inner.views.look_service(from, query.name);
+        matches!(view, Lookup::Warm(live) if live.index > index && has_suitable_instance(&live, query.tags, strict))
     }
 
-    async fn follow_up(&self, asked: FailoverQuery<'_>, pick: &Selection, index: u64, deadline: Instant) {
+    async fn follow_up(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64, deadline: Instant) {
         let inner = &*self.0;
-        let from = pick.site.as_ref().unwrap_or(&inner.own);
-        while let Some(definition) = inner.definition(asked) {
-            let strict = asked.strict || definition.only_passing;
-            let shows = |live: &LiveValue<ServiceView>| live.index >= index || !fits(live, asked.tags, strict);
-            inner.views.wait_for_service(from, asked.name, shows).await;
-            let known = match inner.views.look_service(from, asked.name) {
-                Lookup::Warm(live) if fits(&live, asked.tags, strict) => Some(live.index),
+        let from = selection.site.as_ref().unwrap_or(&inner.own);
+        while let Some(definition) = inner.definition(query) {
+            let strict = query.strict || definition.only_passing;
+            let is_up_to_date =
+                |live: &LiveValue<ServiceView>| live.index >= index || !has_suitable_instance(live, query.tags, strict);
+            inner.views.wait_for_service(from, query.name, is_up_to_date).await;
+            let known = match inner.views.look_service(from, query.name) {
+                Lookup::Warm(live) if has_suitable_instance(&live, query.tags, strict) => Some(live.index),
                 _ => None,
             };
             let may_move = match known {
                 // With a view as new as the response, the instance is back, or the request has conditions that failover does not know.
                 Some(known) => known < index,
                 // The own datacenter can take over from any other.
-                None => pick.site.is_some() || self.ask_candidates(asked, &definition, deadline).await,
+                None => selection.site.is_some() || self.query_candidates(query, &definition, deadline).await,
             };
-            if !may_move || self.decide(asked, deadline).await.site != pick.site {
+            if !may_move || self.decide(query, deadline).await.site != selection.site {
                 return;
             }
-            sleep(ASK_AGAIN).await;
+            sleep(SETTLE_RETRY_DELAY).await;
         }
     }
 
@@ -357,6 +375,7 @@ impl Failover {
     /// up by this agent.
     ///
     /// For services that were not looked up, this opens views of other datacenters, up to a limit.
+    // rename-later: remote_services
     pub async fn elsewhere(&self, deadline: Instant) -> RemoteServices {
         let inner = &*self.0;
         let (mut known, mut names) = (BTreeSet::new(), BTreeSet::new());
@@ -366,98 +385,102 @@ impl Failover {
                 names.insert(choice.name.to_string());
             }
         }
-        let defined: Vec<String> = inner.definitions.load().names().take(SHOWN).map(str::to_owned).collect();
+        let defined: Vec<String> =
+            inner.definitions.load().names().take(MAX_REPORTED_SERVICES).map(str::to_owned).collect();
         let here = defined.iter().map(|name| inner.views.live_service(&inner.own, name, deadline));
         // Services that cannot be read here are looked for elsewhere.
         let _ = futures::future::join_all(here).await;
         names.extend(defined.into_iter().filter(|name| {
-            let asked = plain(name);
-            !self.is_fit_here(asked, inner.definition(asked).is_some_and(|d| d.only_passing))
+            let query = plain(name);
+            !self.is_available_locally(query, inner.definition(query).is_some_and(|d| d.only_passing))
         }));
         {
             let mut opened = inner.opened.lock();
             opened.retain(|name| names.contains(name));
             for name in names.iter().filter(|name| !known.contains(*name)) {
-                if opened.len() < OPENED {
+                if opened.len() < MAX_OPENED_FOR_REPORT {
                     opened.insert(name.clone());
                 }
             }
             known.extend(opened.iter().cloned());
         }
-        let (asked, unasked): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| known.contains(name));
-        let asking = asked
+        let (to_decide, unasked): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| known.contains(name));
+        let lookups = to_decide
             .iter()
             .map(|name| async move { Some((name.clone(), self.decide(plain(name), deadline).await.site?)) });
-        let found = futures::future::join_all(asking).await.into_iter().flatten().collect();
+        let found = futures::future::join_all(lookups).await.into_iter().flatten().collect();
         RemoteServices { found, unasked }
     }
 
     /// Returns when another datacenter than the selected one answers; never without a definition.
-    pub async fn moved(&self, asked: FailoverQuery<'_>, pick: &Selection) {
-        if let (Some(changes), Some(turn)) = (&pick.changes, pick.turn) {
+    // rename-later: wait_for_change
+    pub async fn moved(&self, query: FailoverQuery<'_>, selection: &Selection) {
+        if let (Some(changes), Some(turn)) = (&selection.changes, selection.turn) {
             // Fails if the choice was dropped; the caller then decides again.
             let _ = changes.clone().wait_for(|now| *now != turn).await;
             return;
         }
-        if pick.guard.is_some() {
+        if selection.guard.is_some() {
             return std::future::pending().await;
         }
         loop {
-            sleep(LOOK_EVERY).await;
-            if self.decide(asked, Instant::now() + FIRST).await.turn.is_some() {
+            sleep(MISSING_SERVICE_POLL_INTERVAL).await;
+            if self.decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT).await.turn.is_some() {
                 return;
             }
         }
     }
 
     /// Whether an instance qualifies for this lookup.
-    pub fn is_suitable(&self, asked: FailoverQuery<'_>, instance: &causeway_proto::catalog::ServiceHealth) -> bool {
-        let only_passing = self.0.definition(asked).is_some_and(|d| d.only_passing);
-        is_suitable(instance, asked.tags, asked.strict || only_passing)
+    pub fn is_suitable(&self, query: FailoverQuery<'_>, instance: &causeway_proto::catalog::ServiceHealth) -> bool {
+        let only_passing = self.0.definition(query).is_some_and(|d| d.only_passing);
+        is_suitable(instance, query.tags, query.strict || only_passing)
     }
 
-    fn is_fit_here(&self, asked: FailoverQuery<'_>, only_passing: bool) -> bool {
-        match self.0.views.look_service(&self.0.own, asked.name) {
-            Lookup::Warm(live) => fits(&live, asked.tags, asked.strict || only_passing),
+    fn is_available_locally(&self, query: FailoverQuery<'_>, only_passing: bool) -> bool {
+        match self.0.views.look_service(&self.0.own, query.name) {
+            Lookup::Warm(live) => has_suitable_instance(&live, query.tags, query.strict || only_passing),
             Lookup::Failed(_) | Lookup::Cold => false,
         }
     }
 
-    /// `anyway`: the caller has waited already, so missing content counts as unavailable.
-    fn pick(&self, asked: FailoverQuery<'_>, now: Instant, anyway: bool) -> Option<Selection> {
+    /// `has_waited`: the caller has waited already, so missing content counts as unavailable.
+    // rename: select
+    fn pick(&self, query: FailoverQuery<'_>, now: Instant, has_waited: bool) -> Option<Selection> {
         let inner = &*self.0;
-        let epoch = Guard { version: inner.epoch.version(), view_version: inner.epoch.clone() };
-        let Some(definition) = inner.definition(asked) else { return Some(Selection::own(Some(epoch))) };
-        if asked.any {
-            inner.want();
-            if !anyway && !*inner.heard.borrow() {
+        let definitions_version =
+            Guard { version: inner.definitions_version.version(), view_version: inner.definitions_version.clone() };
+        let Some(definition) = inner.definition(query) else { return Some(Selection::own(Some(definitions_version))) };
+        if query.any {
+            inner.request_datacenters();
+            if !has_waited && !*inner.has_definitions.borrow() {
                 return None;
             }
         }
-        let key = key(asked);
+        let key = key(query);
         let found = inner.choices.read().get(&*key).cloned();
         // A choice created just after new definitions arrived may still hold the old one.
         let current = |choice: &Arc<Choice>| Arc::ptr_eq(&choice.definition, &definition);
         if let Some(choice) = found.filter(current) {
-            return Some(inner.picked(&choice, now));
+            return Some(inner.selection_of(&choice, now));
         }
         // First lookup: decides only from known content, and keeps a choice only for services that exist.
-        let strict = asked.strict || definition.only_passing;
-        let own = match inner.views.look_service(&inner.own, asked.name) {
+        let strict = query.strict || definition.only_passing;
+        let own = match inner.views.look_service(&inner.own, query.name) {
             Lookup::Warm(live) => Some(live),
             Lookup::Failed(_) => None,
-            Lookup::Cold if anyway => None,
+            Lookup::Cold if has_waited => None,
             Lookup::Cold => return None,
         };
-        if !own.as_ref().is_some_and(|live| fits(live, asked.tags, strict)) {
-            if definition.is_measured() && !inner.sites.load().known && !anyway {
+        if !own.as_ref().is_some_and(|live| has_suitable_instance(live, query.tags, strict)) {
+            if definition.is_measured() && !inner.sites.load().known && !has_waited {
                 return None;
             }
             let mut exists = own.as_ref().is_some_and(|live| !live.value.instances.is_empty());
-            for (dc, ..) in inner.candidates(&definition, asked.name) {
-                match inner.views.look_service(&dc, asked.name) {
+            for (dc, ..) in inner.candidates(&definition, query.name) {
+                match inner.views.look_service(&dc, query.name) {
                     Lookup::Warm(live) => exists |= !live.value.instances.is_empty(),
-                    Lookup::Cold if !anyway => return None,
+                    Lookup::Cold if !has_waited => return None,
                     Lookup::Cold | Lookup::Failed(_) => {}
                 }
             }
@@ -470,20 +493,20 @@ impl Failover {
             match choices.get(&*key).filter(|other| Arc::ptr_eq(&other.definition, &definition)) {
                 Some(other) => other.clone(),
                 None => {
-                    let same = choices.values().find(|other| *other.name == *asked.name);
+                    let same = choices.values().find(|other| *other.name == *query.name);
                     let choice = Arc::new(Choice {
-                        name: asked.name.into(),
-                        tags: asked.tags.to_vec(),
+                        name: query.name.into(),
+                        tags: query.tags.to_vec(),
                         strict,
                         definition,
                         machine: Mutex::default(),
                         shared: same.map(|other| other.shared.clone()).unwrap_or_default(),
-                        decided: ArcSwap::from_pointee(Decision { world: u64::MAX, ..Decision::default() }),
+                        decided: ArcSwap::from_pointee(Decision { inputs_version: u64::MAX, ..Decision::default() }),
                         view_version: Arc::new(ViewVersion::new(inner.started)),
                         changes: watch::Sender::new(0),
-                        warmed: Mutex::new(None),
+                        prefetched_at: Mutex::new(None),
                     });
-                    if choices.len() < MAX {
+                    if choices.len() < MAX_CHOICES {
                         choices.insert(key.into(), choice.clone());
                         inner.chosen.notify_one();
                     }
@@ -491,15 +514,15 @@ impl Failover {
                 }
             }
         };
-        let pick = inner.picked(&choice, now);
-        self.0.warm(&choice, now);
-        Some(pick)
+        let selection = inner.selection_of(&choice, now);
+        self.0.prefetch_views(&choice, now);
+        Some(selection)
     }
 
     /// Re-evaluates idle choices, so that their timers advance, and keeps their views open.
     async fn tick(self) {
         let inner = &*self.0;
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(REEVALUATE_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let next = async {
@@ -516,6 +539,7 @@ impl Failover {
         }
     }
 
+    // rename: reevaluate
     pub(super) fn look_around(&self, now: Instant) {
         let inner = &*self.0;
         let all: Vec<_> = {
@@ -526,9 +550,9 @@ impl Failover {
             // New definitions drop only the choices for the agent's own token at once.
             let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
             let is_outdated = !is_rule(&inner.any) && !inner.definitions.load().find(&choice.name).is_some_and(is_rule);
-            if is_outdated || choice.view_version.idle(now) > IDLE {
+            if is_outdated || choice.view_version.idle(now) > CHOICE_IDLE_TIMEOUT {
                 let mut choices = inner.choices.write();
-                if choices.get(&*key).is_some_and(|kept| Arc::ptr_eq(kept, &choice)) {
+                if choices.get(&*key).is_some_and(|stored| Arc::ptr_eq(stored, &choice)) {
                     choices.remove(&*key);
                 }
                 choice.view_version.beat();
@@ -538,7 +562,7 @@ impl Failover {
             for (view_version, _) in &choice.decided.load().from {
                 view_version.touch(now);
             }
-            self.0.warm(&choice, now);
+            self.0.prefetch_views(&choice, now);
         }
     }
 
@@ -550,44 +574,46 @@ impl Failover {
 
     /// Applies the datacenters known to the gateways.
     #[cfg(any(test, fuzzing, feature = "testing"))]
+    // rename: set_datacenters
     pub fn learn_sites(&self, list: Vec<Site>) {
         self.0.learn_sites(list);
     }
 }
 
 /// The key of a choice. For plain lookups it is the name, without allocation.
-fn key<'a>(asked: FailoverQuery<'a>) -> std::borrow::Cow<'a, str> {
-    if asked.tags.is_empty() && !asked.strict && !asked.any {
-        return asked.name.into();
+fn key<'a>(query: FailoverQuery<'a>) -> std::borrow::Cow<'a, str> {
+    if query.tags.is_empty() && !query.strict && !query.any {
+        return query.name.into();
     }
     // Names contain no line feeds.
-    let mut key = String::from(if asked.any { "any\n" } else { "\n" });
-    key.push_str(if asked.strict { "strict\n" } else { "\n" });
-    for tag in asked.tags {
+    let mut key = String::from(if query.any { "any\n" } else { "\n" });
+    key.push_str(if query.strict { "strict\n" } else { "\n" });
+    for tag in query.tags {
         key.push_str(tag);
         key.push('\n');
     }
-    key.push_str(asked.name);
+    key.push_str(query.name);
     key.into()
 }
 
-fn fits(live: &LiveValue<ServiceView>, tags: &[String], strict: bool) -> bool {
+fn has_suitable_instance(live: &LiveValue<ServiceView>, tags: &[String], strict: bool) -> bool {
     live.value.instances.iter().any(|instance| is_suitable(instance, tags, strict))
 }
 
 impl Inner {
-    fn definition(&self, asked: FailoverQuery<'_>) -> Option<Arc<Definition>> {
-        if asked.any { Some(self.any.clone()) } else { self.definitions.load().find(asked.name).cloned() }
+    fn definition(&self, query: FailoverQuery<'_>) -> Option<Arc<Definition>> {
+        if query.any { Some(self.any.clone()) } else { self.definitions.load().find(query.name).cloned() }
     }
 
     /// The other datacenters that may answer for a service.
     fn candidates(&self, definition: &Definition, service: &str) -> Vec<(Arc<str>, u64, bool)> {
         let definitions = self.definitions.load();
-        let heard = *self.heard.borrow();
-        definition.candidates(&self.sites.load().list, &self.own, |dc| heard && definitions.takes(dc, service))
+        let has_definitions = *self.has_definitions.borrow();
+        definition
+            .candidates(&self.sites.load().list, &self.own, |dc| has_definitions && definitions.takes(dc, service))
     }
 
-    fn picked(&self, choice: &Choice, now: Instant) -> Selection {
+    fn selection_of(&self, choice: &Choice, now: Instant) -> Selection {
         choice.view_version.touch(now);
         self.decide(choice, now);
         // Read before the datacenter, so that any later change invalidates the guard.
@@ -602,21 +628,23 @@ impl Inner {
     }
 
     /// Decides again if an input changed.
+    // rename: update_decision
     fn decide(&self, choice: &Choice, now: Instant) {
-        let world = self.world.load(Ordering::Acquire);
+        let inputs_version = self.inputs_version.load(Ordering::Acquire);
         let last = choice.decided.load();
-        if !last.unsettled && last.is_current(world, now) {
+        if !last.unsettled && last.is_current(inputs_version, now) {
             return;
         }
         drop(last);
         let mut machine = choice.machine.lock();
-        let asked = choice.asked();
+        let query = choice.query();
         let mut candidates = self.candidates(&choice.definition, &choice.name);
         let mut from = Vec::with_capacity(candidates.len() + 1);
         let mut unsettled = false;
-        let mut see = |dc: &str, linked: bool, own: bool| match self.views.look_service(dc, asked.name) {
+        let mut availability_in = |dc: &str, linked: bool, own: bool| match self.views.look_service(dc, query.name) {
             Lookup::Warm(live) => {
-                let fit = Availability::of(fits(&live, asked.tags, choice.strict), live.up && linked, own);
+                let fit =
+                    Availability::of(has_suitable_instance(&live, query.tags, choice.strict), live.up && linked, own);
                 from.push((live.view_version, live.version));
                 fit
             }
@@ -625,31 +653,38 @@ impl Inner {
                 Availability::No
             }
         };
-        let mut seen = vec![Candidate { site: None, fit: see(&self.own, true, true), cost: 0 }];
-        if machine.current().is_none() && seen.iter().all(|own| own.fit == Availability::Yes) {
+        let mut availabilities = vec![Candidate { site: None, fit: availability_in(&self.own, true, true), cost: 0 }];
+        if machine.current().is_none() && availabilities.iter().all(|own| own.fit == Availability::Yes) {
             // The other datacenters are not needed yet.
-            candidates.truncate(WARM);
+            candidates.truncate(PREFETCHED_DATACENTERS);
         }
         for (dc, cost, linked) in candidates {
-            let fit = see(&dc, linked, false);
-            seen.push(Candidate { site: Some(dc), fit, cost });
+            let fit = availability_in(&dc, linked, false);
+            availabilities.push(Candidate { site: Some(dc), fit, cost });
         }
-        let begun = choice.decided.load().world != u64::MAX;
+        let begun = choice.decided.load().inputs_version != u64::MAX;
         machine.share(choice.shared.lock().clone());
-        let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &seen);
-        let site = machine.current().cloned();
+        let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &availabilities);
+        let datacenter = machine.current().cloned();
         let last = choice.decided.load();
-        let moved = last.site != site;
+        let moved = last.site != datacenter;
         let turn = last.turn + u64::from(moved);
-        choice.decided.store(Arc::new(Decision { site: site.clone(), turn, from, world, unsettled, wakeup }));
+        choice.decided.store(Arc::new(Decision {
+            site: datacenter.clone(),
+            turn,
+            from,
+            inputs_version,
+            unsettled,
+            wakeup,
+        }));
         if moved {
-            if site.is_some() {
-                choice.shared.lock().clone_from(&site);
+            if datacenter.is_some() {
+                choice.shared.lock().clone_from(&datacenter);
             }
             choice.view_version.beat();
             choice.changes.send_replace(turn);
-            if begun || site.is_some() {
-                let to = site.as_deref().unwrap_or(&self.own);
+            if begun || datacenter.is_some() {
+                let to = datacenter.as_deref().unwrap_or(&self.own);
                 tracing::info!(service = %choice.name, datacenter = to, "service failed over to another datacenter");
                 metrics::counter!("causeway_failover_changes").increment(1);
             }
@@ -657,22 +692,22 @@ impl Inner {
     }
 
     /// Opens missing views: of the next datacenters, or of all if the own one has no suitable instance.
-    fn warm(self: &Arc<Self>, choice: &Choice, now: Instant) {
+    fn prefetch_views(self: &Arc<Self>, choice: &Choice, now: Instant) {
         if !choice.decided.load().unsettled {
             return;
         }
         {
-            let mut warmed = choice.warmed.lock();
-            if warmed.is_some_and(|at| now.saturating_duration_since(at) < WARM_EVERY) {
+            let mut prefetched_at = choice.prefetched_at.lock();
+            if prefetched_at.is_some_and(|at| now.saturating_duration_since(at) < MIN_PREFETCH_INTERVAL) {
                 return;
             }
-            *warmed = Some(now);
+            *prefetched_at = Some(now);
         }
         let away = choice.decided.load().site.is_some();
-        let has = matches!(self.views.look_service(&self.own, &choice.name), Lookup::Warm(live) if fits(&live, &choice.tags, choice.strict));
-        let most = if has && !away { WARM } else { usize::MAX };
+        let has = matches!(self.views.look_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
+        let max_prefetched = if has && !away { PREFETCHED_DATACENTERS } else { usize::MAX };
         let candidates = self.candidates(&choice.definition, &choice.name);
-        let next = candidates.iter().take(most).map(|(dc, ..)| dc);
+        let next = candidates.iter().take(max_prefetched).map(|(dc, ..)| dc);
         let cold: Vec<_> = std::iter::once(&self.own)
             .chain(next)
             .filter(|dc| !matches!(self.views.look_service(dc, &choice.name), Lookup::Warm(_)))
@@ -680,17 +715,17 @@ impl Inner {
             .collect();
         let (inner, name) = (self.clone(), choice.name.clone());
         self.tasks.spawn(async move {
-            let deadline = Instant::now() + FIRST * 2;
-            let asking = cold.iter().map(|dc| inner.views.live_service(dc, &name, deadline));
+            let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT * 2;
+            let lookups = cold.iter().map(|dc| inner.views.live_service(dc, &name, deadline));
             tokio::select! {
                 () = inner.stop.cancelled() => {}
-                _ = futures::future::join_all(asking) => {}
+                _ = futures::future::join_all(lookups) => {}
             }
         });
     }
 
-    fn want(&self) {
-        if !self.wanted.swap(true, Ordering::AcqRel) {
+    fn request_datacenters(&self) {
+        if !self.needs_datacenters.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }
     }
@@ -698,48 +733,49 @@ impl Inner {
     fn define(&self, entries: &[Entry], imports: Option<Imports>) {
         let new = Definitions::of(entries, imports);
         if new == **self.definitions.load() {
-            return self.hear();
+            return self.mark_definitions_loaded();
         }
         tracing::info!(entries = entries.len(), "failover definitions reloaded");
         if !new.is_empty() {
-            self.want();
+            self.request_datacenters();
         }
         self.definitions.store(Arc::new(new));
-        self.hear();
+        self.mark_definitions_loaded();
         // Choices hold their definition, so all are dropped, and cached answers are invalidated.
         let old = std::mem::take(&mut *self.choices.write());
         for choice in old.values() {
             choice.view_version.beat();
             choice.changes.send_modify(|turn| *turn += 1);
         }
-        self.world.fetch_add(1, Ordering::AcqRel);
-        self.epoch.beat();
+        self.inputs_version.fetch_add(1, Ordering::AcqRel);
+        self.definitions_version.beat();
     }
 
     /// Records that the definitions are those of the servers. Earlier choices are re-evaluated.
-    fn hear(&self) {
-        if !self.heard.send_replace(true) {
-            self.world.fetch_add(1, Ordering::AcqRel);
+    fn mark_definitions_loaded(&self) {
+        if !self.has_definitions.send_replace(true) {
+            self.inputs_version.fetch_add(1, Ordering::AcqRel);
         }
     }
 
+    // rename: set_datacenters
     fn learn_sites(&self, list: Vec<Site>) {
         let last = self.sites.load();
         if last.known && last.list == list {
             return;
         }
-        self.sites.store(Arc::new(Sites { list, known: true }));
-        self.world.fetch_add(1, Ordering::AcqRel);
+        self.sites.store(Arc::new(Datacenters { list, known: true }));
+        self.inputs_version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer at once.
-    async fn ask_sites(&self, index: u64) -> Option<u64> {
-        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_BYTES);
-        let meta = Meta { min_index: index, wait: Some(SITES_HELD), ..Meta::default() };
-        let within = if index > 0 { meta.wait_time(1.0) + FIRST } else { CALL };
+    async fn fetch_datacenters(&self, index: u64) -> Option<u64> {
+        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let meta = Meta { min_index: index, wait: Some(DATACENTERS_QUERY_WAIT), ..Meta::default() };
+        let within = if index > 0 { meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT } else { RPC_TIMEOUT };
         match timeout(within, client.sites(meta.request(SitesRequest::default()))).await {
             Ok(Ok(reply)) => {
-                let site = |s: SiteStatus| {
+                let convert = |s: SiteStatus| {
                     let linked = s.state() == SiteState::Linked;
                     let left = s.local || s.state() == SiteState::Left;
                     let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
@@ -747,7 +783,7 @@ impl Inner {
                     Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
                 };
                 let index = AnswerMeta::of(&reply).index;
-                self.learn_sites(reply.into_inner().sites.into_iter().filter_map(site).collect());
+                self.learn_sites(reply.into_inner().sites.into_iter().filter_map(convert).collect());
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.
@@ -759,20 +795,19 @@ impl Inner {
         None
     }
 
-    async fn follow_sites(self: Arc<Self>) {
+    async fn follow_datacenters(self: Arc<Self>) {
         let mut index = 0;
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = async {
-                    while !self.wanted.load(Ordering::Acquire) {
+                    while !self.needs_datacenters.load(Ordering::Acquire) {
                         self.wake.notified().await;
                     }
-                    index = self.ask_sites(index).await.unwrap_or(0);
+                    index = self.fetch_datacenters(index).await.unwrap_or(0);
                     // Gateways of earlier releases do not hold the request.
-                    let [held, not] = SITES_PAUSE;
-                    let pause = if index > 0 { held } else { not };
-                    sleep(pause.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
+                    let delay = if index > 0 { DATACENTERS_QUERY_DELAY } else { DATACENTERS_POLL_INTERVAL };
+                    sleep(delay.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
                 } => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Names of metrics as in Consul, and filters (`telemetry.metrics_prefix`, `prefix_filter`, `filter_default`).
 
 /// Default prefix of names.
-const CONSUL: &str = "consul";
+const DEFAULT_PREFIX: &str = "consul";
 
 /// Prefix, host and filter of metric names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct MetricNames {
 
 impl Default for MetricNames {
     fn default() -> Self {
-        Self { prefix: CONSUL.into(), host: String::new(), default: true, rules: Vec::new() }
+        Self { prefix: DEFAULT_PREFIX.into(), host: String::new(), default: true, rules: Vec::new() }
     }
 }
 
@@ -34,8 +34,8 @@ impl MetricNames {
 
     /// The configured name, without the host.
     pub(crate) fn plain(&self, dotted: &str) -> String {
-        match dotted.strip_prefix(CONSUL) {
-            Some(rest) if rest.starts_with('.') && self.prefix != CONSUL => format!("{}{rest}", self.prefix),
+        match dotted.strip_prefix(DEFAULT_PREFIX) {
+            Some(rest) if rest.starts_with('.') && self.prefix != DEFAULT_PREFIX => format!("{}{rest}", self.prefix),
             _ => dotted.to_owned(),
         }
     }

@@ -15,8 +15,8 @@ use crate::registry::{CheckDefinition, CheckKind, Folder, Registration, Secret, 
 pub struct InvalidFile(String);
 
 /// Decodes one file of a folder. `unix`: the wall-clock time.
-pub fn consul_registration(folder: Folder, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
-    let decoded = decode::parse(bytes).and_then(|file| match folder {
+pub fn consul_registration(subdirectory: Folder, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
+    let decoded = decode::parse(bytes).and_then(|file| match subdirectory {
         Folder::Services => service(&file).map(Box::new).map(Registration::Service),
         Folder::Checks => check(&file).map(Box::new).map(Registration::Check),
         Folder::States => state(&file, unix).map(Registration::State),

@@ -14,7 +14,7 @@ use ring::digest;
 use super::state::{LocalCheck, LocalService, SavedState};
 
 const MAGIC: &[u8] = b"causeway registry 1\n";
-const DIGEST: usize = digest::SHA256_OUTPUT_LEN;
+const DIGEST_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 
 /// Why a file is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +32,7 @@ pub(super) enum DecodeError {
 
 /// Folder of a record, which has the same name in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+// rename-later: Subdirectory
 pub enum Folder {
     /// Definitions of services.
     Services,
@@ -58,7 +59,7 @@ impl Folder {
 /// Name of a file: the digest of the ID, which may contain any characters.
 pub(super) fn name(id: &str) -> String {
     let digest = digest::digest(&digest::SHA256, id.as_bytes());
-    digest.as_ref().iter().fold(String::with_capacity(2 * DIGEST), |mut text, byte| {
+    digest.as_ref().iter().fold(String::with_capacity(2 * DIGEST_BYTES), |mut text, byte| {
         use std::fmt::Write;
         // Writing to a string cannot fail.
         let _ = write!(text, "{byte:02x}");
@@ -150,7 +151,7 @@ struct StateRecord {
 
 fn seal(record: &impl Message) -> Vec<u8> {
     let body = record.encode_to_vec();
-    let mut bytes = Vec::with_capacity(MAGIC.len() + DIGEST + body.len());
+    let mut bytes = Vec::with_capacity(MAGIC.len() + DIGEST_BYTES + body.len());
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(digest::digest(&digest::SHA256, &body).as_ref());
     bytes.extend_from_slice(&body);
@@ -159,7 +160,7 @@ fn seal(record: &impl Message) -> Vec<u8> {
 
 fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
     let rest = bytes.strip_prefix(MAGIC).ok_or(DecodeError::Magic)?;
-    let (sum, body) = rest.split_at_checked(DIGEST).ok_or(DecodeError::Checksum)?;
+    let (sum, body) = rest.split_at_checked(DIGEST_BYTES).ok_or(DecodeError::Checksum)?;
     if digest::digest(&digest::SHA256, body).as_ref() != sum {
         return Err(DecodeError::Checksum);
     }

@@ -18,20 +18,20 @@ use super::state::{ChangeError, Effect, Local, RegisterError, SavedState, State}
 use crate::registry::policy::Policy;
 
 /// Capacity of the write queue. Callers wait while it is full.
-const QUEUE: usize = 1024;
+const WRITE_QUEUE_CAPACITY: usize = 1024;
 /// Capacity of the queue of requests to run a check at once. Callers wait while it is full.
-const RUN_QUEUE: usize = 16;
+const RUN_QUEUE_CAPACITY: usize = 16;
 /// Maximum wait for the result of such a run.
-const RUN_WAIT: Duration = Duration::from_secs(45);
+const RUN_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum size of a registration's file. Larger ones are skipped.
-const MAX_FILE: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Why the registry could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A folder of the data directory cannot be made or read.
     #[error("cannot use {path}: {source}; check that the data directory is there and belongs to this user", path = .path.display())]
-    Folder {
+    Directory {
         /// The folder.
         path: PathBuf,
         /// The system's error.
@@ -90,7 +90,7 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
             Registration::Check(it) => (it.id.clone(), state.restore_check(*it, now)),
             Registration::State(saved) => {
                 let bytes = Some(file::encode_saved(&saved, unix()));
-                writes.push(FileWrite { folder: Folder::States, id: saved.check_id, bytes });
+                writes.push(FileWrite { subdirectory: Folder::States, id: saved.check_id, bytes });
                 continue;
             }
         };
@@ -102,8 +102,8 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
     let services = state.local().services.values().map(|service| Effect::WriteService(service.clone()));
     let checks = state.local().checks.values().map(|check| Effect::WriteCheck(check.clone()));
     writes.extend(services.chain(checks).map(|effect| write_of(&effect, now)));
-    for folder in Folder::ALL {
-        std::fs::create_dir_all(dir.join(folder.name()))?;
+    for subdirectory in Folder::ALL {
+        std::fs::create_dir_all(dir.join(subdirectory.name()))?;
     }
     writes.iter().try_for_each(|write| write_one(dir, write, true))
 }
@@ -141,7 +141,7 @@ struct Job {
 }
 
 struct FileWrite {
-    folder: Folder,
+    subdirectory: Folder,
     id: String,
     /// `None`: remove.
     bytes: Option<Vec<u8>>,
@@ -169,12 +169,12 @@ impl Registry {
         let mut state = State::new(node.to_owned(), policy);
         let mut disk = None;
         if let Some(dir) = data_dir {
-            for folder in Folder::ALL {
-                let path = dir.join(folder.name());
-                std::fs::create_dir_all(&path).map_err(|source| OpenError::Folder { path, source })?;
+            for subdirectory in Folder::ALL {
+                let path = dir.join(subdirectory.name());
+                std::fs::create_dir_all(&path).map_err(|source| OpenError::Directory { path, source })?;
             }
             load(&dir, &mut state)?;
-            let (sender, jobs) = mpsc::channel(QUEUE);
+            let (sender, jobs) = mpsc::channel(WRITE_QUEUE_CAPACITY);
             // The thread ends when the last clone of the registry is dropped and everything is written.
             std::thread::Builder::new()
                 .name("registry-disk".into())
@@ -184,7 +184,7 @@ impl Registry {
         }
         let published = ArcSwap::from_pointee(state.local().clone());
         let changed = watch::Sender::new(state.local().version);
-        let (runs, run_requests) = mpsc::channel(RUN_QUEUE);
+        let (runs, run_requests) = mpsc::channel(RUN_QUEUE_CAPACITY);
         let run_requests = Mutex::new(Some(run_requests));
         Ok(Self { inner: Arc::new(Inner { state: Mutex::new(state), published, changed, disk, runs, run_requests }) })
     }
@@ -319,7 +319,7 @@ impl Registry {
             self.inner.runs.send(RunRequest { id: check_id.to_owned(), done }).await.ok()?;
             result.await.ok()
         };
-        match tokio::time::timeout(RUN_WAIT, run).await {
+        match tokio::time::timeout(RUN_TIMEOUT, run).await {
             Ok(result) => result.ok_or_else(|| ChangeError::NotRun(check_id.to_owned())),
             Err(_) => Err(ChangeError::Running(check_id.to_owned())),
         }
@@ -425,7 +425,7 @@ impl Registry {
 }
 
 fn write_of(effect: &Effect, now: Instant) -> FileWrite {
-    let (folder, id, bytes) = match effect {
+    let (subdirectory, id, bytes) = match effect {
         Effect::WriteService(s) => (Folder::Services, &s.service.id, Some(file::encode_service(s))),
         Effect::RemoveService(id) => (Folder::Services, id, None),
         Effect::WriteCheck(c) => (Folder::Checks, &c.check.id, Some(file::encode_check(c))),
@@ -436,7 +436,7 @@ fn write_of(effect: &Effect, now: Instant) -> FileWrite {
         }
         Effect::RemoveState(id) => (Folder::States, id, None),
     };
-    FileWrite { folder, id: id.clone(), bytes }
+    FileWrite { subdirectory, id: id.clone(), bytes }
 }
 
 fn write_jobs(dir: &Path, mut jobs: mpsc::Receiver<Job>) {
@@ -444,7 +444,7 @@ fn write_jobs(dir: &Path, mut jobs: mpsc::Receiver<Job>) {
         let mut outcome = Ok(());
         for write in &job.writes {
             if let Err(error) = write_one(dir, write, job.sync) {
-                tracing::error!(folder = write.folder.name(), id = write.id, %error, "cannot write the registry; check free space and permissions of the data directory");
+                tracing::error!(folder = write.subdirectory.name(), id = write.id, %error, "cannot write the registry; check free space and permissions of the data directory");
                 outcome = Err(error);
             }
         }
@@ -455,8 +455,8 @@ fn write_jobs(dir: &Path, mut jobs: mpsc::Receiver<Job>) {
 }
 
 fn write_one(dir: &Path, write: &FileWrite, sync: bool) -> io::Result<()> {
-    let folder = dir.join(write.folder.name());
-    let path = folder.join(file::name(&write.id));
+    let subdirectory = dir.join(write.subdirectory.name());
+    let path = subdirectory.join(file::name(&write.id));
     // The files may contain tokens, so only this user may read them.
     match &write.bytes {
         Some(bytes) if sync => files::replace(&path, bytes, files::PRIVATE),
@@ -469,7 +469,7 @@ fn write_one(dir: &Path, write: &FileWrite, sync: bool) -> io::Result<()> {
         }
         None => match std::fs::remove_file(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            Ok(()) if sync => std::fs::File::open(&folder)?.sync_all(),
+            Ok(()) if sync => std::fs::File::open(&subdirectory)?.sync_all(),
             other => other,
         },
     }
@@ -478,9 +478,9 @@ fn write_one(dir: &Path, write: &FileWrite, sync: bool) -> io::Result<()> {
 fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     let now = now();
     let unix = unix();
-    for folder in Folder::ALL {
-        let path = dir.join(folder.name());
-        let entries = std::fs::read_dir(&path).map_err(|source| OpenError::Folder { path: path.clone(), source })?;
+    for subdirectory in Folder::ALL {
+        let path = dir.join(subdirectory.name());
+        let entries = std::fs::read_dir(&path).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
         let mut files: Vec<_> = entries.filter_map(Result::ok).map(|e| e.path()).filter(|p| p.is_file()).collect();
         files.sort();
         for file in files {
@@ -489,7 +489,7 @@ fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
                 Some("tmp") => {
                     let _ = std::fs::remove_file(&file);
                 }
-                None => load_one(folder, &file, state, now, unix),
+                None => load_one(subdirectory, &file, state, now, unix),
                 Some(_) => {}
             }
         }
@@ -497,10 +497,10 @@ fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     Ok(())
 }
 
-fn load_one(folder: Folder, path: &Path, state: &mut State, now: Instant, unix: Duration) {
+fn load_one(subdirectory: Folder, path: &Path, state: &mut State, now: Instant, unix: Duration) {
     let shown = path.display();
     let bytes = match std::fs::metadata(path).and_then(|m| {
-        if m.len() > MAX_FILE {
+        if m.len() > MAX_FILE_BYTES {
             Err(io::Error::other("the file is too large to be a registration"))
         } else {
             std::fs::read(path)
@@ -520,7 +520,7 @@ fn load_one(folder: Folder, path: &Path, state: &mut State, now: Instant, unix: 
     let refused = |error: RegisterError| {
         tracing::warn!(file = %shown, %error, "a saved registration is no longer valid; skipping it");
     };
-    let outcome = match folder {
+    let outcome = match subdirectory {
         Folder::Services => file::decode_service(&bytes).map(|definition| {
             state.add_service(definition, Source::Api, false, now).map(|_| ()).unwrap_or_else(refused);
         }),

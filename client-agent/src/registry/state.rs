@@ -19,7 +19,7 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// Prefix of the IDs of checks that put a service into maintenance.
 pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 /// Output of an expired TTL check.
-const EXPIRED: &str = "TTL expired";
+const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 /// Minimum interval of a check.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -216,15 +216,15 @@ impl State {
             }
             Source::Config => {}
         }
-        let mut kept = Vec::with_capacity(checks.len());
+        let mut registered_ids = Vec::with_capacity(checks.len());
         for mut check in checks {
             check.token = token.clone();
-            kept.push(check.id.clone());
+            registered_ids.push(check.id.clone());
             self.put_check(check, source, now, &mut effects);
         }
         if replace_existing_checks {
             let gone: Vec<_> =
-                self.local.checks_of(&id).map(|c| c.check.id.clone()).filter(|c| !kept.contains(c)).collect();
+                self.local.checks_of(&id).map(|c| c.check.id.clone()).filter(|c| !registered_ids.contains(c)).collect();
             for check in gone {
                 self.drop_check(&check, &mut effects);
             }
@@ -381,6 +381,7 @@ impl State {
         self.discard_output = on;
     }
 
+    // rename: retained_output
     fn kept(&self, output: String) -> String {
         if self.discard_output { String::new() } else { output }
     }
@@ -584,10 +585,10 @@ impl State {
     }
 }
 
-/// Limit of a check's stored output in bytes. `most`: the agent's own limit (0: [`DEFAULT_OUTPUT_MAX_SIZE`]).
-pub fn output_limit(definition: &CheckDefinition, most: usize) -> usize {
-    let most = if most == 0 { DEFAULT_OUTPUT_MAX_SIZE } else { most };
-    if definition.output_max_size == 0 { most } else { definition.output_max_size.min(most) }
+/// Limit of a check's stored output in bytes. `max_bytes`: the agent's own limit (0: [`DEFAULT_OUTPUT_MAX_SIZE`]).
+pub fn output_limit(definition: &CheckDefinition, max_bytes: usize) -> usize {
+    let max_bytes = if max_bytes == 0 { DEFAULT_OUTPUT_MAX_SIZE } else { max_bytes };
+    if definition.output_max_size == 0 { max_bytes } else { definition.output_max_size.min(max_bytes) }
 }
 
 /// Truncates output to its last `limit` bytes, with a note, as Consul does.
@@ -610,8 +611,8 @@ fn expire(check: &mut LocalCheck, discard_output: bool, now: Instant) {
     }
     let output = match check.check.output.as_str() {
         _ if discard_output => String::new(),
-        "" => EXPIRED.to_owned(),
-        last => format!("{EXPIRED} (last output before timeout follows): {last}"),
+        "" => TTL_EXPIRED_OUTPUT.to_owned(),
+        last => format!("{TTL_EXPIRED_OUTPUT} (last output before timeout follows): {last}"),
     };
     set(check, Status::Critical, output, now);
     check.is_expired = true;

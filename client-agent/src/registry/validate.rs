@@ -8,11 +8,11 @@ use causeway_api::definition::{CheckDefinition, CheckKind, ScriptCheck, ServiceD
 use causeway_api::service_ports;
 
 /// Maximum number of metadata pairs of a service.
-const META_PAIRS: usize = 64;
+const MAX_META_PAIRS: usize = 64;
 /// Maximum length of a metadata key in bytes.
-const META_KEY: usize = 128;
+const MAX_META_KEY_BYTES: usize = 128;
 /// Maximum length of a metadata value in bytes.
-const META_VALUE: usize = 512;
+const MAX_META_VALUE_BYTES: usize = 512;
 
 /// Validates a service definition and its checks.
 pub fn service(definition: &ServiceDefinition) -> Result<(), String> {
@@ -47,20 +47,20 @@ pub fn service(definition: &ServiceDefinition) -> Result<(), String> {
 /// # Errors
 /// The first invalid pair with the reason, or too many pairs.
 pub fn meta(pairs: &BTreeMap<String, String>) -> Result<(), String> {
-    if pairs.len() > META_PAIRS {
-        return Err(format!("Node metadata cannot contain more than {META_PAIRS} key/value pairs"));
+    if pairs.len() > MAX_META_PAIRS {
+        return Err(format!("Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs"));
     }
     for (key, value) in pairs {
         let bad = if key.is_empty() {
             "Key cannot be blank".to_owned()
         } else if !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_') {
             "Key contains invalid characters".to_owned()
-        } else if key.len() > META_KEY {
-            format!("Key is too long (limit: {META_KEY} characters)")
+        } else if key.len() > MAX_META_KEY_BYTES {
+            format!("Key is too long (limit: {MAX_META_KEY_BYTES} characters)")
         } else if key.starts_with("consul-") {
             "Key prefix 'consul-' is reserved for internal use".to_owned()
-        } else if value.len() > META_VALUE {
-            format!("Value is too long (limit: {META_VALUE} characters)")
+        } else if value.len() > MAX_META_VALUE_BYTES {
+            format!("Value is too long (limit: {MAX_META_VALUE_BYTES} characters)")
         } else {
             continue;
         };

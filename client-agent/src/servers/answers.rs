@@ -11,14 +11,14 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::body::Body;
 
 /// Bytes of incomplete responses, of one datacenter and of all. Servers send no message longer than [`MAX_MESSAGE`].
-const EACH: usize = 4 * MAX_MESSAGE;
-const ALL: usize = 8 * MAX_MESSAGE;
+const MAX_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE;
+const MAX_TOTAL_BYTES: usize = 8 * MAX_MESSAGE;
 
 /// Name of the limit in refusals and metrics.
-const LIMIT: &str = "answer_bytes";
+const LIMIT_NAME: &str = "answer_bytes";
 
 /// Its response has many messages, whose sum the caller limits.
-const SAVE: &str = "/causeway.snapshot.v1.Snapshots/Save";
+const SNAPSHOT_SAVE_PATH: &str = "/causeway.snapshot.v1.Snapshots/Save";
 
 /// Bytes of the responses in flight.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct AnswerBytes(Arc<RequestBytes<String>>);
 
 impl Default for AnswerBytes {
     fn default() -> Self {
-        Self(Arc::new(RequestBytes::new(EACH, ALL)))
+        Self(Arc::new(RequestBytes::new(MAX_BYTES_PER_DATACENTER, MAX_TOTAL_BYTES)))
     }
 }
 
@@ -34,7 +34,7 @@ impl Default for AnswerBytes {
 /// them.
 pub(super) fn sender(request: &Request, own: &str) -> Option<String> {
     let path = request.uri().path();
-    let is_one = path != SAVE && find(path).is_none_or(|method| method.kind != Kind::Stream);
+    let is_one = path != SNAPSHOT_SAVE_PATH && find(path).is_none_or(|method| method.kind != Kind::Stream);
     let headers = request.headers();
     let to = headers.get(DATACENTER).filter(|_| is_one && !headers.contains_key(FROM))?.to_str().ok()?;
     (!to.eq_ignore_ascii_case(own)).then(|| to.to_ascii_lowercase())
@@ -48,18 +48,18 @@ impl AnswerBytes {
             let counted = futures::stream::unfold(Some((body, 0, None)), move |state| {
                 let (bytes, datacenter) = (Arc::clone(&bytes), datacenter.clone());
                 async move {
-                    let (mut body, size, mut held) = state?;
+                    let (mut body, size, mut quota) = state?;
                     let frame = match body.frame().await? {
                         Ok(frame) => frame,
                         Err(error) => return Some((Err(error), None)),
                     };
                     let size = size + frame.data_ref().map_or(0, |data| data.len());
-                    if bytes.grow(&datacenter, size, &mut held) {
-                        return Some((Ok(frame), Some((body, size, held))));
+                    if bytes.grow(&datacenter, size, &mut quota) {
+                        return Some((Ok(frame), Some((body, size, quota))));
                     }
-                    let labels = [("datacenter", datacenter.clone()), ("limit", LIMIT.to_owned())];
+                    let labels = [("datacenter", datacenter.clone()), ("limit", LIMIT_NAME.to_owned())];
                     metrics::counter!("causeway_agent_refused_total", &labels).increment(1);
-                    Some((Err(limit_reached(&datacenter, LIMIT, "agent")), None))
+                    Some((Err(limit_reached(&datacenter, LIMIT_NAME, "agent")), None))
                 }
             });
             Body::new(StreamBody::new(counted))
@@ -81,7 +81,7 @@ mod tests {
             [sender(&request, "dc1"), sender(&request, "dc2")]
         };
         assert_eq!(from("/causeway.kv.v1.Kv/List"), [Some("dc2".to_owned()), None]);
-        for path in [SAVE, "/causeway.view.v1.Views/Subscribe"] {
+        for path in [SNAPSHOT_SAVE_PATH, "/causeway.view.v1.Views/Subscribe"] {
             assert!(find(path).is_some());
             assert_eq!(from(path), [None, None], "{path}");
         }

@@ -12,12 +12,15 @@ use rand::seq::SliceRandom;
 use tonic::Status;
 
 /// Attempts of one call in a round, the first included.
+// rename: MAX_ATTEMPTS
 pub const TRIES: usize = 4;
 /// After this time without a response, a non-blocking read is hedged: another server is asked as well.
+// rename: HEDGE_DELAY
 pub const HEDGE_AFTER: Duration = Duration::from_secs(2);
 /// Deadline of a call that sets none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Time that a blocking read gets on top of its wait.
+// rename: BLOCKING_READ_MARGIN
 pub const BEYOND_WAIT: Duration = Duration::from_secs(5);
 
 /// Servers in order of preference. Calls stick to the first one until it fails.
@@ -77,20 +80,20 @@ pub struct Plan {
 /// The plan of a call.
 pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
     let kind = method::find(uri.path()).map(|m| m.kind);
-    let said = meta::Meta::read(headers);
+    let call_meta = meta::Meta::read(headers);
     // Servers deduplicate writes by their idempotency key.
-    let named = kind == Some(Kind::Write) && said.call.is_some();
+    let named = kind == Some(Kind::Write) && call_meta.call.is_some();
     let repeatable = named || matches!(kind, Some(Kind::Read | Kind::Stream | Kind::Local));
-    let blocking = said.min_index > 0;
-    let asked = meta::grpc_timeout(headers);
-    let deadline = match (asked, blocking) {
+    let blocking = call_meta.min_index > 0;
+    let requested_timeout = meta::grpc_timeout(headers);
+    let deadline = match (requested_timeout, blocking) {
         // The maximum, since the server adds jitter of up to a sixteenth.
-        (None, true) => said.wait_time(1.0) + BEYOND_WAIT,
+        (None, true) => call_meta.wait_time(1.0) + BEYOND_WAIT,
         (None, false) => DEFAULT_DEADLINE,
-        (Some(asked), _) => asked,
+        (Some(requested_timeout), _) => requested_timeout,
     };
     // The silence may be the other datacenter's. Hedging would only multiply its calls.
-    let away = said.datacenter.is_some();
+    let away = call_meta.datacenter.is_some();
     let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away).then_some(HEDGE_AFTER);
     Plan { repeatable, hedge, deadline }
 }

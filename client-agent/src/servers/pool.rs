@@ -32,7 +32,7 @@ use super::answers::{self, AnswerBytes};
 use super::choose::{self, Order, Plan, TRIES};
 
 /// Largest request, in bytes. Requests are buffered for retries.
-const MAX_REQUEST: usize = 8 << 20;
+const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// Consul's text when gossip knows no server.
 const NO_SERVERS: &str = "No known Consul servers";
 /// Consul's text when this agent exceeds its `limits.rpc_rate`.
@@ -193,8 +193,8 @@ impl Inner {
             let from =
                 parts.headers.get(meta::FROM).map(|from| meta::neighbour(from.to_str().unwrap_or("?")).to_owned());
             // Held until the response, since the request may be sent again.
-            let mut held = None;
-            let body = match self.whole(body, from.as_ref(), &mut held).await? {
+            let mut quota = None;
+            let body = match self.whole(body, from.as_ref(), &mut quota).await? {
                 Ok(body) => body,
                 Err(refused) => return Ok(refused.into_http()),
             };
@@ -247,14 +247,15 @@ impl Inner {
     }
 
     /// Buffers a request and counts it against the datacenter it comes `from`. The inner error is the response to the caller.
+    // rename: buffer_body
     async fn whole(
         &self,
         body: Body,
         from: Option<&String>,
-        held: &mut Option<QuotaGuard<String>>,
+        quota: &mut Option<QuotaGuard<String>>,
     ) -> Result<Result<Bytes, Status>, TransportError> {
-        let mut body = Limited::new(body, MAX_REQUEST);
-        let (mut pieces, mut size) = (Vec::new(), 0);
+        let mut body = Limited::new(body, MAX_REQUEST_BYTES);
+        let (mut chunks, mut size) = (Vec::new(), 0);
         while let Some(frame) = body.frame().await {
             let frame = match frame {
                 Ok(frame) => frame,
@@ -265,15 +266,15 @@ impl Inner {
             };
             let Ok(data) = frame.into_data() else { continue };
             size += data.len();
-            pieces.push(data);
-            if let Some(from) = from.filter(|from| !self.foreign.grow(from, size, held)) {
+            chunks.push(data);
+            if let Some(from) = from.filter(|from| !self.foreign.grow(from, size, quota)) {
                 let labels = [("datacenter", from.clone()), ("limit", "request_bytes".to_owned())];
                 metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
                 return Ok(Err(limit_reached(from, "request_bytes", "gateway")));
             }
         }
         // Most requests are a single piece, which needs no copy.
-        Ok(Ok(<[Bytes; 1]>::try_from(pieces).map_or_else(|pieces| pieces.concat().into(), |[one]| one)))
+        Ok(Ok(<[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one)))
     }
 
     /// `doubt`: the first failure after which the request may have been executed.
@@ -286,11 +287,11 @@ impl Inner {
     ) -> Result<Response, TransportError> {
         let mut candidates = candidates.into_iter();
         let mut running: FuturesUnordered<BoxFuture<'static, Attempt>> = FuturesUnordered::new();
-        let mut asked = Vec::with_capacity(TRIES);
+        let mut tried = Vec::with_capacity(TRIES);
         let mut last = Err(TransportError::unsent(NO_SERVERS));
         loop {
             if let Some((addr, channel)) = candidates.next() {
-                asked.push(addr);
+                tried.push(addr);
                 let request = template.request();
                 running.push(Box::pin(async move { (addr, channel.call(request).await) }));
             }
@@ -312,7 +313,7 @@ impl Inner {
                     }
                     if !again {
                         // The servers before this one are silent. The next call must not wait for them again.
-                        for silent in asked.iter().take_while(|a| **a != addr).flatten() {
+                        for silent in tried.iter().take_while(|a| **a != addr).flatten() {
                             self.broke(*silent);
                         }
                         return answer;

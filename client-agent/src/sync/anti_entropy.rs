@@ -36,9 +36,9 @@ use crate::registry::{Local, Registry, Secret, Source};
 use crate::views::Views;
 
 /// Timeout of a call.
-const CALL: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent registrations.
-const MAX_CALLS: usize = 8;
+const MAX_CONCURRENT_CALLS: usize = 8;
 
 /// This node, as it is registered in the catalog.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -274,7 +274,7 @@ impl Task {
                     self.remote = None;
                     self.set_in_sync(false);
                     self.job.failed(Instant::now().into_std(), status.message());
-                    let pause = retry.failed(&mut self.rng);
+                    let delay = retry.failed(&mut self.rng);
                     let failures = retry.failures();
                     // Logs only the first failure and every 16th, so that an outage does not fill the log.
                     if failures == 1 || failures.is_multiple_of(16) {
@@ -289,7 +289,7 @@ impl Task {
                     self.shared.progress.send_modify(|p| {
                         (p.failing_since, p.alone) = (p.failing_since.or(Some(began)), alone);
                     });
-                    let mut until = Instant::now() + pause;
+                    let mut until = Instant::now() + delay;
                     loop {
                         if self.shared.writers.load(Ordering::SeqCst) > 0 {
                             until = until.min(began + pace::RETRY_FIRST);
@@ -408,7 +408,7 @@ impl Task {
             catalog.node_services(with_timeout(meta.request(catalog::NodeServicesRequest { node: name.clone() })));
         let checks = health.node_checks(with_timeout(meta.request(health::NodeChecksRequest { node: name })));
         let (services, checks) =
-            timeout(CALL, async { tokio::try_join!(services, checks) }).await.map_err(|_| timed_out())??;
+            timeout(RPC_TIMEOUT, async { tokio::try_join!(services, checks) }).await.map_err(|_| timed_out())??;
         let services = services.into_inner();
         Ok(Remote::read(services.node, services.services, checks.into_inner().checks))
     }
@@ -430,7 +430,7 @@ impl Task {
         for stage in stages {
             let mut running = futures::stream::iter(stage)
                 .map(|action| async { (self.act(&action).await, action) })
-                .buffer_unordered(MAX_CALLS);
+                .buffer_unordered(MAX_CONCURRENT_CALLS);
             while let Some((outcome, action)) = running.next().await {
                 match outcome {
                     Ok(index) => {
@@ -524,14 +524,14 @@ impl Task {
 
     async fn send_as_is(&self, request: catalog::RegisterRequest, meta: &Meta) -> Result<u64, Status> {
         let request = with_timeout(meta.request(request));
-        let reply = timeout(CALL, self.catalog.clone().register(request)).await.map_err(|_| timed_out())??;
+        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().register(request)).await.map_err(|_| timed_out())??;
         Ok(reply.into_inner().index)
     }
 
     async fn deregister(&self, service_id: String, check_id: String) -> Result<u64, Status> {
         let request = catalog::DeregisterRequest { node: self.node.name.clone(), service_id, check_id };
         let request = with_timeout(self.meta_of_node().request(request));
-        let reply = timeout(CALL, self.catalog.clone().deregister(request)).await.map_err(|_| timed_out())??;
+        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().deregister(request)).await.map_err(|_| timed_out())??;
         Ok(reply.into_inner().index)
     }
 
@@ -571,7 +571,7 @@ fn needed(action: &Action) -> &'static str {
 }
 
 fn with_timeout<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
-    request.set_timeout(CALL);
+    request.set_timeout(RPC_TIMEOUT);
     request
 }
 

@@ -6,24 +6,30 @@ use std::time::Duration;
 use rand::RngExt;
 
 /// Interval of full comparisons in a small cluster.
+// rename-later: FULL_SYNC_INTERVAL
 pub const INTERVAL: Duration = Duration::from_secs(60);
 /// Largest number of members for which [`INTERVAL`] is not scaled.
-const SCALE_FROM: usize = 128;
+const MAX_UNSCALED_MEMBERS: usize = 128;
 /// First pause after a failure.
+// rename: MIN_RETRY_DELAY
 pub const RETRY_FIRST: Duration = Duration::from_millis(250);
 /// Longest pause after failures, as in Consul.
+// rename: MAX_RETRY_DELAY
 pub const RETRY_LAST: Duration = Duration::from_secs(15);
 /// First pause while the catalog does not know this agent yet: its servers are probably starting, too.
+// rename: MIN_JOIN_DELAY
 pub const JOIN_FIRST: Duration = Duration::from_millis(100);
 /// Longest of those pauses.
+// rename: MAX_JOIN_DELAY
 pub const JOIN_LAST: Duration = Duration::from_secs(2);
 /// Minimum time between two rounds. A change after a quiet period is sent at once; changes in quick succession are batched.
+// rename: DEBOUNCE_INTERVAL
 pub const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// Interval of full comparisons: one minute up to 128 members, one more for each doubling (Consul's table).
 pub fn interval(members: usize) -> Duration {
     let mut steps = 1;
-    let mut limit = SCALE_FROM;
+    let mut limit = MAX_UNSCALED_MEMBERS;
     while members > limit {
         limit = limit.saturating_mul(2);
         steps += 1;
@@ -39,13 +45,13 @@ pub fn next_full(members: usize, rng: &mut impl RngExt) -> Duration {
 }
 
 /// In a small cluster, agents compare within this time after a new server appears, as in Consul.
-const AFTER_SERVER: Duration = Duration::from_secs(3);
+const NEW_SERVER_SYNC_DELAY: Duration = Duration::from_secs(3);
 
 /// Time until the comparison after a new server, which may lack this agent's entries. Random, over a period that grows with the
 /// cluster, so that the agents do not all call a starting server at once.
 pub fn after_server(members: usize, rng: &mut impl RngExt) -> Duration {
     let steps = interval(members).as_secs_f64() / INTERVAL.as_secs_f64();
-    AFTER_SERVER.mul_f64(steps * rng.random_range(0.0..1.0))
+    NEW_SERVER_SYNC_DELAY.mul_f64(steps * rng.random_range(0.0..1.0))
 }
 
 /// Backoff of anti-entropy.
@@ -118,8 +124,8 @@ mod tests {
         retry.succeeded();
         assert!(retry.failed(&mut rng) <= RETRY_FIRST);
         for failures in 2..100 {
-            let pause = retry.failed(&mut rng);
-            assert!(pause >= RETRY_FIRST && pause <= RETRY_LAST, "{failures}: {pause:?}");
+            let delay = retry.failed(&mut rng);
+            assert!(delay >= RETRY_FIRST && delay <= RETRY_LAST, "{failures}: {delay:?}");
         }
         assert!(retry.failed(&mut rng) > Duration::from_secs(7));
         retry.succeeded();

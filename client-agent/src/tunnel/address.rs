@@ -10,22 +10,22 @@ use std::net::Ipv4Addr;
 use super::host::Host;
 
 /// Number of bits derived from the name.
-const BITS: u32 = 22;
+const NAME_HASH_BITS: u32 = 22;
 const NETWORK: u32 = u32::from_be_bytes([127, 64, 0, 0]);
 
 /// Local port to which a firewall rule redirects connections to virtual addresses.
 pub const REDIRECT_PORT: u16 = 8444;
 /// Belongs to no name. A connection to it shows whether that rule exists.
-pub const PROBE: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
+pub const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
 
 /// The network of all virtual addresses.
 pub fn network() -> String {
-    format!("{}/{}", Ipv4Addr::from(NETWORK), 32 - BITS)
+    format!("{}/{}", Ipv4Addr::from(NETWORK), 32 - NAME_HASH_BITS)
 }
 
 /// Whether an address lies in the network of virtual addresses.
 pub fn is_virtual(ip: Ipv4Addr) -> bool {
-    u32::from(ip) >> BITS == NETWORK >> BITS
+    u32::from(ip) >> NAME_HASH_BITS == NETWORK >> NAME_HASH_BITS
 }
 
 /// The address of a service or node. Services see the address of the caller's node, and may connect back to it.
@@ -33,7 +33,7 @@ pub fn of(host: &Host) -> Ipv4Addr {
     let name = format!("{}/{}/{}", host.kind.as_str(), host.datacenter, host.name);
     let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
     let bits = digest.as_ref().iter().take(4).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
-    Ipv4Addr::from(NETWORK | (bits >> (32 - BITS)).max(1))
+    Ipv4Addr::from(NETWORK | (bits >> (32 - NAME_HASH_BITS)).max(1))
 }
 
 #[cfg(test)]
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn the_network_holds_them() {
-        assert_eq!((network(), PROBE), ("127.64.0.0/10".to_owned(), Ipv4Addr::from(NETWORK)));
+        assert_eq!((network(), PROBE_ADDRESS), ("127.64.0.0/10".to_owned(), Ipv4Addr::from(NETWORK)));
     }
 
     #[test]

@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_catalog_alone_confirms_no_address() {
-        for (node, to, wanted) in [
+        for (node, to, expected) in [
             ("GW", "127.0.0.1:5432", Ok(Basis::OwnService)),
             ("gw", "10.0.0.1:5432", Ok(Basis::OwnService)),
             ("db-1", "10.0.0.2:5432", Ok(Basis::Member)),
@@ -177,7 +177,7 @@ mod tests {
             ("odd", "127.0.0.1:5432", Err(Unconfirmed)),
             ("gone", "10.0.0.3:5432", Err(Unconfirmed)),
         ] {
-            assert_eq!(check(node, to, &[]), wanted, "{node} at {to}");
+            assert_eq!(check(node, to, &[]), expected, "{node} at {to}");
         }
     }
 

@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::frame::{Frame, MAX_DATA, Position};
+use super::frame::{Frame, MAX_DATA_BYTES, Position};
 use super::window::WindowTuning;
 
 /// Bytes that may be sent before the other end has announced its window.
+// rename-later: INITIAL_WINDOW
 pub const FIRST_WINDOW: u64 = 128 << 10;
 /// Maximum window, and maximum number of unacknowledged bytes to keep.
 pub const MAX_WINDOW: u64 = 4 << 20;
 /// Initial number of unacknowledged bytes to keep.
-const FIRST_KEPT: u64 = 2 * FIRST_WINDOW;
+const INITIAL_SEND_BUFFER_BYTES: u64 = 2 * FIRST_WINDOW;
 
 /// Violation of the protocol by the other end, through a defect or a forged peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -36,9 +37,9 @@ pub enum Violation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reset {
     No,
-    /// Aborted by this end. `told`: reported on the current connection.
+    /// Aborted by this end. `reported`: reported on the current connection.
     Ours {
-        told: bool,
+        reported: bool,
     },
     /// Aborted by the other end, which waits for the confirmation.
     Theirs,
@@ -50,41 +51,43 @@ enum Reset {
 #[derive(Debug, Default)]
 struct SendHalf {
     /// Unacknowledged bytes. The first one has the offset `acked`.
-    kept: VecDeque<Bytes>,
+    unacked: VecDeque<Bytes>,
     acked: u64,
     /// Offset after the last byte from the program.
     end: u64,
     finished: bool,
-    /// Offset of the next byte to send, and its position in `kept`.
+    /// Offset of the next byte to send, and its position in `unacked`.
     next: u64,
-    piece: usize,
-    skip: usize,
+    chunk_index: usize,
+    chunk_offset: usize,
     /// Highest offset ever sent.
     sent: u64,
     /// Offset up to which the other end accepts data.
     limit: u64,
     /// Last limit that was reported as used up.
     blocked: u64,
-    /// Bytes beyond [`FIRST_KEPT`] that may be kept.
-    more_kept: u64,
+    /// Bytes beyond [`INITIAL_SEND_BUFFER_BYTES`] that may be kept.
+    extra_buffer: u64,
 }
 
 impl SendHalf {
-    fn most_kept(&self) -> u64 {
-        FIRST_KEPT + self.more_kept
+    fn buffer_limit(&self) -> u64 {
+        INITIAL_SEND_BUFFER_BYTES + self.extra_buffer
     }
 
+    // rename: capacity
     fn room(&self) -> usize {
-        let limit = self.limit.min(self.acked.saturating_add(self.most_kept()));
+        let limit = self.limit.min(self.acked.saturating_add(self.buffer_limit()));
         if self.finished { 0 } else { usize::try_from(limit.saturating_sub(self.end)).unwrap_or(usize::MAX) }
     }
 
     /// Doubles the bytes to keep, if only that limits the program.
-    fn widen(&mut self, take: impl FnOnce(u64) -> bool) {
-        let kept = self.most_kept();
-        let is_full = !self.finished && self.end >= self.acked.saturating_add(kept) && self.limit > self.end;
-        if is_full && kept < MAX_WINDOW && take(kept) {
-            self.more_kept += kept;
+    // rename: grow_buffer
+    fn widen(&mut self, reserve: impl FnOnce(u64) -> bool) {
+        let buffer_limit = self.buffer_limit();
+        let is_full = !self.finished && self.end >= self.acked.saturating_add(buffer_limit) && self.limit > self.end;
+        if is_full && buffer_limit < MAX_WINDOW && reserve(buffer_limit) {
+            self.extra_buffer += buffer_limit;
         }
     }
 
@@ -96,14 +99,15 @@ impl SendHalf {
         self.finished && self.next == self.end
     }
 
-    fn take(&mut self, most: usize) -> Option<Bytes> {
+    // rename: next_chunk
+    fn take(&mut self, max_bytes: usize) -> Option<Bytes> {
         let allowed = usize::try_from(self.end.min(self.limit).saturating_sub(self.next)).unwrap_or(usize::MAX);
-        let chunk = self.kept.get(self.piece).filter(|_| allowed > 0)?;
-        let end = chunk.len().min(self.skip.saturating_add(most.min(allowed)));
-        let taken = chunk.slice(self.skip..end);
-        self.skip = end;
+        let chunk = self.unacked.get(self.chunk_index).filter(|_| allowed > 0)?;
+        let end = chunk.len().min(self.chunk_offset.saturating_add(max_bytes.min(allowed)));
+        let taken = chunk.slice(self.chunk_offset..end);
+        self.chunk_offset = end;
         if end == chunk.len() {
-            (self.piece, self.skip) = (self.piece + 1, 0);
+            (self.chunk_index, self.chunk_offset) = (self.chunk_index + 1, 0);
         }
         self.advance(taken.len() as u64);
         Some(taken)
@@ -124,18 +128,19 @@ impl SendHalf {
         if at.received < self.acked || at.received > sent {
             return Err(Violation::Acknowledgement);
         }
-        let mut gone = usize::try_from(at.received.min(self.end) - self.acked.min(self.end)).unwrap_or(usize::MAX);
-        while let Some(first) = self.kept.front_mut().filter(|_| gone > 0) {
-            if first.len() > gone {
-                first.advance(gone);
-                if self.piece == 0 {
-                    self.skip = self.skip.saturating_sub(gone);
+        let mut to_release =
+            usize::try_from(at.received.min(self.end) - self.acked.min(self.end)).unwrap_or(usize::MAX);
+        while let Some(first) = self.unacked.front_mut().filter(|_| to_release > 0) {
+            if first.len() > to_release {
+                first.advance(to_release);
+                if self.chunk_index == 0 {
+                    self.chunk_offset = self.chunk_offset.saturating_sub(to_release);
                 }
                 break;
             }
-            gone -= first.len();
-            self.kept.pop_front();
-            self.piece = self.piece.saturating_sub(1);
+            to_release -= first.len();
+            self.unacked.pop_front();
+            self.chunk_index = self.chunk_index.saturating_sub(1);
         }
         self.acked = at.received;
         self.limit = self.limit.max(at.limit);
@@ -145,7 +150,7 @@ impl SendHalf {
     /// Continues from the other end's position.
     fn resume(&mut self, at: Position) -> Result<(), Violation> {
         self.acknowledge(at, self.sent)?;
-        (self.next, self.piece, self.skip, self.blocked) = (at.received, 0, 0, 0);
+        (self.next, self.chunk_index, self.chunk_offset, self.blocked) = (at.received, 0, 0, 0);
         Ok(())
     }
 
@@ -165,52 +170,55 @@ struct ReceiveHalf {
     finished: bool,
     window: u64,
     /// Last position sent to the other end.
-    told: Position,
-    growth: WindowTuning,
+    announced: Position,
+    tuning: WindowTuning,
 }
 
 impl ReceiveHalf {
     fn position(&self) -> Position {
-        Position { received: self.received, limit: self.told.limit.max(self.consumed + self.window) }
+        Position { received: self.received, limit: self.announced.limit.max(self.consumed + self.window) }
     }
 
-    fn tell(&mut self) -> Position {
+    fn announce(&mut self) -> Position {
         let position = self.position();
-        if position.limit > self.told.limit {
-            self.growth.raise(self.told.limit);
+        if position.limit > self.announced.limit {
+            self.tuning.raise(self.announced.limit);
         }
-        self.told = position;
+        self.announced = position;
         position
     }
 
     fn receive(&mut self, data: Bytes) -> Result<(), Violation> {
         let end = self.received + data.len() as u64;
-        if self.finished || end > self.told.limit {
+        if self.finished || end > self.announced.limit {
             return Err(Violation::Window);
         }
         self.received = end;
-        self.growth.receive(end);
+        self.tuning.receive(end);
         self.inbox.push_back(data);
         Ok(())
     }
 
-    fn widen(&mut self, now: Duration, take: impl FnOnce(u64) -> bool) {
-        let wanted = self.growth.wanted(now, self.consumed).min(MAX_WINDOW);
-        if wanted > self.window && take(wanted - self.window) {
-            self.window = wanted;
+    // rename: grow_window
+    fn widen(&mut self, now: Duration, reserve: impl FnOnce(u64) -> bool) {
+        let desired_window = self.tuning.desired_window(now, self.consumed).min(MAX_WINDOW);
+        if desired_window > self.window && reserve(desired_window - self.window) {
+            self.window = desired_window;
         }
     }
 
     /// Whether to send an update at once: the other end may run out of window, or waits for the end.
     fn is_urgent(&self) -> bool {
         let (now, step) = (self.position(), self.window / 8);
-        let news = self.owes();
-        news && self.finished || now.received >= self.told.received + step || now.limit >= self.told.limit + step
+        let owes_ack = self.has_unacknowledged();
+        owes_ack && self.finished
+            || now.received >= self.announced.received + step
+            || now.limit >= self.announced.limit + step
     }
 
     /// Whether there are unacknowledged bytes.
-    fn owes(&self) -> bool {
-        self.received > self.told.received
+    fn has_unacknowledged(&self) -> bool {
+        self.received > self.announced.received
     }
 }
 
@@ -234,19 +242,19 @@ impl Flow {
     pub fn open(&mut self) -> Position {
         self.connected = true;
         self.send.limit = FIRST_WINDOW;
-        self.receive.tell()
+        self.receive.announce()
     }
 
     /// The position for a frame that resumes or accepts a connection.
     pub fn position(&mut self) -> Position {
-        self.receive.tell()
+        self.receive.announce()
     }
 
     /// A connection was established, with the other end at this position.
     pub fn connected(&mut self, at: Position) -> Result<(), Violation> {
         self.send.resume(at)?;
         // The round trip of the new path may be longer.
-        self.receive.growth = WindowTuning::default();
+        self.receive.tuning = WindowTuning::default();
         self.connected = true;
         Ok(())
     }
@@ -254,19 +262,21 @@ impl Flow {
     /// The connection was lost.
     pub fn disconnected(&mut self) {
         self.connected = false;
-        if let Reset::Ours { told } = &mut self.reset {
-            *told = false;
+        if let Reset::Ours { reported } = &mut self.reset {
+            *reported = false;
         }
     }
 
-    /// Enlarges the receive window and the bytes to keep, if the path can use more. `now`: time since a fixed moment. `take`:
+    /// Enlarges the receive window and the bytes to keep, if the path can use more. `now`: time since a fixed moment. `reserve`:
     /// reserves memory, and returns whether there is enough.
-    pub fn widen(&mut self, now: Duration, mut take: impl FnMut(u64) -> bool) {
-        self.receive.widen(now, &mut take);
-        self.send.widen(take);
+    // rename: grow_windows
+    pub fn widen(&mut self, now: Duration, mut reserve: impl FnMut(u64) -> bool) {
+        self.receive.widen(now, &mut reserve);
+        self.send.widen(reserve);
     }
 
     /// Number of bytes from both programs so far.
+    // rename-later: bytes_carried
     pub fn carried(&self) -> u64 {
         self.send.end + self.receive.received
     }
@@ -277,6 +287,7 @@ impl Flow {
     }
 
     /// Number of bytes that the program may hand over now.
+    // rename-later: send_capacity
     pub fn room(&self) -> usize {
         if self.reset == Reset::No { self.send.room() } else { 0 }
     }
@@ -285,7 +296,7 @@ impl Flow {
     pub fn push(&mut self, data: Bytes) {
         if !data.is_empty() {
             self.send.end += data.len() as u64;
-            self.send.kept.push_back(data);
+            self.send.unacked.push_back(data);
         }
     }
 
@@ -297,8 +308,8 @@ impl Flow {
     /// Aborts the flow: the program reset its connection, or the flow is no longer allowed.
     pub fn abort(&mut self) {
         if self.reset == Reset::No {
-            self.reset = Reset::Ours { told: false };
-            self.send.kept.clear();
+            self.reset = Reset::Ours { reported: false };
+            self.send.unacked.clear();
             self.receive.inbox.clear();
         }
     }
@@ -341,7 +352,7 @@ impl Flow {
         match (frame, self.reset) {
             (Frame::Reset, Reset::No | Reset::Theirs) => {
                 self.reset = Reset::Theirs;
-                self.send.kept.clear();
+                self.send.unacked.clear();
                 self.receive.inbox.clear();
             }
             (Frame::Reset, _) => self.reset = Reset::Over,
@@ -352,7 +363,7 @@ impl Flow {
                 self.receive.received += 1;
             }
             (Frame::Ack(at), Reset::No) => self.send.acknowledge(at, self.send.next)?,
-            (Frame::Blocked, _) => self.receive.growth.block(self.receive.received),
+            (Frame::Blocked, _) => self.receive.tuning.block(self.receive.received),
             // In flight when this end aborted.
             (Frame::Data(_) | Frame::Fin | Frame::Ack(_), _) => {}
             (
@@ -373,32 +384,34 @@ impl Flow {
         self.connected
             && match self.reset {
                 Reset::No => self.send.has_data() || self.send.is_fin_due() || self.receive.is_urgent(),
-                Reset::Ours { told } => !told,
+                Reset::Ours { reported } => !reported,
                 Reset::Theirs => true,
                 Reset::Over => false,
             }
     }
 
     /// Number of bytes from the program that may be sent now.
+    // rename: sendable_bytes
     pub fn sendable(&self) -> usize {
         usize::try_from(self.send.end.min(self.send.limit).saturating_sub(self.send.next)).unwrap_or(usize::MAX)
     }
 
     /// Whether an acknowledgement is due, which may wait briefly to travel with data.
     pub fn owes_acknowledgement(&self) -> bool {
-        self.connected && self.reset == Reset::No && self.receive.owes()
+        self.connected && self.reset == Reset::No && self.receive.has_unacknowledged()
     }
 
-    /// Appends frames of about this size; `all`: including acknowledgements that could wait.
-    pub fn fill(&mut self, out: &mut BytesMut, most: usize, all: bool) {
+    /// Appends frames of about this size; `flush_ack`: including acknowledgements that could wait.
+    // rename-later: write_frames
+    pub fn fill(&mut self, out: &mut BytesMut, max_bytes: usize, flush_ack: bool) {
         if !self.connected {
             return;
         }
         match self.reset {
             Reset::No => {}
-            Reset::Ours { told: true } | Reset::Over => return,
-            Reset::Ours { told: false } => {
-                self.reset = Reset::Ours { told: true };
+            Reset::Ours { reported: true } | Reset::Over => return,
+            Reset::Ours { reported: false } => {
+                self.reset = Reset::Ours { reported: true };
                 return Frame::Reset.encode(out);
             }
             Reset::Theirs => {
@@ -407,8 +420,8 @@ impl Flow {
             }
         }
         let begin = out.len();
-        while let Some(left) = most.checked_sub(out.len() - begin).filter(|left| *left > 0)
-            && let Some(data) = self.send.take(left.min(MAX_DATA))
+        while let Some(left) = max_bytes.checked_sub(out.len() - begin).filter(|left| *left > 0)
+            && let Some(data) = self.send.take(left.min(MAX_DATA_BYTES))
         {
             Frame::Data(data).encode(out);
         }
@@ -420,19 +433,23 @@ impl Flow {
             self.send.advance(1);
             Frame::Fin.encode(out);
         }
-        if self.receive.is_urgent() || self.receive.owes() && (all || out.len() > begin) {
-            Frame::Ack(self.receive.tell()).encode(out);
+        if self.receive.is_urgent() || self.receive.has_unacknowledged() && (flush_ack || out.len() > begin) {
+            Frame::Ack(self.receive.announce()).encode(out);
         }
     }
 
     /// Whether both ends have received and acknowledged everything, or know of the abort.
     pub fn is_over(&self) -> bool {
         self.reset == Reset::Over
-            || self.reset == Reset::No && self.send.is_over() && self.is_received() && !self.receive.owes()
+            || self.reset == Reset::No
+                && self.send.is_over()
+                && self.is_received()
+                && !self.receive.has_unacknowledged()
     }
 
     /// The other end no longer knows this flow. `true`: it ended regularly and the last acknowledgement was lost, so only this
     /// program's data is left. `false`: the other end failed.
+    // rename-later: peer_forgot
     pub fn forgotten(&mut self) -> bool {
         self.connected = false;
         if self.reset != Reset::No {
@@ -441,16 +458,17 @@ impl Flow {
         }
         let regular = self.receive.finished && self.send.finished && self.send.sent > self.send.end;
         if regular {
-            self.send.kept.clear();
+            self.send.unacked.clear();
             self.send.acked = self.send.end + 1;
-            self.receive.tell();
+            self.receive.announce();
         }
         regular
     }
 
     /// Number of bytes in memory for this flow.
+    // rename-later: buffered_bytes
     pub fn held(&self) -> usize {
-        self.send.kept.iter().chain(&self.receive.inbox).map(Bytes::len).sum()
+        self.send.unacked.iter().chain(&self.receive.inbox).map(Bytes::len).sum()
     }
 }
 
@@ -503,13 +521,13 @@ mod tests {
     }
 
     /// Bytes of data in one network packet.
-    const PACKET: usize = 1200;
+    const PACKET_BYTES: usize = 1200;
 
     /// Simulates a transfer of some seconds. Returns the final window, and the share of the path's capacity used in the second
     /// half.
     fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
         let (mut a, mut b) = (Flow::new(0), Flow::new(2 * FIRST_WINDOW));
-        let mut chance = StdRng::seed_from_u64(1);
+        let mut rng = StdRng::seed_from_u64(1);
         b.connected(a.open()).unwrap();
         a.receive(Frame::Ack(b.position())).unwrap();
         let (mut there, mut back) = (VecDeque::new(), VecDeque::new());
@@ -518,19 +536,19 @@ mod tests {
         for now in 0..end {
             a.widen(Duration::from_millis(now as u64), |_| true);
             while a.room() > 0 {
-                a.push(Bytes::from(vec![0; a.room().min(MAX_DATA)]));
+                a.push(Bytes::from(vec![0; a.room().min(MAX_DATA_BYTES)]));
             }
             while a.has_frames() {
                 let mut out = BytesMut::new();
-                a.fill(&mut out, PACKET, false);
+                a.fill(&mut out, PACKET_BYTES, false);
                 free_at = free_at.max(now * path) + out.len();
                 // A lost packet arrives one round trip later, and delays those behind it.
-                let again = if chance.random_bool(loss) { 85 } else { 0 };
+                let again = if rng.random_bool(loss) { 85 } else { 0 };
                 arrives = arrives.max(free_at / path + 40 + again);
                 there.push_back((arrives, out.freeze()));
             }
             let mut out = BytesMut::new();
-            b.fill(&mut out, MAX_DATA, false);
+            b.fill(&mut out, MAX_DATA_BYTES, false);
             back.push_back((now + 40, out.freeze()));
             for (flow, wire, decoder) in [(&mut b, &mut there, 0), (&mut a, &mut back, 1)] {
                 while let Some((_, mut bytes)) = wire.front().filter(|(at, _)| *at <= now).cloned() {
@@ -554,11 +572,10 @@ mod tests {
     #[test]
     fn the_window_is_what_the_path_carries_and_not_much_more() {
         // The path's capacity is in bytes per millisecond, with a round trip of 80 ms.
-        for (path, least, most) in
-            [(1250, 1, 512 << 10), (12_500, 2_000_000, 3_000_000), (25_000, 4_000_000, MAX_WINDOW)]
+        for (path, min, max) in [(1250, 1, 512 << 10), (12_500, 2_000_000, 3_000_000), (25_000, 4_000_000, MAX_WINDOW)]
         {
             let (window, share) = transfer(path, 0.0, true);
-            assert!((least..=most).contains(&window) && share > 0.9, "{path}: {window}, {share}");
+            assert!((min..=max).contains(&window) && share > 0.9, "{path}: {window}, {share}");
         }
         assert_eq!(transfer(12_500, 0.0, false).0, 2 * FIRST_WINDOW, "the program is what is slow");
     }
@@ -577,13 +594,13 @@ mod tests {
         a.receive(Frame::Ack(Position { received: 0, limit: MAX_WINDOW })).unwrap();
         a.push(Bytes::from(vec![0; a.room()]));
         a.widen(Duration::ZERO, |_| false);
-        assert_eq!((a.held() as u64, a.room()), (FIRST_KEPT, 0));
+        assert_eq!((a.held() as u64, a.room()), (INITIAL_SEND_BUFFER_BYTES, 0));
         a.widen(Duration::ZERO, |_| true);
-        assert_eq!(a.room() as u64, FIRST_KEPT);
+        assert_eq!(a.room() as u64, INITIAL_SEND_BUFFER_BYTES);
         pass(&mut a, &mut b);
         b.consume(1000);
         pass(&mut b, &mut a);
-        assert!(a.room() as u64 > FIRST_KEPT);
+        assert!(a.room() as u64 > INITIAL_SEND_BUFFER_BYTES);
     }
 
     #[test]

@@ -6,13 +6,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
 /// Size of a frame's header, in bytes.
-pub const PREFIX: usize = 5;
+pub const HEADER_BYTES: usize = 5;
 /// Maximum size of a payload other than data, in bytes.
-const MAX_CONTROL: usize = 4096;
+const MAX_CONTROL_BYTES: usize = 4096;
 /// Maximum size of a datagram, in bytes.
-const MAX_DATAGRAM: usize = 65_535;
+const MAX_DATAGRAM_BYTES: usize = 65_535;
 /// Maximum size of the data frames that we send, in bytes.
-pub const MAX_DATA: usize = 64 << 10;
+pub const MAX_DATA_BYTES: usize = 64 << 10;
 
 const OPEN: u8 = 1;
 const RESUME: u8 = 2;
@@ -134,6 +134,7 @@ impl Refusal {
         }
     }
 
+    // rename: from_code
     fn of(code: u32) -> Self {
         Self::ALL.into_iter().find(|refusal| refusal.code() == code).unwrap_or(Self::Other)
     }
@@ -177,17 +178,20 @@ pub enum FrameError {
     Payload(u8),
 }
 
+// rename: put_header
 fn prefix(out: &mut BytesMut, kind: u8, len: usize) {
     out.put_u8(kind);
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
 }
 
+// rename: put_control
 fn control(out: &mut BytesMut, kind: u8, message: &impl Message) {
     prefix(out, kind, message.encoded_len());
     // Fails only for lack of room, and the buffer grows.
     let _ = message.encode(out);
 }
 
+// rename: put_position
 fn position(out: &mut BytesMut, kind: u8, at: Position) {
     prefix(out, kind, 16);
     out.put_u64(at.received);
@@ -220,8 +224,8 @@ impl Frame {
             }
             Self::Accept(at) => position(out, ACCEPT, *at),
             Self::Refuse(refusal, text) => {
-                let most = text.char_indices().nth(MAX_CONTROL / 8).map_or(text.len(), |(at, _)| at);
-                let text = text.get(..most).unwrap_or_default().to_owned();
+                let max_len = text.char_indices().nth(MAX_CONTROL_BYTES / 8).map_or(text.len(), |(at, _)| at);
+                let text = text.get(..max_len).unwrap_or_default().to_owned();
                 control(out, REFUSE, &RefuseMessage { refusal: refusal.code(), text });
             }
             Self::Data(bytes) => {
@@ -279,7 +283,7 @@ pub struct Decoder {
     /// Kind of the current frame, and the number of its bytes still to come.
     frame: Option<(u8, usize)>,
     /// Header or payload received so far.
-    gathered: BytesMut,
+    partial: BytesMut,
 }
 
 impl Decoder {
@@ -287,15 +291,15 @@ impl Decoder {
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Frame>, FrameError> {
         loop {
             let Some((kind, left)) = self.frame else {
-                let take = input.len().min(PREFIX - self.gathered.len());
-                self.gathered.extend_from_slice(&input.split_to(take));
-                if self.gathered.len() < PREFIX {
+                let take = input.len().min(HEADER_BYTES - self.partial.len());
+                self.partial.extend_from_slice(&input.split_to(take));
+                if self.partial.len() < HEADER_BYTES {
                     return Ok(None);
                 }
-                let (kind, len) = (self.gathered.get_u8(), self.gathered.get_u32() as usize);
-                self.gathered.clear();
-                let most = if kind == DATAGRAM { MAX_DATAGRAM } else { MAX_CONTROL };
-                if kind != DATA && len > most {
+                let (kind, len) = (self.partial.get_u8(), self.partial.get_u32() as usize);
+                self.partial.clear();
+                let max_len = if kind == DATAGRAM { MAX_DATAGRAM_BYTES } else { MAX_CONTROL_BYTES };
+                if kind != DATA && len > max_len {
                     return Err(FrameError::Long(kind, len));
                 }
                 self.frame = Some((kind, len));
@@ -309,20 +313,20 @@ impl Decoder {
                 if input.is_empty() {
                     return Ok(None);
                 }
-                let piece = input.split_to(input.len().min(left));
-                self.frame = (left > piece.len()).then(|| (kind, left - piece.len()));
-                return Ok(Some(Frame::Data(piece)));
+                let chunk = input.split_to(input.len().min(left));
+                self.frame = (left > chunk.len()).then(|| (kind, left - chunk.len()));
+                return Ok(Some(Frame::Data(chunk)));
             }
-            let piece = input.split_to(input.len().min(left));
-            let left = left - piece.len();
-            self.gathered.extend_from_slice(&piece);
+            let chunk = input.split_to(input.len().min(left));
+            let left = left - chunk.len();
+            self.partial.extend_from_slice(&chunk);
             if left > 0 {
                 self.frame = Some((kind, left));
                 return Ok(None);
             }
             self.frame = None;
             // The buffer is released, so that idle flows hold none.
-            if let Some(frame) = Frame::read(kind, std::mem::take(&mut self.gathered).freeze())? {
+            if let Some(frame) = Frame::read(kind, std::mem::take(&mut self.partial).freeze())? {
                 return Ok(Some(frame));
             }
         }
@@ -335,9 +339,9 @@ mod tests {
 
     fn decoded(bytes: &[u8], cut: usize) -> Result<Vec<Frame>, FrameError> {
         let (mut decoder, mut out) = (Decoder::default(), Vec::new());
-        for piece in bytes.chunks(cut) {
-            let mut piece = Bytes::copy_from_slice(piece);
-            while let Some(frame) = decoder.next(&mut piece)? {
+        for chunk in bytes.chunks(cut) {
+            let mut chunk = Bytes::copy_from_slice(chunk);
+            while let Some(frame) = decoder.next(&mut chunk)? {
                 match (out.last_mut(), frame) {
                     (Some(Frame::Data(before)), Frame::Data(more)) => *before = [before.clone(), more].concat().into(),
                     (_, frame) => out.push(frame),

@@ -9,7 +9,7 @@ use causeway_util::network;
 use causeway_util::network::Network;
 
 /// Default limit of connections from one datacenter to a service, at each node that accepts them.
-const DEFAULT_FLOWS: usize = 10_000;
+const DEFAULT_MAX_FLOWS: usize = 10_000;
 
 /// Limits on a datacenter's connections to a service, at each node that accepts them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,15 +60,15 @@ impl Grants {
 
     /// Limits for the service. If several rules apply, the highest values count.
     pub fn limits(&self, service: &str) -> Limits {
-        let most = |figure: fn(&ExportRule) -> u32, unset: usize| {
+        let highest = |figure: fn(&ExportRule) -> u32, unset: usize| {
             let of =
                 |rule| Some(figure(rule)).filter(|n| *n > 0).map_or(unset, |n| usize::try_from(n).unwrap_or(unset));
             self.rules_for(service).map(of).max().unwrap_or(unset)
         };
         Limits {
-            flows: most(|rule| rule.flows, DEFAULT_FLOWS),
-            flows_per_client: most(|rule| rule.flows_per_client, usize::MAX),
-            rate: most(|rule| rule.rate, usize::MAX),
+            flows: highest(|rule| rule.flows, DEFAULT_MAX_FLOWS),
+            flows_per_client: highest(|rule| rule.flows_per_client, usize::MAX),
+            rate: highest(|rule| rule.rate, usize::MAX),
         }
     }
 

@@ -50,14 +50,14 @@ pub fn is_reserved(port: u16, by: UsedBy, is_listening: bool, beside: &mut BTree
 /// asked now. Listeners then stay open, since the path may soon be restored.
 pub fn change(listening: &BTreeSet<u16>, exported: bool, healthy: Option<&BTreeSet<u16>>) -> Change {
     let none = BTreeSet::new();
-    let wanted = match healthy {
+    let desired = match healthy {
         _ if !exported => &none,
         None => listening,
         Some(healthy) => healthy,
     };
     Change {
-        open: wanted.difference(listening).copied().collect(),
-        close: listening.difference(wanted).copied().collect(),
+        open: desired.difference(listening).copied().collect(),
+        close: listening.difference(desired).copied().collect(),
     }
 }
 

@@ -31,8 +31,8 @@ mod tests {
     fn headers_are_as_the_protocol_has_them() {
         let caller = "127.64.1.2:4660".parse().unwrap();
         let header = encode(caller, "10.0.0.7:5432".parse().unwrap());
-        let wanted = [0x21, 0x11, 0, 12, 127, 64, 1, 2, 10, 0, 0, 7, 0x12, 0x34, 0x15, 0x38];
-        assert_eq!((&header[..12], &header[12..]), (&b"\r\n\r\n\0\r\nQUIT\n"[..], &wanted[..]));
+        let expected = [0x21, 0x11, 0, 12, 127, 64, 1, 2, 10, 0, 0, 7, 0x12, 0x34, 0x15, 0x38];
+        assert_eq!((&header[..12], &header[12..]), (&b"\r\n\r\n\0\r\nQUIT\n"[..], &expected[..]));
         let header = encode(caller, "[fd00::7]:5432".parse().unwrap());
         assert_eq!(
             (header.len(), &header[12..16], &header[26..32]),

@@ -70,28 +70,31 @@ pub type LocalPorts = BTreeMap<u16, Vec<IpAddr>>;
 pub type GatewaysByName = Arc<dyn Fn() -> Vec<(String, Channel)> + Send + Sync>;
 
 /// Initial receive window, in bytes.
-const WINDOW: u64 = 2 * FIRST_WINDOW;
+const INITIAL_RECEIVE_WINDOW: u64 = 2 * FIRST_WINDOW;
 /// Interval at which listeners are reconciled with health and exports.
-const LOOK: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a datacenter's exports are read again. It grows while the datacenter exports nothing.
-const REFRESH: Duration = Duration::from_secs(5);
-const MAX_REFRESH: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Upper limit of that interval.
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for reading a datacenter's exports. The first DNS query waits for it.
-const ASK: Duration = Duration::from_secs(1);
+const EXPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remote names to listen for.
 const MAX_HOSTS: usize = 4096;
 /// Maximum number of concurrent requests about names of one datacenter.
-const ASKED_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REFRESHES: usize = 16;
 /// Maximum size of a datacenter's exports, in bytes. Each lookup of a name searches them.
-const MAX_EXPORTS: usize = 256 << 10;
-/// Maximum number of concurrent connections: in all, and to one service or node.
+const MAX_EXPORTS_BYTES: usize = 256 << 10;
+/// Maximum number of concurrent connections in all.
 const MAX_FLOWS: usize = 20_000;
-const MAX_FLOWS_EACH: usize = 10_000;
+/// Maximum number of concurrent connections to one service or node.
+const MAX_FLOWS_PER_HOST: usize = 10_000;
 /// Pause after a failed accept, usually caused by a lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Dependencies of [`Reach`].
 #[derive(Clone)]
+// rename-later: TunnelParts
 pub struct Parts {
     /// Views of remote services.
     pub views: Views,
@@ -146,7 +149,7 @@ type NameTable = HashMap<String, Arc<DatacenterNames>>;
 struct DatacenterNames {
     grants: Arc<Grants>,
     /// Whether a name of the datacenter was looked up since the last check.
-    asked: AtomicBool,
+    was_queried: AtomicBool,
     services: HashMap<String, Addressing>,
     nodes: HashMap<String, Addressing>,
 }
@@ -170,7 +173,7 @@ struct Datacenter {
     /// Consecutive answers without exports.
     empty_answers: u32,
     /// Held during a request, so that there is only one at a time.
-    question: Arc<tokio::sync::Mutex<()>>,
+    request_lock: Arc<tokio::sync::Mutex<()>>,
     path: Arc<Path>,
 }
 
@@ -181,7 +184,7 @@ impl Datacenter {
             has_answered: false,
             refresh_at,
             empty_answers: 0,
-            question: Arc::default(),
+            request_lock: Arc::default(),
             path: Arc::default(),
         }
     }
@@ -221,7 +224,7 @@ struct RemoteHost {
     /// `None`: undecided.
     addressing: Option<Addressing>,
     /// Whether programs may have learnt the virtual address.
-    is_told: bool,
+    is_advertised: bool,
     /// Whether it has too many ports to listen on.
     has_many_ports: bool,
     /// Ports on which local services run beside its listeners.
@@ -240,7 +243,7 @@ impl RemoteHost {
             udp: UdpListeners::default(),
             registered: None,
             addressing: None,
-            is_told: false,
+            is_advertised: false,
             has_many_ports: false,
             beside: BTreeSet::new(),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
@@ -274,7 +277,7 @@ struct Inner {
     budgets: Budgets,
     /// Whether a firewall rule redirects all virtual addresses to one listener.
     redirected: watch::Sender<bool>,
-    rule_looked_for: OnceCell<()>,
+    redirect_rule_detected: OnceCell<()>,
     /// Names in the file; `None`: not read yet.
     saved: tokio::sync::Mutex<Option<SavedContent<Vec<Host>>>>,
     tasks: Tasks,
@@ -283,11 +286,12 @@ struct Inner {
 
 /// Connections to services and nodes of other datacenters. Cheap to clone.
 #[derive(Clone)]
+// rename-later: Tunnel
 pub struct Reach(Arc<Inner>);
 
 impl std::fmt::Debug for Reach {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Reach")
+        f.write_str("Tunnel")
     }
 }
 
@@ -302,7 +306,7 @@ impl Reach {
             flows: Arc::default(),
             budgets: Budgets::default(),
             redirected: watch::Sender::new(false),
-            rule_looked_for: OnceCell::new(),
+            redirect_rule_detected: OnceCell::new(),
             saved: tokio::sync::Mutex::default(),
             tasks: Tasks::new(),
             stop,
@@ -313,6 +317,7 @@ impl Reach {
     }
 
     /// How to address a service or node, if known. Names are in lower case.
+    // rename-later: cached_addressing
     pub fn look(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
         if self.has_route(datacenter) { Some(Addressing::Direct) } else { self.0.look(datacenter, kind, name) }
     }
@@ -371,18 +376,19 @@ impl Reach {
 }
 
 impl Inner {
+    // rename: cached_addressing
     fn look(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
         let published = self.published.load();
-        let site = published.get(datacenter)?;
-        if !site.asked.load(Ordering::Relaxed) {
-            site.asked.store(true, Ordering::Relaxed);
+        let remote_names = published.get(datacenter)?;
+        if !remote_names.was_queried.load(Ordering::Relaxed) {
+            remote_names.was_queried.store(true, Ordering::Relaxed);
         }
         let may_be_exported = match kind {
-            Kind::Service => site.grants.allow(name),
+            Kind::Service => remote_names.grants.allow(name),
             // Decided by the services on the node.
-            Kind::Node => !site.grants.is_empty(),
+            Kind::Node => !remote_names.grants.is_empty(),
         };
-        match site.addressings(kind).get(name) {
+        match remote_names.addressings(kind).get(name) {
             Some(addressing) => Some(*addressing),
             None if may_be_exported => None,
             None => Some(Addressing::Direct),
@@ -390,17 +396,17 @@ impl Inner {
     }
 
     async fn decide(self: &Arc<Self>, host: &Host, deadline: std::time::Instant) -> Addressing {
-        let look = || self.look(&host.datacenter, host.kind, &host.name);
-        if let Some(addressing) = look() {
+        let known = || self.look(&host.datacenter, host.kind, &host.name);
+        if let Some(addressing) = known() {
             return addressing;
         }
-        let first = deadline.min(std::time::Instant::now() + ASK);
+        let first = deadline.min(std::time::Instant::now() + EXPORTS_TIMEOUT);
         if timeout_at(first.into(), self.read_exports(&host.datacenter, false)).await.is_err() {
             // Remembers the failure, so that the next lookups do not wait for a silent datacenter.
             self.record_exports(&host.datacenter, None);
         }
-        if look().is_none() {
-            self.look_for_rule().await;
+        if known().is_none() {
+            self.detect_redirect_rule().await;
             let registered = match host.kind {
                 Kind::Service => {
                     // The view tells the ports to listen on.
@@ -411,7 +417,7 @@ impl Inner {
             };
             self.listen(host, registered);
         }
-        look().unwrap_or(Addressing::Direct)
+        known().unwrap_or(Addressing::Direct)
     }
 
     /// Whether the datacenter's own answer decided this.
@@ -422,17 +428,17 @@ impl Inner {
 
     /// Reads a datacenter's exports; `again`: even if they are known.
     async fn read_exports(&self, datacenter: &str, again: bool) {
-        let question = {
+        let request_lock = {
             let mut state = self.state.lock();
-            let new = || Datacenter::new(Instant::now() + REFRESH);
-            state.datacenters.entry(datacenter.to_owned()).or_insert_with(new).question.clone()
+            let new = || Datacenter::new(Instant::now() + REFRESH_INTERVAL);
+            state.datacenters.entry(datacenter.to_owned()).or_insert_with(new).request_lock.clone()
         };
-        let _one = question.lock().await;
+        let _one = request_lock.lock().await;
         if !again && self.state.lock().datacenters.get(datacenter).is_some_and(|of| of.grants.is_some()) {
             return;
         }
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
-        let mut client = StatusClient::new(self.parts.channel.clone()).max_decoding_message_size(MAX_EXPORTS);
+        let mut client = StatusClient::new(self.parts.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
         match client.exports(meta.request(ExportsRequest::default())).await {
             Ok(reply) => self.record_exports(datacenter, Some(Grants::of(reply.get_ref()))),
             Err(status) => {
@@ -454,7 +460,7 @@ impl Inner {
         let exports = grants.as_ref().or(of.grants.as_deref()).is_some_and(|grants| !grants.is_empty());
         // A datacenter that never answered is asked at the shortest interval.
         of.empty_answers = if exports || !of.has_answered { 0 } else { of.empty_answers.saturating_add(1) };
-        of.refresh_at = Instant::now() + backoff::doubled(REFRESH, MAX_REFRESH, of.empty_answers);
+        of.refresh_at = Instant::now() + backoff::doubled(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL, of.empty_answers);
         match grants {
             Some(grants) => of.grants = Some(Arc::new(grants)),
             None => drop(of.grants.get_or_insert_default()),
@@ -463,6 +469,7 @@ impl Inner {
     }
 
     /// The services on a node; `None`: its datacenter does not answer.
+    // rename: registered_services
     async fn registered(&self, host: &Host, deadline: std::time::Instant) -> Option<Vec<ServicePorts>> {
         match self.parts.views.node_services(&host.datacenter, &host.name, deadline).await {
             Ok(services) => {
@@ -486,13 +493,15 @@ impl Inner {
                 hosts.filter_map(|(host, of)| Some((host.name.clone(), of.addressing?))).collect()
             };
             let (services, nodes) = (addressings(Kind::Service), addressings(Kind::Node));
-            let names = DatacenterNames { grants, asked: AtomicBool::new(true), services, nodes };
+            let names = DatacenterNames { grants, was_queried: AtomicBool::new(true), services, nodes };
             published.insert(name.clone(), Arc::new(names));
         }
         let before = self.published.load();
-        let same = |(name, site): (&String, &Arc<DatacenterNames>)| {
+        let same = |(name, remote_names): (&String, &Arc<DatacenterNames>)| {
             before.get(name).is_some_and(|old| {
-                old.grants == site.grants && old.services == site.services && old.nodes == site.nodes
+                old.grants == remote_names.grants
+                    && old.services == remote_names.services
+                    && old.nodes == remote_names.nodes
             })
         };
         if published.len() != before.len() || !published.iter().all(same) {
@@ -544,12 +553,12 @@ impl Inner {
         if hosts.is_empty() {
             return hosts;
         }
-        self.look_for_rule().await;
+        self.detect_redirect_rule().await;
         let mut state = self.state.lock();
         for host in &hosts {
             let new = || Datacenter::new(Instant::now());
             state.datacenters.entry(host.datacenter.clone()).or_insert_with(new);
-            state.hosts.entry(host.clone()).or_insert_with(|| RemoteHost::new(host)).is_told = true;
+            state.hosts.entry(host.clone()).or_insert_with(|| RemoteHost::new(host)).is_advertised = true;
             state.claims.restore(address::of(host), host);
         }
         hosts
@@ -559,7 +568,7 @@ impl Inner {
     async fn run(self: Arc<Self>) {
         let saved = self.restore().await;
         *self.saved.lock().await = Some(SavedContent::new(saved));
-        let mut tick = interval(LOOK);
+        let mut tick = interval(RECONCILE_INTERVAL);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let now = Instant::now();
             let due: Vec<String> = {
@@ -572,12 +581,14 @@ impl Inner {
                 }
                 let published = self.published.load();
                 let used = |name: &String| {
-                    let asked = published.get(name).is_some_and(|site| site.asked.swap(false, Ordering::Relaxed));
-                    asked || hosts.iter().any(|host| host.datacenter == *name)
+                    let was_queried = published
+                        .get(name)
+                        .is_some_and(|remote_names| remote_names.was_queried.swap(false, Ordering::Relaxed));
+                    was_queried || hosts.iter().any(|host| host.datacenter == *name)
                 };
                 let mut due = Vec::new();
                 for (name, of) in state.datacenters.iter_mut().filter(|(_, of)| now >= of.refresh_at) {
-                    of.refresh_at = now + REFRESH;
+                    of.refresh_at = now + REFRESH_INTERVAL;
                     if used(name) {
                         due.push(name.clone());
                     }
@@ -586,7 +597,7 @@ impl Inner {
             };
             for datacenter in due {
                 let inner = self.clone();
-                self.tasks.spawn(async move { timeout(ASK * 5, inner.refresh(&datacenter)).await });
+                self.tasks.spawn(async move { timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await });
             }
             self.save().await;
         }
@@ -617,8 +628,9 @@ impl Inner {
     }
 
     /// Names whose virtual addresses programs may have learnt.
+    // rename: advertised_hosts
     fn used(&self) -> Vec<Host> {
-        self.state.lock().hosts.iter().filter(|(_, of)| of.is_told).map(|(host, _)| host.clone()).collect()
+        self.state.lock().hosts.iter().filter(|(_, of)| of.is_advertised).map(|(host, _)| host.clone()).collect()
     }
 
     /// Reads a datacenter's exports again, and the services of its nodes, which no view follows.
@@ -626,8 +638,8 @@ impl Inner {
         self.read_exports(datacenter, true).await;
         let hosts: Vec<Host> =
             self.state.lock().hosts.keys().filter(|host| host.datacenter == datacenter).cloned().collect();
-        let deadline = std::time::Instant::now() + ASK * 2;
-        let asked = futures::stream::iter(hosts).for_each_concurrent(ASKED_AT_ONCE, |host| async move {
+        let deadline = std::time::Instant::now() + EXPORTS_TIMEOUT * 2;
+        let refreshes = futures::stream::iter(hosts).for_each_concurrent(MAX_CONCURRENT_REFRESHES, |host| async move {
             match host.kind {
                 Kind::Service => {
                     // Reopens a lost view. The next reconciliation uses its content.
@@ -640,6 +652,6 @@ impl Inner {
                 }
             }
         });
-        asked.await;
+        refreshes.await;
     }
 }

@@ -35,9 +35,9 @@ impl End {
 
     /// The program writes and reads as much as it can, in pieces of random size.
     fn run(&mut self, rng: &mut StdRng, peer: u64) {
-        let most = self.flow.room().min(usize::try_from(self.to_send - self.sent).unwrap());
-        if most > 0 {
-            let size = rng.random_range(1..=most.min(60_000)) as u64;
+        let max_bytes = self.flow.room().min(usize::try_from(self.to_send - self.sent).unwrap());
+        if max_bytes > 0 {
+            let size = rng.random_range(1..=max_bytes.min(60_000)) as u64;
             let data: Vec<u8> = (self.sent..self.sent + size).map(|at| pattern(self.salt, at)).collect();
             self.flow.push(Bytes::from(data));
             self.sent += size;
@@ -80,8 +80,8 @@ fn run(seed: u64) {
             let peer = ends[1 - i].salt;
             ends[i].run(rng, peer);
             let mut out = BytesMut::new();
-            let (most, all) = (rng.random_range(1..100_000), rng.random_bool(0.2));
-            ends[i].flow.fill(&mut out, most, all);
+            let (max_bytes, all) = (rng.random_range(1..100_000), rng.random_bool(0.2));
+            ends[i].flow.fill(&mut out, max_bytes, all);
             if !out.is_empty() {
                 wires[1 - i].push_back(out.freeze());
             }
@@ -120,9 +120,9 @@ fn run(seed: u64) {
                     }
                     continue;
                 }
-                let stands: Vec<Position> = ends.iter_mut().map(|end| end.flow.position()).collect();
-                ends[0].flow.connected(stands[1]).unwrap();
-                ends[1].flow.connected(stands[0]).unwrap();
+                let positions: Vec<Position> = ends.iter_mut().map(|end| end.flow.position()).collect();
+                ends[0].flow.connected(positions[1]).unwrap();
+                ends[1].flow.connected(positions[0]).unwrap();
             }
         }
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// An earlier limit of the window, and when it was announced.
 #[derive(Debug)]
 struct WindowUpdate {
-    beyond: u64,
-    /// Set at the first call of [`WindowTuning::wanted`] after the announcement.
+    old_limit: u64,
+    /// Set at the first call of [`WindowTuning::desired_window`] after the announcement.
     at: Option<Duration>,
     /// Whether the other end had to wait for the announcement. Set by the first byte beyond the old limit.
     waited: Option<bool>,
@@ -20,7 +20,7 @@ struct WindowUpdate {
 /// Measures the program's rate and the round trip to size the window.
 #[derive(Debug, Default)]
 pub struct WindowTuning {
-    raised: Option<WindowUpdate>,
+    pending_update: Option<WindowUpdate>,
     /// Offset at which the other end last had to wait.
     blocked_at: Option<u64>,
     /// Shortest time from an announcement to the first byte that depended on it.
@@ -28,39 +28,44 @@ pub struct WindowTuning {
     /// Bytes consumed by the program at the start of the current round trip, and its start time.
     began: Option<(u64, Duration)>,
     /// Whether the other end has had to wait since then.
-    is_short: bool,
+    was_blocked: bool,
 }
 
 impl WindowTuning {
     /// The other end may now send beyond this offset.
-    pub fn raise(&mut self, beyond: u64) {
-        self.raised.get_or_insert(WindowUpdate { beyond, at: None, waited: None });
+    // rename: on_limit_raised
+    pub fn raise(&mut self, old_limit: u64) {
+        self.pending_update.get_or_insert(WindowUpdate { old_limit, at: None, waited: None });
     }
 
     /// The other end has used up its window at this offset.
+    // rename: on_blocked
     pub fn block(&mut self, at: u64) {
         self.blocked_at = Some(at);
-        self.is_short = true;
+        self.was_blocked = true;
     }
 
     /// Bytes up to this offset have arrived.
+    // rename: on_received
     pub fn receive(&mut self, end: u64) {
-        if let Some(raised) = self.raised.as_mut().filter(|raised| raised.beyond < end) {
-            raised.waited.get_or_insert(self.blocked_at == Some(raised.beyond));
+        if let Some(pending_update) =
+            self.pending_update.as_mut().filter(|pending_update| pending_update.old_limit < end)
+        {
+            pending_update.waited.get_or_insert(self.blocked_at == Some(pending_update.old_limit));
         }
     }
 
     /// The window that would increase throughput; 0: no change. `consumed`: bytes consumed by the program so far; `now`: time
     /// since a fixed moment.
-    pub fn wanted(&mut self, now: Duration, consumed: u64) -> u64 {
-        if let Some(raised) = &mut self.raised {
-            let at = *raised.at.get_or_insert(now);
-            if let Some(waited) = raised.waited {
+    pub fn desired_window(&mut self, now: Duration, consumed: u64) -> u64 {
+        if let Some(pending_update) = &mut self.pending_update {
+            let at = *pending_update.at.get_or_insert(now);
+            if let Some(waited) = pending_update.waited {
                 let took = now.saturating_sub(at);
                 if waited && !took.is_zero() {
                     self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
                 }
-                self.raised = None;
+                self.pending_update = None;
             }
         }
         let Some(round_trip) = self.round_trip else { return 0 };
@@ -69,6 +74,6 @@ impl WindowTuning {
             return 0;
         }
         self.began = Some((consumed, now));
-        if std::mem::take(&mut self.is_short) { 2 * consumed.saturating_sub(before) } else { 0 }
+        if std::mem::take(&mut self.was_blocked) { 2 * consumed.saturating_sub(before) } else { 0 }
     }
 }

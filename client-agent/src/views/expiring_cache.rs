@@ -8,20 +8,21 @@ use std::time::{Duration, Instant};
 pub struct ExpiringCache<V> {
     facts: HashMap<String, (Instant, V)>,
     order: VecDeque<(Instant, String)>,
-    most: usize,
+    capacity: usize,
 }
 
 impl<V: Clone> ExpiringCache<V> {
-    /// Holds at most `most` facts.
-    pub fn new(most: usize) -> Self {
-        Self { facts: HashMap::new(), order: VecDeque::new(), most: most.max(1) }
+    /// Holds at most `capacity` facts.
+    pub fn new(capacity: usize) -> Self {
+        Self { facts: HashMap::new(), order: VecDeque::new(), capacity: capacity.max(1) }
     }
 
-    /// Adds or replaces a fact, which expires after `keep`.
-    pub fn learn(&mut self, now: Instant, name: &str, fact: V, keep: Duration) {
-        let until = now + keep;
+    /// Adds or replaces a fact, which expires after `ttl`.
+    // rename-later: insert
+    pub fn learn(&mut self, now: Instant, name: &str, fact: V, ttl: Duration) {
+        let until = now + ttl;
         while let Some((end, _)) = self.order.front()
-            && (*end <= now || self.order.len() >= self.most)
+            && (*end <= now || self.order.len() >= self.capacity)
         {
             if let Some((end, name)) = self.order.pop_front()
                 && self.facts.get(&name).is_some_and(|(until, _)| *until == end)

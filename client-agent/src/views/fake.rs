@@ -130,15 +130,15 @@ impl ViewsService for Fake {
         while self.world.lock().unwrap().held == Some(&*dc) {
             released.changed().await.unwrap();
         }
-        let (reason, kept, removed) = {
+        let (reason, copy_age, removed) = {
             let world = self.world.lock().unwrap();
             (world.refuse.get(&dc).copied(), world.last_known, world.removed)
         };
         let request = request.into_inner();
         if let Some(reason) = reason {
             let refused = if removed { rejection::removed() } else { reason.status("refused by the test") };
-            let kept = kept.filter(|age| meta.last_known.is_some_and(|most| *age <= most));
-            let Some(age) = kept else { return Err(refused) };
+            let copy_age = copy_age.filter(|age| meta.last_known.is_some_and(|max_age| *age <= max_age));
+            let Some(age) = copy_age else { return Err(refused) };
             let change = Some(self.change(&dc, request.kind(), &request.key));
             let last = ViewEvent { index: 1, reset: true, complete: true, change };
             let events: Events = Box::pin(futures::stream::iter([Ok(last), Err(refused)]));

@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 use causeway_proto::rejection::Reason;
 
 use super::fake::instance;
-use super::subscriptions::outage::PACE;
+use super::subscriptions::outage::MAX_RETRY_INTERVAL;
 use super::tests::{Stage, soon, stage, until};
 use super::view::BEHIND;
 use super::{LiveValue, Lookup, NodeView};
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 
 /// Names of so many nodes that their views would not all have a turn before the deadline.
 fn nodes() -> impl Iterator<Item = String> {
-    (0..turns_in(2 * PATIENCE)).map(|n| format!("node-{n}"))
+    (0..turns_in(2 * TEST_TIMEOUT)).map(|n| format!("node-{n}"))
 }
 
 /// The most turns in this time: a few quick ones at first, and one that was under way.
 fn turns_in(time: Duration) -> usize {
-    6 + usize::try_from(2 * time.as_millis() / PACE.as_millis()).unwrap()
+    6 + usize::try_from(2 * time.as_millis() / MAX_RETRY_INTERVAL.as_millis()).unwrap()
 }
 
 fn register(s: &Stage, address: &str) {
@@ -55,7 +55,7 @@ async fn assert_paced(s: &Stage, time: Duration) {
 #[tokio::test]
 async fn views_take_turns_and_come_back_together() {
     let s = cut_off().await;
-    assert_paced(&s, PACE).await;
+    assert_paced(&s, MAX_RETRY_INTERVAL).await;
     s.fake.refuse("dc2", None);
     until_all(&s, "all are back", |live| live.up).await;
 }

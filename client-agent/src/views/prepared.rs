@@ -9,7 +9,7 @@ use causeway_proto::query::{ExecuteReply, ExecuteRequest};
 use causeway_proto::rejection::Reason;
 use tokio::time::timeout_at;
 
-use super::{MAX_MESSAGE, ViewError, Views};
+use super::{MAX_MESSAGE_BYTES, ViewError, Views};
 
 impl Views {
     /// Executes a prepared query in a datacenter; `None` if there is none of that name. `agent` and `ip`: this node and the
@@ -24,7 +24,7 @@ impl Views {
     ) -> Result<Option<ExecuteReply>, ViewError> {
         let (channel, meta) = self.local();
         let meta = Meta { datacenter: dc.map(str::to_owned), ..meta };
-        let mut client = QueriesClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+        let mut client = QueriesClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let mut request = meta.request(ExecuteRequest {
             id_or_name: name.to_owned(),
             agent: agent.to_owned(),

@@ -95,8 +95,8 @@ impl ViewCopies {
         self.views.get(&(kind.into(), key.to_owned())).map_or(0, |view| view.permissions)
     }
 
-    /// The content of a view and its age, if that is at most `most`.
-    fn recall(&self, kind: TopicKind, key: &str, now_unix_ms: u64, most: Duration) -> Option<(ViewEvent, Duration)> {
+    /// The content of a view and its age, if that is at most `max_age`.
+    fn recall(&self, kind: TopicKind, key: &str, now_unix_ms: u64, max_age: Duration) -> Option<(ViewEvent, Duration)> {
         let view = self.views.get(&(kind.into(), key.to_owned()))?;
         // A time in the future means that the clock was set back or is not set yet: the age is unknown.
         if view.heard_unix_ms > now_unix_ms.saturating_add(CLOCK_STEP_MS) {
@@ -104,7 +104,7 @@ impl ViewCopies {
         }
         let age = Duration::from_millis(now_unix_ms.saturating_sub(view.heard_unix_ms));
         let event = ViewEvent::decode(view.event.as_slice()).ok()?;
-        (age <= most).then_some((event, age))
+        (age <= max_age).then_some((event, age))
     }
 }
 
@@ -131,8 +131,8 @@ mod tests {
         saved.forget(TopicKind::ServiceHealth, "dc2/db");
         let file = saved.encode(b"token");
         let read = ViewCopies::decode(&file, b"token").unwrap();
-        let recall = |saved: &ViewCopies, name: &str, most| {
-            let found = saved.recall(TopicKind::ServiceHealth, name, 61_000, Duration::from_secs(most));
+        let recall = |saved: &ViewCopies, name: &str, max_age| {
+            let found = saved.recall(TopicKind::ServiceHealth, name, 61_000, Duration::from_secs(max_age));
             found.map(|(event, age)| (event.index, age.as_secs()))
         };
         assert_eq!(recall(&read, "dc2/web", 60), Some((7, 60)));

@@ -30,18 +30,18 @@ use self::follow::{Subject, keep};
 use self::outage::Outages;
 use super::expiring_cache::ExpiringCache;
 use super::reverse::{Catalog, Owners, Reverse};
-use super::saved::file::{SAVE_EVERY, SavedFile};
+use super::saved::file::{SAVE_INTERVAL, SavedFile};
 use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
 use super::view::{Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView};
 use super::{ViewError, ViewValue};
 use crate::acl::TokenState;
 
 /// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one to three days.
-const STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
+const DEFAULT_STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
 /// Interval of the metrics on the age of views.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first lookup of a name waits for the servers while the list of names is stale.
-const DOUBT: Duration = Duration::from_secs(1);
+const STALE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits on the memory of views.
 #[derive(Debug, Clone)]
@@ -99,7 +99,7 @@ struct Inner {
 }
 
 trait Topic: Content {
-    fn table(inner: &Inner) -> &Table<Self::Seen>;
+    fn table(inner: &Inner) -> &Table<Self::Value>;
 }
 impl Topic for ServiceContent {
     fn table(inner: &Inner) -> &Table<ServiceView> {
@@ -140,7 +140,7 @@ impl Views {
     }
 
     fn new(channel: Channel, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
-        let most = limits.views;
+        let max_views = limits.views;
         let started = Instant::now();
         let inner = Arc::new(Inner {
             channel,
@@ -149,16 +149,16 @@ impl Views {
             token: ArcSwapOption::empty(),
             token_replaced: Notify::new(),
             token_state: watch::Sender::new(TokenState::Unchecked),
-            services: Table::new(most),
-            nodes: Table::new(most),
-            names: Table::new(most.min(1024)),
+            services: Table::new(max_views),
+            nodes: Table::new(max_views),
+            names: Table::new(max_views.min(1024)),
             failures: Mutex::new(ExpiringCache::new(4096)),
             absences: Mutex::new(ExpiringCache::new(4096)),
             outages: Outages::default(),
             reverse: Reverse::default(),
             saved: SavedFile::default(),
             absent_version: Arc::new(ViewVersion::new(started)),
-            stale_limit: AtomicU64::new(millis(STALE_LIMIT)),
+            stale_limit: AtomicU64::new(millis(DEFAULT_STALE_LIMIT)),
             started,
             tasks: Tasks::new(),
             limits,
@@ -172,6 +172,7 @@ impl Views {
 
     /// The same views for a request with this trace. Streams opened for it belong to the trace.
     #[must_use]
+    // rename-later: with_trace
     pub fn under(&self, trace: Trace) -> Self {
         Self(self.0.clone(), Some(trace))
     }
@@ -239,6 +240,7 @@ impl Views {
     }
 
     /// Looks a service up in memory. A service that does not exist has no instances. `dc` and `name` are in lower case.
+    // rename-later: cached_service
     pub fn look_service(&self, dc: &str, name: &str) -> Lookup<ServiceView> {
         let inner = &*self.0;
         let key = key(dc, name);
@@ -263,6 +265,7 @@ impl Views {
     }
 
     /// Looks a node up in memory. `dc` and `name` are in lower case.
+    // rename-later: cached_node
     pub fn look_node(&self, dc: &str, name: &str) -> Lookup<NodeView> {
         let inner = &*self.0;
         let key = key(dc, name);
@@ -291,9 +294,9 @@ impl Views {
 
     /// Waits until the open view of a service meets the condition. Returns early if there is no view, or its stream is down or silent.
     /// `dc` and `name` are in lower case.
-    pub async fn wait_for_service(&self, dc: &str, name: &str, shows: impl Fn(&LiveValue<ServiceView>) -> bool) {
+    pub async fn wait_for_service(&self, dc: &str, name: &str, condition: impl Fn(&LiveValue<ServiceView>) -> bool) {
         if let Some(slot) = self.0.services.get(&key(dc, name)) {
-            slot.reached(shows).await;
+            slot.reached(condition).await;
         }
     }
 
@@ -351,8 +354,8 @@ impl Views {
     async fn first_service(&self, dc: &str, name: &str) -> Result<LiveValue<ServiceView>, ViewError> {
         let names = self.open::<NamesContent>(dc, "", "").ok_or(ViewError::Stopped)?;
         let spelled = names.live().and_then(|n| n.value.find(name).cloned());
-        let asked_as = spelled.as_deref().unwrap_or(name);
-        let service = self.open::<ServiceContent>(dc, name, asked_as).ok_or(ViewError::Stopped)?;
+        let requested_spelling = spelled.as_deref().unwrap_or(name);
+        let service = self.open::<ServiceContent>(dc, name, requested_spelling).ok_or(ViewError::Stopped)?;
         let known = tokio::select! {
             // The names first: once they are known, a concurrent lookup may already have closed the service's stream.
             biased;
@@ -369,7 +372,7 @@ impl Views {
                 Ok(live) => {
                     // No service in this spelling. The list of names knows whether there is another one.
                     match names.ready().await {
-                        Ok(names) if names.value.find(name).is_some_and(|n| **n != *asked_as) => names,
+                        Ok(names) if names.value.find(name).is_some_and(|n| **n != *requested_spelling) => names,
                         _ => return Ok(live),
                     }
                 }
@@ -385,7 +388,7 @@ impl Views {
                 let slot_key = key(dc, name);
                 // A stale list cannot prove that the name does not exist: it may be new, so ask the servers.
                 if known.age(Instant::now()).is_some() {
-                    return match timeout(DOUBT, service.ready()).await {
+                    return match timeout(STALE_NAMES_TIMEOUT, service.ready()).await {
                         Ok(Ok(live)) => Ok(live),
                         Ok(Err(_)) | Err(_) => Ok(absent_service(&known)),
                     };
@@ -397,7 +400,7 @@ impl Views {
                 }
                 Ok(absent_service(&known))
             }
-            Some(spelling) if **spelling != *asked_as => {
+            Some(spelling) if **spelling != *requested_spelling => {
                 self.0.services.remove(&key(dc, name), &service);
                 service.cancel.cancel();
                 let service = self.open::<ServiceContent>(dc, name, spelling).ok_or(ViewError::Stopped)?;
@@ -437,7 +440,7 @@ impl Views {
         dc.map_or_else(|| self.0.datacenter.clone(), str::to_lowercase)
     }
 
-    fn open<C: Topic>(&self, dc: &str, name: &str, spelled: &str) -> Option<Arc<Slot<C::Seen>>> {
+    fn open<C: Topic>(&self, dc: &str, name: &str, spelled: &str) -> Option<Arc<Slot<C::Value>>> {
         let inner = &self.0;
         if inner.stop.is_cancelled() {
             return None;
@@ -521,11 +524,13 @@ fn fact_key<C: Content>(key: &str) -> String {
     }
 }
 
+// rename: with_deadline
 async fn wait<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {
     timeout_at(deadline.into(), work).await.unwrap_or(Err(ViewError::Deadline))
 }
 
 /// Drops idle views.
+// rename: drop_idle_views
 async fn sweep(inner: Arc<Inner>) {
     let every = (inner.limits.idle / 4).clamp(Duration::from_millis(50), Duration::from_secs(30));
     loop {
@@ -546,6 +551,7 @@ async fn sweep(inner: Arc<Inner>) {
     }
 }
 
+// rename: is_served_stale
 fn cut_off<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
     slot.live().and_then(|live| live.age(now)).is_some_and(|age| age <= limit)
 }
@@ -558,7 +564,7 @@ fn millis(duration: Duration) -> u64 {
 async fn save(inner: Arc<Inner>) {
     let mut token_state = inner.token_state.subscribe();
     loop {
-        let goes_on = inner.stop.run_until_cancelled(timeout(SAVE_EVERY, token_state.changed())).await.is_some();
+        let goes_on = inner.stop.run_until_cancelled(timeout(SAVE_INTERVAL, token_state.changed())).await.is_some();
         let token = token_state.borrow_and_update().clone();
         let inner = inner.clone();
         let write = move || {
@@ -575,6 +581,7 @@ async fn save(inner: Arc<Inner>) {
     }
 }
 
+// rename: save_copies
 fn copy_all<C: Topic>(inner: &Inner) {
     let mut all = Vec::new();
     C::table(inner).each(|key, slot| {
@@ -587,10 +594,11 @@ fn copy_all<C: Topic>(inner: &Inner) {
 }
 
 /// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
-fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Seen>, reader: Reader) {
+// rename: save_copy
+fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
     if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
         let age = live.age(Instant::now()).unwrap_or_default();
-        inner.saved.learn(C::KIND, key, live.index, age, C::whole(&live.value), reader);
+        inner.saved.learn(C::KIND, key, live.index, age, C::to_snapshot(&live.value), reader);
     }
 }
 
@@ -598,23 +606,24 @@ fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Seen>, reader: R
 async fn report_metrics(inner: Arc<Inner>) {
     let job = jobs::job("views", "keeps live copies of services; queue: how many there are", inner.limits.views as u64);
     let _turn = job.begin();
-    let mut shown: BTreeMap<String, (u32, Duration)> = BTreeMap::new();
-    while inner.stop.run_until_cancelled(sleep(LOOK_EVERY)).await.is_some() {
+    let mut by_datacenter: BTreeMap<String, (u32, Duration)> = BTreeMap::new();
+    while inner.stop.run_until_cancelled(sleep(METRICS_INTERVAL)).await.is_some() {
         let now = Instant::now();
-        shown.values_mut().for_each(|seen| *seen = (0, Duration::ZERO));
-        count(&inner.services, now, &mut shown);
-        count(&inner.nodes, now, &mut shown);
-        count(&inner.names, now, &mut shown);
-        for (dc, (views, oldest)) in &shown {
+        by_datacenter.values_mut().for_each(|seen| *seen = (0, Duration::ZERO));
+        count(&inner.services, now, &mut by_datacenter);
+        count(&inner.nodes, now, &mut by_datacenter);
+        count(&inner.names, now, &mut by_datacenter);
+        for (dc, (views, oldest)) in &by_datacenter {
             metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
             metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone()).set(oldest.as_secs_f64());
         }
-        job.queued(shown.values().map(|seen| u64::from(seen.0)).sum());
+        job.queued(by_datacenter.values().map(|seen| u64::from(seen.0)).sum());
         job.ran(now);
     }
 }
 
 /// Counts only views with content, so that made-up datacenters get no metrics.
+// rename: count_views
 fn count<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
     table.each(|key, slot| {
         let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else { return };

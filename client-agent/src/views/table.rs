@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::view::{self, BEHIND, State};
 use super::{ViewError, ViewValue};
 
-const SHARDS: usize = 16;
+const SHARD_COUNT: usize = 16;
 /// A time that never comes, so that a view without a stream is never silent.
 const NO_STREAM: u64 = u64::MAX;
 
@@ -25,6 +25,7 @@ pub struct ViewVersion {
     pub(super) version: AtomicU64,
     pub(super) touched: AtomicU32,
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]: it has none.
+    // rename: last_event_ms
     heard: AtomicU64,
     started: Instant,
     /// How far the clock by which the stream dates the content is ahead of the readers', since it counts suspensions of the machine.
@@ -47,6 +48,7 @@ impl ViewVersion {
     }
 
     /// Records that the stream sent something.
+    // rename-later: record_event
     pub fn hear(&self, now: Instant) {
         self.heard.store(self.millis(now), Ordering::Release);
     }
@@ -65,11 +67,13 @@ impl ViewVersion {
     }
 
     /// Invalidates everything cached from the view.
+    // rename: invalidate
     pub(crate) fn beat(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Time since the last use, to the second.
+    // rename: idle_time
     pub(crate) fn idle(&self, now: Instant) -> Duration {
         let touched = Duration::from_secs(self.touched.load(Ordering::Relaxed).into());
         now.saturating_duration_since(self.started).saturating_sub(touched)
@@ -96,6 +100,7 @@ pub struct LiveValue<T> {
     /// Whether the stream is up but silent.
     pub behind: bool,
     /// When the stream last confirmed the content, by its own clock; updated only while it is down or silent.
+    // rename: confirmed_at
     pub(super) heard: Option<Instant>,
     /// Why the stream is down.
     pub down: Option<Reason>,
@@ -115,6 +120,7 @@ impl<T> LiveValue<T> {
     }
 
     /// The value with its age.
+    // rename-later: with_age
     pub fn fresh(self, now: Instant) -> ViewValue<T> {
         let age = self.age(now);
         ViewValue { value: self.value, index: self.index, age, down: self.down.filter(|_| age.is_some()) }
@@ -206,14 +212,15 @@ impl<T> Slot<T> {
     }
 
     /// Resolves when the content meets the condition, or when the stream is down or silent.
-    pub(super) async fn reached(&self, shows: impl Fn(&LiveValue<T>) -> bool) {
+    // rename: wait_until
+    pub(super) async fn reached(&self, condition: impl Fn(&LiveValue<T>) -> bool) {
         let mut progress = self.progress.subscribe();
         loop {
             if matches!(*progress.borrow_and_update(), Progress::Failed(_)) {
                 return;
             }
             // Read after `borrow_and_update`, so that no change is missed.
-            if self.live().is_some_and(|live| !live.up || live.behind || shows(&live))
+            if self.live().is_some_and(|live| !live.up || live.behind || condition(&live))
                 || progress.changed().await.is_err()
             {
                 return;
@@ -242,17 +249,17 @@ type Shard<T> = RwLock<HashMap<Box<str>, Arc<Slot<T>>>>;
 pub(super) struct Table<T> {
     shards: Vec<Shard<T>>,
     hasher: RandomState,
-    most: usize,
+    capacity: usize,
 }
 
 impl<T> Table<T> {
-    pub(super) fn new(most: usize) -> Self {
-        let shards = (0..SHARDS).map(|_| RwLock::default()).collect();
-        Self { shards, hasher: RandomState::new(), most: most.div_ceil(SHARDS).max(1) }
+    pub(super) fn new(capacity: usize) -> Self {
+        let shards = (0..SHARD_COUNT).map(|_| RwLock::default()).collect();
+        Self { shards, hasher: RandomState::new(), capacity: capacity.div_ceil(SHARD_COUNT).max(1) }
     }
 
     fn shard(&self, key: &str) -> Option<&Shard<T>> {
-        self.shards.get(usize::try_from(self.hasher.hash_one(key)).unwrap_or(0) % SHARDS)
+        self.shards.get(usize::try_from(self.hasher.hash_one(key)).unwrap_or(0) % SHARD_COUNT)
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Arc<Slot<T>>> {
@@ -265,7 +272,7 @@ impl<T> Table<T> {
         if let Some(slot) = shard.get(key) {
             return Some((slot.clone(), false));
         }
-        if shard.len() >= self.most
+        if shard.len() >= self.capacity
             && let Some(oldest) =
                 shard.iter().min_by_key(|(_, s)| s.view_version.touched.load(Ordering::Relaxed)).map(|(k, _)| k.clone())
             && let Some(slot) = shard.remove(&oldest)
@@ -281,28 +288,29 @@ impl<T> Table<T> {
     pub(super) fn remove(&self, key: &str, slot: &Arc<Slot<T>>) {
         let Some(shard) = self.shard(key) else { return };
         let mut shard = shard.write();
-        if shard.get(key).is_some_and(|kept| Arc::ptr_eq(kept, slot)) {
+        if shard.get(key).is_some_and(|current| Arc::ptr_eq(current, slot)) {
             shard.remove(key);
         }
     }
 
-    pub(super) fn drop_where(&self, gone: impl Fn(&Slot<T>) -> bool) {
+    pub(super) fn drop_where(&self, should_drop: impl Fn(&Slot<T>) -> bool) {
         for shard in &self.shards {
             shard.write().retain(|_, slot| {
-                let gone = gone(slot);
-                if gone {
+                let should_drop = should_drop(slot);
+                if should_drop {
                     slot.cancel.cancel();
                 }
-                !gone
+                !should_drop
             });
         }
     }
 
-    /// Calls `show` for every view with its key.
-    pub(super) fn each(&self, mut show: impl FnMut(&str, &Slot<T>)) {
+    /// Calls `visit` for every view with its key.
+    // rename: for_each
+    pub(super) fn each(&self, mut visit: impl FnMut(&str, &Slot<T>)) {
         for shard in &self.shards {
             for (key, slot) in shard.read().iter() {
-                show(key, slot);
+                visit(key, slot);
             }
         }
     }

@@ -13,7 +13,7 @@ use super::fake::{Fake, instance};
 use super::saved::file::SavedFile;
 use super::table::Reader;
 use super::{Limits, Lookup, ViewError, Views};
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 
 pub(super) struct Stage {
     pub(super) fake: Fake,
@@ -30,7 +30,7 @@ pub(super) fn stage() -> Stage {
 }
 
 pub(super) fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TEST_TIMEOUT
 }
 
 pub(super) async fn until(what: &str, mut met: impl FnMut() -> bool) {
@@ -124,7 +124,7 @@ async fn a_broken_stream_leaves_the_old_content_and_comes_back() {
     until("the stream is down", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
     let fresh = s.views.service(None, "web", soon()).await.unwrap();
     assert_eq!(fresh.value.instances.len(), 1);
-    assert!(fresh.age.is_some_and(|a| a < PATIENCE));
+    assert!(fresh.age.is_some_and(|a| a < TEST_TIMEOUT));
     s.fake.refuse("dc1", None);
     until("the stream is up again", || matches!(s.views.look_service("dc1", "web"), Lookup::Warm(l) if l.up)).await;
 }
@@ -157,8 +157,8 @@ async fn failures_are_told_apart_and_remembered() {
             assert_eq!(s.views.service(Some("dc9"), "web", soon()).await.unwrap_err(), want);
         }
         let more = s.fake.streams.load(Ordering::SeqCst) - before;
-        let most = 2 * (1 + usize::try_from(started.elapsed().as_millis()).unwrap() / 250) + 2;
-        assert!(more <= most, "{more} streams for a flood of 200 questions");
+        let max_streams = 2 * (1 + usize::try_from(started.elapsed().as_millis()).unwrap() / 250) + 2;
+        assert!(more <= max_streams, "{more} streams for a flood of 200 questions");
     }
 }
 
@@ -167,7 +167,7 @@ async fn no_answer_ends_at_the_deadline() {
     let s = stage();
     s.fake.world.lock().unwrap().mute = true;
     let deadline = Instant::now() + Duration::from_millis(80);
-    let ended = tokio::time::timeout(PATIENCE, s.views.service(None, "web", deadline)).await;
+    let ended = tokio::time::timeout(TEST_TIMEOUT, s.views.service(None, "web", deadline)).await;
     assert_eq!(ended.expect("an end").unwrap_err(), ViewError::Deadline);
 }
 
@@ -194,7 +194,7 @@ async fn views_are_bounded_and_dropped_when_idle() {
     }
     until("idle views are dropped", || views.is_empty()).await;
     stop.cancel();
-    tokio::time::timeout(PATIENCE, views.stopped()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, views.stopped()).await.unwrap();
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn everything_ends_with_the_stop_token() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
     s.stop.cancel();
-    tokio::time::timeout(PATIENCE, s.views.stopped()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, s.views.stopped()).await.unwrap();
     assert!(s.views.service(None, "other", soon()).await.is_err());
 }
 
@@ -247,7 +247,7 @@ async fn names_that_other_agents_knew_are_known() {
     s.fake.world.lock().unwrap().last_known = Some(age);
     s.fake.refuse("dc2", Some(Reason::Unreachable));
     let old = s.views.service(Some("dc2"), "db", soon()).await.unwrap();
-    assert!(old.value.instances.len() == 1 && old.age.is_some_and(|told| told >= age), "{:?}", old.age);
+    assert!(old.value.instances.len() == 1 && old.age.is_some_and(|reported| reported >= age), "{:?}", old.age);
     until("the reason", || matches!(s.views.look_service("dc2", "db"), Lookup::Warm(live) if live.down.is_some()))
         .await;
     s.fake.put("dc2", instance("n3", "10.2.0.3", "d1", "db", 80));

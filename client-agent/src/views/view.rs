@@ -10,13 +10,15 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
 
 /// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a second.
+// rename-later: STREAM_TIMEOUT
 pub const SILENCE: Duration = Duration::from_secs(4);
 /// A stream that is silent for this long is not broken yet, but its content no longer counts as current.
+// rename-later: STALE_THRESHOLD
 pub const BEHIND: Duration = Duration::from_secs(2);
 /// Heartbeats of a server without a leader all imply the same time of last contact, give or take their time in flight.
-const UNDER_WAY: Duration = Duration::from_millis(500);
+const HEARTBEAT_TRANSIT_TOLERANCE: Duration = Duration::from_millis(500);
 /// A server that does not know the age of its data sends a larger value.
-const AGELESS: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const UNKNOWN_AGE_THRESHOLD: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The instances of one service with their nodes and checks.
 #[derive(Debug, Default, Clone)]
@@ -63,17 +65,17 @@ impl NamesView {
 /// Content of a view: how changes apply to it, and the value that readers get.
 pub trait Content: Default + Clone + Send + 'static {
     /// The value for readers.
-    type Seen: Send + Sync + 'static;
+    type Value: Send + Sync + 'static;
     /// The topic of the stream.
     const KIND: TopicKind;
     /// Applies one change. `false`: the change belongs to another topic.
     fn apply(&mut self, change: Change) -> bool;
     /// The current value for readers.
-    fn seen(&self) -> Self::Seen;
+    fn value(&self) -> Self::Value;
     /// Whether the subject does not exist, so that its stream can be closed.
     fn is_absent(&self) -> bool;
     /// The change that turns empty content into this value.
-    fn whole(seen: &Self::Seen) -> Change;
+    fn to_snapshot(value: &Self::Value) -> Change;
 }
 
 /// Content of a service's view, by node name and service ID.
@@ -81,7 +83,7 @@ pub trait Content: Default + Clone + Send + 'static {
 pub struct ServiceContent(BTreeMap<(String, String), Arc<ServiceHealth>>);
 
 impl Content for ServiceContent {
-    type Seen = ServiceView;
+    type Value = ServiceView;
     const KIND: TopicKind = TopicKind::ServiceHealth;
 
     fn apply(&mut self, change: Change) -> bool {
@@ -97,7 +99,7 @@ impl Content for ServiceContent {
         true
     }
 
-    fn seen(&self) -> ServiceView {
+    fn value(&self) -> ServiceView {
         ServiceView { instances: self.0.values().cloned().collect() }
     }
 
@@ -105,8 +107,8 @@ impl Content for ServiceContent {
         self.0.is_empty()
     }
 
-    fn whole(seen: &ServiceView) -> Change {
-        let upsert = seen.instances.iter().map(|instance| ServiceHealth::clone(instance)).collect();
+    fn to_snapshot(value: &ServiceView) -> Change {
+        let upsert = value.instances.iter().map(|instance| ServiceHealth::clone(instance)).collect();
         Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() })
     }
 }
@@ -116,7 +118,7 @@ impl Content for ServiceContent {
 pub struct NodeContent(Option<Arc<Node>>);
 
 impl Content for NodeContent {
-    type Seen = NodeView;
+    type Value = NodeView;
     const KIND: TopicKind = TopicKind::Node;
 
     fn apply(&mut self, change: Change) -> bool {
@@ -125,7 +127,7 @@ impl Content for NodeContent {
         true
     }
 
-    fn seen(&self) -> NodeView {
+    fn value(&self) -> NodeView {
         NodeView { node: self.0.clone() }
     }
 
@@ -133,8 +135,8 @@ impl Content for NodeContent {
         self.0.is_none()
     }
 
-    fn whole(seen: &NodeView) -> Change {
-        Change::Node(NodeChange { node: seen.node.as_deref().cloned() })
+    fn to_snapshot(value: &NodeView) -> Change {
+        Change::Node(NodeChange { node: value.node.as_deref().cloned() })
     }
 }
 
@@ -143,14 +145,14 @@ impl Content for NodeContent {
 pub struct NamesContent(BTreeMap<Box<str>, Arc<str>>);
 
 impl Content for NamesContent {
-    type Seen = NamesView;
+    type Value = NamesView;
     const KIND: TopicKind = TopicKind::ServiceNames;
 
     fn apply(&mut self, change: Change) -> bool {
         let Change::Names(change) = change else { return false };
         for gone in change.remove {
             let lower = gone.to_lowercase();
-            if self.0.get(lower.as_str()).is_some_and(|kept| **kept == *gone) {
+            if self.0.get(lower.as_str()).is_some_and(|registered| **registered == *gone) {
                 self.0.remove(lower.as_str());
             }
         }
@@ -160,7 +162,7 @@ impl Content for NamesContent {
         true
     }
 
-    fn seen(&self) -> NamesView {
+    fn value(&self) -> NamesView {
         NamesView { by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect() }
     }
 
@@ -168,8 +170,8 @@ impl Content for NamesContent {
         false
     }
 
-    fn whole(seen: &NamesView) -> Change {
-        Change::Names(NamesChange { upsert: seen.iter().map(|name| name.to_string()).collect(), remove: Vec::new() })
+    fn to_snapshot(value: &NamesView) -> Change {
+        Change::Names(NamesChange { upsert: value.iter().map(|name| name.to_string()).collect(), remove: Vec::new() })
     }
 }
 
@@ -209,6 +211,7 @@ pub struct State<T> {
     /// Whether the stream is up but silent.
     pub behind: bool,
     /// When the stream last confirmed the content; updated only while it is down or silent.
+    // rename-later: confirmed_at
     pub heard: Option<Instant>,
     /// Why the stream is down; `None` while it is up and before the first one.
     pub down: Option<Reason>,
@@ -236,16 +239,19 @@ pub(super) fn age(now: Instant, heard: Option<Instant>) -> Duration {
 #[derive(Debug, Default)]
 pub struct Machine<C> {
     /// The last complete snapshot with its deltas. It stays in use while a new snapshot arrives.
+    // rename: content
     whole: Option<C>,
     /// The snapshot that is arriving.
-    building: Option<C>,
+    partial_snapshot: Option<C>,
     index: u64,
     up: bool,
     behind: bool,
+    // rename: confirmed_at
     heard: Option<Instant>,
     down: Option<Reason>,
-    seen_absent: bool,
+    is_absent: bool,
     /// Age of the snapshot that the stream starts with.
+    // rename: snapshot_age
     age: Duration,
     /// When the stream was opened or last sent an event.
     last_event: Option<Instant>,
@@ -256,7 +262,7 @@ pub struct Machine<C> {
 /// The time as of which the data of a server is complete, if it reported a staleness of `contact` at `now` and that is too much to count as
 /// current. `unknown`: in its place, if the server cannot tell.
 fn lags_since(now: Instant, contact: Duration, unknown: Instant) -> Option<Instant> {
-    (contact > BEHIND).then(|| now.checked_sub(contact).filter(|_| contact < AGELESS).unwrap_or(unknown))
+    (contact > BEHIND).then(|| now.checked_sub(contact).filter(|_| contact < UNKNOWN_AGE_THRESHOLD).unwrap_or(unknown))
 }
 
 /// Whether to publish a new state.
@@ -273,13 +279,13 @@ impl<C: Content> Machine<C> {
     pub fn new() -> Self {
         Self {
             whole: None,
-            building: None,
+            partial_snapshot: None,
             index: 0,
             up: false,
             behind: false,
             heard: None,
             down: None,
-            seen_absent: false,
+            is_absent: false,
             age: Duration::ZERO,
             last_event: None,
             lags_since: None,
@@ -307,10 +313,10 @@ impl<C: Content> Machine<C> {
         }
         self.last_event = Some(now);
         if event.reset {
-            self.building = Some(C::default());
+            self.partial_snapshot = Some(C::default());
         }
-        let target = match (&mut self.building, &mut self.whole) {
-            (Some(building), _) => building,
+        let target = match (&mut self.partial_snapshot, &mut self.whole) {
+            (Some(partial_snapshot), _) => partial_snapshot,
             (None, Some(whole)) if self.up => whole,
             _ => return Err(Violation::NoSnapshot),
         };
@@ -328,12 +334,12 @@ impl<C: Content> Machine<C> {
                 true
             }
         };
-        if self.building.is_some() {
+        if self.partial_snapshot.is_some() {
             if !event.complete {
                 return Ok(Effect::Quiet);
             }
             let age = std::mem::take(&mut self.age);
-            let whole = self.building.take();
+            let whole = self.partial_snapshot.take();
             let is_absent = whole.as_ref().is_some_and(C::is_absent);
             // An old snapshot cannot prove that the subject does not exist now.
             if is_absent && !age.is_zero() {
@@ -345,14 +351,14 @@ impl<C: Content> Machine<C> {
             self.behind = !age.is_zero() || self.lags_since.is_some();
             self.heard = self.lags_since.or(now.checked_sub(age));
             self.down = None;
-            self.seen_absent = is_absent;
+            self.is_absent = is_absent;
             return Ok(Effect::Publish);
         }
         self.index = self.index.max(event.index);
         // A server that catches up sends changes of long ago. Only a heartbeat says that it is current again.
         if let Some(then) = self.lags_since {
-            let is_news = self.lag(then);
-            return Ok(if changed || is_news { Effect::Publish } else { Effect::Quiet });
+            let age_changed = self.lag(then);
+            return Ok(if changed || age_changed { Effect::Publish } else { Effect::Quiet });
         }
         // Only complete content gets here: a partial snapshot does not confirm what is served meanwhile.
         self.heard = Some(now);
@@ -362,14 +368,17 @@ impl<C: Content> Machine<C> {
 
     /// The stream was silent for [`BEHIND`].
     pub fn silent(&mut self) -> Effect {
-        let news = self.up && !self.behind;
+        let was_current = self.up && !self.behind;
         self.behind |= self.up;
-        if news { Effect::Publish } else { Effect::Quiet }
+        if was_current { Effect::Publish } else { Effect::Quiet }
     }
 
     /// The content is complete only as of this time, like the data of its server. Returns whether that is news for readers.
+    // rename: mark_lagging
     fn lag(&mut self, then: Instant) -> bool {
-        let is_known = self.heard.is_some_and(|heard| heard.max(then).duration_since(heard.min(then)) < UNDER_WAY);
+        let is_known = self
+            .heard
+            .is_some_and(|heard| heard.max(then).duration_since(heard.min(then)) < HEARTBEAT_TRANSIT_TOLERANCE);
         if self.behind && is_known {
             return false;
         }
@@ -379,7 +388,7 @@ impl<C: Content> Machine<C> {
 
     /// The stream ended, was silent for [`SILENCE`], or could not be opened.
     pub fn broken(&mut self, reason: Reason) -> Effect {
-        (self.building, self.last_event) = (None, None);
+        (self.partial_snapshot, self.last_event) = (None, None);
         let was_up = std::mem::take(&mut self.up);
         self.behind = false;
         let before = self.down.replace(reason);
@@ -388,16 +397,18 @@ impl<C: Content> Machine<C> {
 
     /// Whether the last snapshot said that the subject does not exist, so that the stream can be closed.
     pub fn is_absent(&self) -> bool {
-        self.seen_absent
+        self.is_absent
     }
 
     /// Whether there is content to serve.
+    // rename-later: has_content
     pub fn is_whole(&self) -> bool {
         self.whole.is_some()
     }
 
     /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one stream differ by less than
     /// [`BEHIND`].
+    // rename: max_replacement_age
     pub fn replaceable(&self, now: Instant) -> Option<Duration> {
         if !self.is_whole() {
             return Some(Duration::MAX);
@@ -406,9 +417,9 @@ impl<C: Content> Machine<C> {
     }
 
     /// The state to publish.
-    pub fn state(&self) -> State<C::Seen> {
+    pub fn state(&self) -> State<C::Value> {
         State {
-            value: self.whole.as_ref().map(|w| Arc::new(w.seen())),
+            value: self.whole.as_ref().map(|w| Arc::new(w.value())),
             index: self.index,
             up: self.up,
             behind: self.behind,
@@ -418,9 +429,9 @@ impl<C: Content> Machine<C> {
     }
 }
 
-/// Pause before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`chance` in 0..=1).
-pub fn backoff(attempt: u32, chance: f64) -> Duration {
-    causeway_util::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, chance)
+/// Pause before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`jitter` in 0..=1).
+pub fn backoff(attempt: u32, jitter: f64) -> Duration {
+    causeway_util::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, jitter)
 }
 
 #[cfg(test)]
@@ -545,11 +556,12 @@ mod tests {
     #[test]
     fn a_snapshot_is_as_old_as_the_data_of_its_server() {
         let (t, seconds) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs);
-        for (age, contact, told) in [(0, 1, None), (0, 60, Some(60)), (30, 60, Some(90)), (30, u64::MAX, Some(30))] {
+        for (age, contact, expected) in [(0, 1, None), (0, 60, Some(60)), (30, 60, Some(90)), (30, u64::MAX, Some(30))]
+        {
             let mut m = Machine::<ServiceContent>::new();
             m.opened(t, seconds(age), seconds(contact));
             assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
-            assert_eq!(m.state().age(t), told.map(seconds), "{age} s, {contact} s");
+            assert_eq!(m.state().age(t), expected.map(seconds), "{age} s, {contact} s");
         }
     }
 
@@ -612,9 +624,9 @@ mod tests {
             })
         };
         m.handle(t, event(1, true, true, names(&["Web", "db"], &[]))).unwrap();
-        let seen = m.state().value.unwrap();
-        assert_eq!(seen.find("web").map(|n| &**n), Some("Web"));
-        assert_eq!(seen.find("nope"), None);
+        let value = m.state().value.unwrap();
+        assert_eq!(value.find("web").map(|n| &**n), Some("Web"));
+        assert_eq!(value.find("nope"), None);
         m.handle(t, event(1, false, false, names(&[], &["Web"]))).unwrap();
         assert_eq!(m.state().value.unwrap().find("web"), None);
     }

@@ -10,49 +10,49 @@ use crate::wire::{Id, Item, Record, State, Update};
 
 impl Machine {
     /// Applies an update about a member. Returns whether that generation is now considered alive. `age`: how long it has been
-    /// down, if it is. `tell`: whether to forward the update if it is new.
-    pub(super) fn apply(&mut self, now: Duration, said: &Update, age: Duration, tell: bool) -> bool {
-        self.apply_with(now, said, None, age, tell)
+    /// down, if it is. `forward`: whether to forward the update if it is new.
+    pub(super) fn apply(&mut self, now: Duration, update: &Update, age: Duration, forward: bool) -> bool {
+        self.apply_with(now, update, None, age, forward)
     }
 
     /// As [`Self::apply`], with the record of a member that may be new.
     pub(super) fn apply_with(
         &mut self,
         now: Duration,
-        said: &Update,
+        update: &Update,
         record: Option<&Arc<Record>>,
         age: Duration,
-        tell: bool,
+        forward: bool,
     ) -> bool {
-        let name = &said.id.name;
+        let name = &update.id.name;
         if *name == self.id.name {
-            self.apply_to_self(now, said);
+            self.apply_to_self(now, update);
             return false;
         }
-        if said.left {
-            self.intents.force(name, said.id.generation, false);
+        if update.left {
+            self.intents.force(name, update.id.generation, false);
         }
         let before = self.table.answering();
-        let place = match self.table.learn(said, || record.cloned().or_else(|| self.intents.take_record(name))) {
-            UpdateOutcome::News(place) => place,
+        let place = match self.table.learn(update, || record.cloned().or_else(|| self.intents.take_record(name))) {
+            UpdateOutcome::Changed(place) => place,
             UpdateOutcome::Known(place) => return self.table.at(place).is_some_and(Entry::answers),
-            UpdateOutcome::Past => return false,
+            UpdateOutcome::Ignored => return false,
         };
         // The update settles our own suspicion.
         self.suspects.remove(name);
-        if tell {
-            self.tell(said);
+        if forward {
+            self.broadcast_update(update);
         }
         match self.table.answering() {
             after if after > before => {
-                tracing::info!(member = %name, addr = %said.id.addr, "member alive");
+                tracing::info!(member = %name, addr = %update.id.addr, "member alive");
                 if before == 0 {
                     self.probe_at = now + self.timing.probe_interval;
                     self.gossip_at = now + self.timing.gossip_interval;
                 }
             }
             after if after < before => {
-                tracing::info!(member = %name, addr = %said.id.addr, "member failed");
+                tracing::info!(member = %name, addr = %update.id.addr, "member failed");
                 if after == 0 {
                     self.become_alone();
                 }
@@ -60,8 +60,8 @@ impl Machine {
             _ => {}
         }
         // If alive, its address may have changed.
-        self.list(now, place, age, said.state == State::Alive);
-        said.state != State::Down
+        self.list(now, place, age, update.state == State::Alive);
+        update.state != State::Down
     }
 
     /// No other member is left. Drops the queued updates: they say that all are down, and would do harm at the first member that
@@ -69,24 +69,24 @@ impl Machine {
     fn become_alone(&mut self) {
         (self.probe_at, self.gossip_at, self.probe) = (Duration::MAX, Duration::MAX, None);
         self.suspects.clear();
-        self.lives.clear();
+        self.liveness_updates.clear();
         self.items.clear();
         self.announce_self();
     }
 
-    fn apply_to_self(&mut self, now: Duration, said: &Update) {
-        if said.id != self.id {
+    fn apply_to_self(&mut self, now: Duration, update: &Update) {
+        if update.id != self.id {
             // An earlier generation of ours does not matter. A later one means that another node has our name; see `tick`.
-            self.rival = self.rival.max(Some(said.id.generation));
+            self.rival = self.rival.max(Some(update.id.generation));
             return;
         }
-        match said.state {
+        match update.state {
             State::Alive => {}
-            State::Suspect if said.incarnation < self.incarnation => {}
-            State::Suspect => match said.incarnation.checked_add(1) {
+            State::Suspect if update.incarnation < self.incarnation => {}
+            State::Suspect => match update.incarnation.checked_add(1) {
                 Some(refutes) => {
                     self.incarnation = refutes;
-                    self.tell(&self.life());
+                    self.broadcast_update(&self.alive_update());
                     self.gossip();
                 }
                 None => self.renew_above(now, self.id.generation),
@@ -130,27 +130,27 @@ impl Machine {
     }
 
     /// Our own state as an update.
-    pub(super) fn life(&self) -> Update {
+    pub(super) fn alive_update(&self) -> Update {
         Update { id: Arc::clone(&self.id), incarnation: self.incarnation, state: State::Alive, left: false }
     }
 
     pub(super) fn announce_self(&mut self) {
-        self.tell(&self.life());
-        self.tell_item(Subject::Record(Arc::clone(&self.id.name)), &Item::Record(Arc::clone(&self.record)));
+        self.broadcast_update(&self.alive_update());
+        self.broadcast_item(Subject::Record(Arc::clone(&self.id.name)), &Item::Record(Arc::clone(&self.record)));
     }
 
     /// Queues an update about a member.
-    pub(super) fn tell(&mut self, said: &Update) {
-        let (name, generation) = (&said.id.name, said.id.generation);
-        let left = said.state == State::Down
-            && (said.left
+    pub(super) fn broadcast_update(&mut self, update: &Update) {
+        let (name, generation) = (&update.id.name, update.id.generation);
+        let left = update.state == State::Down
+            && (update.left
                 || self.intents.forced(name, generation).is_some()
-                || self.table.get(name).is_some_and(|entry| entry.id == said.id && entry.leaving()));
-        let bytes = Update { left, ..said.clone() }.encode();
-        self.lives.add(Subject::Life(Arc::clone(name)), bytes, self.times());
+                || self.table.get(name).is_some_and(|entry| entry.id == update.id && entry.leaving()));
+        let bytes = Update { left, ..update.clone() }.encode();
+        self.liveness_updates.add(Subject::Liveness(Arc::clone(name)), bytes, self.times());
     }
 
-    fn tell_item(&mut self, about: Subject, item: &Item) {
+    fn broadcast_item(&mut self, about: Subject, item: &Item) {
         let item = item.encode();
         let Ok(len) = u16::try_from(item.len()) else { return };
         self.items.add(about, [&len.to_be_bytes()[..], &item].concat(), self.times());
@@ -162,7 +162,7 @@ impl Machine {
             Item::Record(record) => self.apply_record(now, record, true),
             Item::Forced { name, generation, prune } => {
                 if *name != self.id.name && self.intents.force(name, *generation, *prune) {
-                    self.tell_item(Subject::Forced(Arc::clone(name)), &item);
+                    self.broadcast_item(Subject::Forced(Arc::clone(name)), &item);
                     if let Some(place) = self.table.find(name) {
                         self.list(now, place, Duration::ZERO, false);
                     }
@@ -175,13 +175,13 @@ impl Machine {
             }
             Item::Renew { name, generation } => {
                 if self.intents.renew(name, *generation) {
-                    self.tell_item(Subject::Renew(Arc::clone(name)), &item);
+                    self.broadcast_item(Subject::Renew(Arc::clone(name)), &item);
                 }
             }
             Item::Event(event) => {
-                if self.heard.learn(event.clone()) {
-                    self.tell_item(Subject::Event(self.heard.place()), &item);
-                    self.effects.extend(self.heard.take().into_iter().map(Effect::Event));
+                if self.event_history.learn(event.clone()) {
+                    self.broadcast_item(Subject::Event(self.event_history.place()), &item);
+                    self.effects.extend(self.event_history.take().into_iter().map(Effect::Event));
                 }
             }
             // Concerns only the sender and the recipient.
@@ -190,7 +190,7 @@ impl Machine {
     }
 
     /// Applies a member's record.
-    pub(super) fn apply_record(&mut self, now: Duration, record: &Arc<Record>, tell: bool) {
+    pub(super) fn apply_record(&mut self, now: Duration, record: &Arc<Record>, forward: bool) {
         if record.name == self.id.name {
             // Only we publish our record. This one is from an earlier generation or from another node with our name, so ours
             // takes a higher version.
@@ -214,8 +214,8 @@ impl Machine {
             None if self.intents.keep_record(record) => {}
             None => return,
         }
-        if tell {
-            self.tell_item(Subject::Record(Arc::clone(&record.name)), &Item::Record(Arc::clone(record)));
+        if forward {
+            self.broadcast_item(Subject::Record(Arc::clone(&record.name)), &Item::Record(Arc::clone(record)));
         }
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use causeway_proto::member::{MemberStatus, tag};
 
-use super::{Effect, Machine, RECONNECT_EVERY, StateOffer};
+use super::{Effect, Machine, RECONNECT_INTERVAL, StateOffer};
 use crate::table::Entry;
 use crate::wire::{Claim, Id, Item, MemberSnapshot, Record, Snapshot, State, Update};
 
 /// Number of members from which on a node that joins does not forward what it learns.
-const CROWD: usize = 100;
+const QUIET_JOIN_THRESHOLD: usize = 100;
 
 impl Machine {
     /// Our whole state, for an exchange.
@@ -42,8 +42,8 @@ impl Machine {
         Snapshot {
             from: self.id().clone(),
             members: std::iter::once(own).chain(others).collect(),
-            clock: self.heard.clock(),
-            events: self.heard.recent(),
+            clock: self.event_history.clock(),
+            events: self.event_history.recent(),
         }
     }
 
@@ -64,7 +64,7 @@ impl Machine {
             return if from.addr == own.addr { StateOffer::Welcome } else { StateOffer::Ours(self.claim()) };
         }
         match self.table.get(&from.name) {
-            Some(held) if held.answers() && held.id.addr != from.addr => StateOffer::Ask((*held.id).clone()),
+            Some(entry) if entry.answers() && entry.id.addr != from.addr => StateOffer::Ask((*entry.id).clone()),
             _ => StateOffer::Welcome,
         }
     }
@@ -82,13 +82,13 @@ impl Machine {
     fn same_id(&self, theirs: &Snapshot) -> Option<(String, String)> {
         let id = |record: &Record| record.tags.get(tag::ID).filter(|id| !id.is_empty()).cloned();
         let name = &theirs.from.name;
-        let wanted = id(author(theirs)?)?;
+        let node_id = id(author(theirs)?)?;
         let own = std::iter::once((&self.id.name, &self.record));
         let alive = self.table.iter().filter(|entry| entry.listed == Some(MemberStatus::Alive));
         let others = alive.filter_map(|entry| Some((&entry.id.name, entry.record.as_ref()?)));
         let mut all = own.chain(others);
-        let (owner, _) = all.find(|(other, record)| *other != name && id(record).as_ref() == Some(&wanted))?;
-        Some((wanted, owner.to_string()))
+        let (owner, _) = all.find(|(other, record)| *other != name && id(record).as_ref() == Some(&node_id))?;
+        Some((node_id, owner.to_string()))
     }
 
     /// The holder of a name did not answer, so another node may have the name.
@@ -115,7 +115,7 @@ impl Machine {
     /// states with the member that told us. Otherwise only the few that were cut off would try to reach them, now and then.
     pub(super) fn catch_up(&mut self, now: Duration, with: &Id) {
         if now >= self.caught_up && self.since.values().any(|since| since.down.is_some()) {
-            self.caught_up = now + RECONNECT_EVERY;
+            self.caught_up = now + RECONNECT_INTERVAL;
             let effect = Effect::Exchange { with: with.addr, expect: Some(with.name.to_string()) };
             self.effects.push_back(effect);
         }
@@ -126,18 +126,18 @@ impl Machine {
         if self.is_silent() || self.foreign(snapshot).is_some() {
             return;
         }
-        self.heard.witness(snapshot.clock);
+        self.event_history.witness(snapshot.clock);
         // Forwards events that we missed, since others may have missed them as well.
         for event in &snapshot.events {
-            if self.heard.is_news(event) {
+            if self.event_history.is_news(event) {
                 self.apply_item(now, Item::Event((**event).clone()));
             }
         }
         // A node that knew no one does not forward: the members already know all this. Otherwise each node that joins ten
         // thousand would send all their records around again. Small states are forwarded, which costs little and closes the gaps
         // that chance leaves.
-        let tell = self.active() > 0 || snapshot.members.len() < CROWD;
-        if !tell {
+        let forward = self.active() > 0 || snapshot.members.len() < QUIET_JOIN_THRESHOLD;
+        if !forward {
             self.table.reserve(snapshot.members.len());
         }
         let mut renew = None;
@@ -150,14 +150,19 @@ impl Machine {
                     renew = renew.max(Some(theirs.generation));
                 }
                 if let Some(record) = &known.record {
-                    self.apply_record(now, record, tell);
+                    self.apply_record(now, record, forward);
                 }
                 if renew.is_none() {
                     let (id, incarnation) = (Arc::clone(&known.id), known.incarnation);
-                    self.apply(now, &Update { id, incarnation, state: known.state, left: false }, Duration::ZERO, tell);
+                    self.apply(
+                        now,
+                        &Update { id, incarnation, state: known.state, left: false },
+                        Duration::ZERO,
+                        forward,
+                    );
                 }
             } else {
-                self.merge_one(now, known, tell);
+                self.merge_one(now, known, forward);
             }
         }
         if let Some(generation) = renew {
@@ -165,7 +170,7 @@ impl Machine {
         }
     }
 
-    fn merge_one(&mut self, now: Duration, known: &MemberSnapshot, tell: bool) {
+    fn merge_one(&mut self, now: Duration, known: &MemberSnapshot, forward: bool) {
         let id = &known.id;
         // The usual case: nothing new.
         let same = |entry: &Entry| {
@@ -176,21 +181,23 @@ impl Machine {
         if entry.is_some_and(|entry| entry.answers() && same(entry)) {
             return;
         }
-        let held = entry.filter(|entry| entry.answers()).map(|entry| entry.id.generation);
+        let live_generation = entry.filter(|entry| entry.answers()).map(|entry| entry.id.generation);
         let record = known.record.as_ref().filter(|record| record.name == id.name);
         // A joining node learns thousands of members at once, so it stores the record directly instead of as an intent.
-        let fresh = record.filter(|_| entry.is_none() && !tell);
+        let fresh = record.filter(|_| entry.is_none() && !forward);
         if let Some(record) = record.filter(|_| fresh.is_none()) {
-            self.apply_record(now, record, tell);
+            self.apply_record(now, record, forward);
         }
         let age = Duration::from_secs(known.age.into());
         if known.state == State::Down {
-            let said_so =
+            let has_left =
                 known.forced || known.record.as_ref().is_some_and(|r| r.leaving && r.generation >= id.generation);
-            if held.is_some_and(|generation| generation > id.generation) || age > self.timing.reconnect_timeout {
+            if live_generation.is_some_and(|generation| generation > id.generation)
+                || age > self.timing.reconnect_timeout
+            {
                 return;
             }
-            if held == Some(id.generation) && !said_so {
+            if live_generation == Some(id.generation) && !has_left {
                 // We have it as alive. It has to renew its identity; if it is dead, our next probe will show it.
                 self.table.probe_next(&id.name);
                 self.ring_next = false;
@@ -204,8 +211,8 @@ impl Machine {
                 );
             }
         }
-        let said = Update { id: Arc::clone(id), incarnation: known.incarnation, state: known.state, left: false };
-        self.apply_with(now, &said, fresh, age, tell);
+        let update = Update { id: Arc::clone(id), incarnation: known.incarnation, state: known.state, left: false };
+        self.apply_with(now, &update, fresh, age, forward);
     }
 }
 

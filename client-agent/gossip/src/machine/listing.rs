@@ -7,7 +7,7 @@ use std::time::Duration;
 use causeway_proto::member::{Member, MemberStatus};
 use rand::RngExt;
 
-use super::{Effect, LEFT_LISTED, Machine, RECORD_ASK, RECORD_GRACE};
+use super::{Effect, LEFT_MEMBER_RETENTION, Machine, RECORD_GRACE_PERIOD, RECORD_REQUEST_DELAY};
 use crate::table::Entry;
 
 /// When a member without a record was first seen, and when a member went down.
@@ -16,20 +16,20 @@ pub(super) struct MemberTimes {
     generation: u64,
     seen: Duration,
     pub(super) down: Option<Duration>,
-    asked: bool,
+    record_requested: bool,
 }
 
 impl Machine {
     /// All listed members sorted by name, including this one.
     pub fn members(&self) -> Vec<Member> {
-        let mut all: Vec<Member> = self.table.iter().filter_map(shown).chain([self.own()]).collect();
+        let mut all: Vec<Member> = self.table.iter().filter_map(to_member).chain([self.own()]).collect();
         all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         all
     }
 
     /// The member of this name, if it is listed.
     pub fn member(&self, name: &str) -> Option<Member> {
-        if *name == *self.id.name { Some(self.own()) } else { shown(self.table.get(name)?) }
+        if *name == *self.id.name { Some(self.own()) } else { to_member(self.table.get(name)?) }
     }
 
     /// The status of another member; `None`: it is not listed.
@@ -65,7 +65,7 @@ impl Machine {
     /// How long a member with this status is listed.
     fn limit(&self, status: MemberStatus) -> Duration {
         match status {
-            MemberStatus::Left => LEFT_LISTED.min(self.timing.reconnect_timeout),
+            MemberStatus::Left => LEFT_MEMBER_RETENTION.min(self.timing.reconnect_timeout),
             _ => self.timing.reconnect_timeout,
         }
     }
@@ -76,7 +76,7 @@ impl Machine {
             return None;
         }
         let since = self.since.get(&entry.id.name);
-        if entry.record.is_none() && since.is_some_and(|since| now.saturating_sub(since.seen) < RECORD_GRACE) {
+        if entry.record.is_none() && since.is_some_and(|since| now.saturating_sub(since.seen) < RECORD_GRACE_PERIOD) {
             return None;
         }
         let down = !entry.answers();
@@ -97,16 +97,16 @@ impl Machine {
         let Some(entry) = self.table.at(place) else { return };
         let (name, generation, down) = (Arc::clone(&entry.id.name), entry.id.generation, !entry.answers());
         if down || entry.record.is_none() {
-            let fresh = MemberTimes { generation, seen: now, down: None, asked: false };
+            let fresh = MemberTimes { generation, seen: now, down: None, record_requested: false };
             let since = self.since.entry(Arc::clone(&name)).or_insert(fresh);
             if since.generation != generation {
                 (since.generation, since.down) = (generation, None);
             }
             since.down = down.then(|| since.down.unwrap_or(now.saturating_sub(age)));
             // Schedules the changes that come with time alone.
-            let lacks = [since.seen + RECORD_ASK, since.seen + RECORD_GRACE];
+            let lacks = [since.seen + RECORD_REQUEST_DELAY, since.seen + RECORD_GRACE_PERIOD];
             let lacks = lacks.into_iter().filter(|at| entry.record.is_none() && *at > now);
-            let ends = since.down.map(|at| at + self.timing.reconnect_timeout.min(LEFT_LISTED));
+            let ends = since.down.map(|at| at + self.timing.reconnect_timeout.min(LEFT_MEMBER_RETENTION));
             let ends = ends.into_iter().chain(since.down.map(|at| at + self.timing.reconnect_timeout));
             let ends = ends.map(|at| at + Duration::from_millis(1)).filter(|at| *at > now);
             self.list_at = lacks.chain(ends).fold(self.list_at, Duration::min);
@@ -133,15 +133,17 @@ impl Machine {
     /// Updates members whose listing changes with time, and asks some that lack a record for their state.
     pub(super) fn refresh_listing(&mut self, now: Duration) {
         self.list_at = Duration::MAX;
-        let mut ask = Vec::new();
+        let mut to_request = Vec::new();
         for (name, since) in &mut self.since {
             let lacks = self.table.get(name).filter(|entry| entry.answers() && entry.record.is_none());
-            if let Some(entry) = lacks.filter(|_| !since.asked && now.saturating_sub(since.seen) >= RECORD_ASK) {
-                since.asked = true;
-                ask.push(entry.id.addr);
+            if let Some(entry) =
+                lacks.filter(|_| !since.record_requested && now.saturating_sub(since.seen) >= RECORD_REQUEST_DELAY)
+            {
+                since.record_requested = true;
+                to_request.push(entry.id.addr);
             }
         }
-        self.effects.extend(ask.into_iter().take(3).map(|with| Effect::Exchange { with, expect: None }));
+        self.effects.extend(to_request.into_iter().take(3).map(|with| Effect::Exchange { with, expect: None }));
         let names: Vec<Arc<str>> = self.since.keys().cloned().collect();
         for name in names {
             if let Some(place) = self.table.find(&name) {
@@ -164,7 +166,7 @@ impl Machine {
     }
 }
 
-fn shown(entry: &Entry) -> Option<Member> {
+fn to_member(entry: &Entry) -> Option<Member> {
     Some(Member {
         name: entry.id.name.to_string(),
         addr: entry.id.addr,

@@ -6,7 +6,7 @@ use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi::Vivaldi;
 use rand::RngExt;
 
-use super::{Machine, ROOM};
+use super::{MAX_PAYLOAD_BYTES, Machine};
 use crate::wire::{Id, Item};
 
 impl Machine {
@@ -38,7 +38,7 @@ impl Machine {
 /// Appends our coordinate to an answer if there is room.
 pub(super) fn add_place(packet: &mut Vec<u8>, place: &Coordinate) {
     let item = Item::Place(place.clone()).encode();
-    if packet.len() + 2 + item.len() <= ROOM
+    if packet.len() + 2 + item.len() <= MAX_PAYLOAD_BYTES
         && let Ok(len) = u16::try_from(item.len())
     {
         packet.extend_from_slice(&len.to_be_bytes());

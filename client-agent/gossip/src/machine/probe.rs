@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use causeway_proto::coordinate::Coordinate;
 
-use super::{CALM_AFTER, Effect, MAX_HEALTH, Machine};
+use super::{Effect, HEALTH_RECOVERY_INTERVAL, MAX_HEALTH, Machine};
 use crate::table::Entry;
 use crate::wire::{Header, Id, Message, State, Update};
 
 /// Factor for the time of a suspect whose process exists. With the defaults it has 4.5 s after the second of its probe, so that a
 /// pause of 5 s does not count as a failure.
-const RUNNING_FACTOR: f64 = 2.25;
+const PAUSED_SUSPECT_FACTOR: f64 = 2.25;
 /// Number of members asked for an indirect probe.
-const HELPERS: usize = 3;
+const INDIRECT_PROBES: usize = 3;
 /// Maximum number of suspects notified at a time.
 const MAX_NOTIFIED: usize = 16;
 
@@ -36,7 +36,7 @@ pub(super) struct Suspicion {
     incarnation: u16,
     until: Duration,
     /// Whether its process exists and it got more time, which happens once.
-    there: bool,
+    was_extended: bool,
 }
 
 impl Suspicion {
@@ -47,6 +47,7 @@ impl Suspicion {
 
 impl Machine {
     /// When the next protocol timer is due.
+    // rename: next_protocol_timer
     pub(super) fn due(&self) -> Duration {
         let otherwise = self.probe.as_ref().and_then(|probe| probe.fallback_at);
         let suspects = self.suspects.values().map(|suspicion| suspicion.until);
@@ -61,7 +62,7 @@ impl Machine {
             return;
         }
         self.health = (self.health + 1).min(MAX_HEALTH);
-        self.calm_at = now + CALM_AFTER;
+        self.calm_at = now + HEALTH_RECOVERY_INTERVAL;
         self.probe_at = self.probe_at.saturating_add(late);
         self.gossip_at = self.gossip_at.saturating_add(late);
         if let Some(at) = self.probe.as_mut().and_then(|probe| probe.fallback_at.as_mut()) {
@@ -72,6 +73,7 @@ impl Machine {
     }
 
     /// Scales a timeout by our local health.
+    // rename: scaled_by_health
     pub(super) fn slowed(&self, time: Duration) -> Duration {
         time * (1 + self.health)
     }
@@ -84,9 +86,9 @@ impl Machine {
         // Every second probe goes to our successor in the ring. Thus each member is probed every other interval for certain,
         // instead of after a random time.
         self.ring_next = !self.ring_next;
-        let look = |entry: &Entry| (Arc::clone(&entry.id), entry.incarnation, entry.state);
-        let successor = if self.ring_next { None } else { self.table.successor(&self.id.name).map(look) };
-        let next = successor.or_else(|| self.table.next(&mut self.rng).map(look));
+        let probe_target = |entry: &Entry| (Arc::clone(&entry.id), entry.incarnation, entry.state);
+        let successor = if self.ring_next { None } else { self.table.successor(&self.id.name).map(probe_target) };
+        let next = successor.or_else(|| self.table.next(&mut self.rng).map(probe_target));
         let Some((id, incarnation, state)) = next else { return };
         // A suspect learns of the suspicion first, and its answer refutes it.
         let suspected = state == State::Suspect && self.timing.lifeguard;
@@ -111,7 +113,7 @@ impl Machine {
             return;
         }
         let (id, number, packet) = (Arc::clone(&probe.id), probe.number, std::mem::take(&mut probe.packet));
-        for helper in self.table.sample(&mut self.rng, HELPERS, Some(&id)) {
+        for helper in self.table.sample(&mut self.rng, INDIRECT_PROBES, Some(&id)) {
             self.send(&helper, Message::PingFor((*id).clone(), number));
         }
         self.effects.push_back(Effect::ByTcp { to: id.addr, packet });
@@ -137,21 +139,21 @@ impl Machine {
         }
     }
 
-    /// Suspects a member that did not answer. `most`: upper limit on its time to refute it.
-    fn suspect(&mut self, now: Duration, id: &Arc<Id>, incarnation: u16, most: Option<Duration>) {
+    /// Suspects a member that did not answer. `max_time`: upper limit on its time to refute it.
+    fn suspect(&mut self, now: Duration, id: &Arc<Id>, incarnation: u16, max_time: Option<Duration>) {
         let current = |entry: &&Entry| entry.id == *id && entry.answers() && entry.incarnation == incarnation;
         let Some(entry) = self.table.get(&id.name).filter(current) else { return };
         // If another member got no answer either, the shortest time applies: suspicion shrinks with confirmations.
         let confirmed = entry.state == State::Suspect && self.timing.lifeguard;
         let time = if confirmed { self.shortest_suspicion() } else { self.suspicion() };
-        let until = now + self.slowed(time).min(most.unwrap_or(Duration::MAX));
-        let suspicion = Suspicion { id: Arc::clone(id), incarnation, until, there: false };
-        let said = suspicion.update();
-        self.apply(now, &said, Duration::ZERO, true);
+        let until = now + self.slowed(time).min(max_time.unwrap_or(Duration::MAX));
+        let suspicion = Suspicion { id: Arc::clone(id), incarnation, until, was_extended: false };
+        let update = suspicion.update();
+        self.apply(now, &update, Duration::ZERO, true);
         // Our own suspicion may exist already.
         self.suspects.entry(Arc::clone(&id.name)).or_insert(suspicion);
-        if self.timing.lifeguard && most.is_none() {
-            let packet = self.challenge(&said);
+        if self.timing.lifeguard && max_time.is_none() {
+            let packet = self.challenge(&update);
             self.effects.push_back(Effect::ByTcp { to: id.addr, packet });
         }
     }
@@ -171,6 +173,7 @@ impl Machine {
     }
 
     /// How long a suspect has to refute its failure. It grows above 30 members, since updates take longer to spread.
+    // rename: suspicion_timeout
     fn suspicion(&self) -> Duration {
         let log = ((self.active() + 2) as f64).log10();
         self.shortest_suspicion().mul_f64((log - 0.5).max(1.0))
@@ -185,9 +188,10 @@ impl Machine {
         if !self.timing.lifeguard {
             return;
         }
-        let until = now + self.suspicion().mul_f64(RUNNING_FACTOR);
-        for suspicion in self.suspects.values_mut().filter(|s| s.id.addr == addr && s.until < until && !s.there) {
-            (suspicion.until, suspicion.there) = (until, true);
+        let until = now + self.suspicion().mul_f64(PAUSED_SUSPECT_FACTOR);
+        for suspicion in self.suspects.values_mut().filter(|s| s.id.addr == addr && s.until < until && !s.was_extended)
+        {
+            (suspicion.until, suspicion.was_extended) = (until, true);
         }
     }
 
@@ -197,27 +201,28 @@ impl Machine {
         if self.is_silent() {
             return;
         }
-        let most = self.timing.probe_timeout;
+        let max_time = self.timing.probe_timeout;
         let unanswered = |probe: &mut Probe| probe.id.addr == addr && probe.fallback_at.is_none() && !probe.answered;
         if let Some(probe) = self.probe.take_if(unanswered) {
-            self.suspect(now, &probe.id, probe.incarnation, Some(most));
+            self.suspect(now, &probe.id, probe.incarnation, Some(max_time));
         }
         for suspicion in self.suspects.values_mut().filter(|suspicion| suspicion.id.addr == addr) {
-            suspicion.until = suspicion.until.min(now + most);
+            suspicion.until = suspicion.until.min(now + max_time);
         }
     }
 
     /// A probe that tells a suspect about the suspicion. Its answer refutes it at once.
-    fn challenge(&self, said: &Update) -> Vec<u8> {
-        let (from, to) = (self.id().clone(), (*said.id).clone());
+    fn challenge(&self, update: &Update) -> Vec<u8> {
+        let (from, to) = (self.id().clone(), (*update.id).clone());
         let header = Header { message: Message::Ping(0), from, incarnation: self.incarnation, to };
-        [header.encode(), 1_u16.to_be_bytes().to_vec(), said.encode()].concat()
+        [header.encode(), 1_u16.to_be_bytes().to_vec(), update.encode()].concat()
     }
 
     /// Notifies the members that we suspect.
     pub(super) fn notify_suspects(&mut self) {
-        let said: Vec<Update> = self.suspects.values().take(MAX_NOTIFIED).map(Suspicion::update).collect();
-        let packets = said.iter().map(|said| Effect::Send { to: said.id.addr, packet: self.challenge(said) });
+        let suspicions: Vec<Update> = self.suspects.values().take(MAX_NOTIFIED).map(Suspicion::update).collect();
+        let packets =
+            suspicions.iter().map(|update| Effect::Send { to: update.id.addr, packet: self.challenge(update) });
         self.effects.extend(packets.collect::<Vec<_>>());
     }
 }

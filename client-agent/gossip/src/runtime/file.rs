@@ -7,9 +7,9 @@ use std::path::Path;
 
 use causeway_util::files;
 
-const HEAD: &str = "causeway gossip members 1";
+const FILE_HEADER: &str = "causeway gossip members 1";
 /// Maximum size of the file, in bytes.
-const MAX_FILE: u64 = 8 << 20;
+const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// Content of the file: this node's generation and the addresses of other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) struct SavedPeers {
 }
 
 pub(super) fn render(known: &SavedPeers) -> String {
-    let mut text = format!("{HEAD}\ngeneration {}\n", known.generation);
+    let mut text = format!("{FILE_HEADER}\ngeneration {}\n", known.generation);
     for (addr, name) in &known.peers {
         text.push_str(&format!("peer {addr} {name}\n"));
     }
@@ -32,7 +32,7 @@ pub(super) fn render(known: &SavedPeers) -> String {
 pub(super) fn parse(text: &str) -> SavedPeers {
     let mut known = SavedPeers::default();
     let mut lines = text.lines();
-    if lines.next() != Some(HEAD) {
+    if lines.next() != Some(FILE_HEADER) {
         return known;
     }
     for line in lines {
@@ -56,7 +56,7 @@ pub(super) fn load(path: &Path) -> io::Result<SavedPeers> {
         Err(e) => return Err(e),
     };
     let mut bytes = Vec::new();
-    file.take(MAX_FILE).read_to_end(&mut bytes)?;
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     Ok(parse(&String::from_utf8_lossy(&bytes)))
 }
 
@@ -81,6 +81,6 @@ mod tests {
     #[test]
     fn damage_is_passed_over() {
         assert_eq!(parse("something else\npeer 1.2.3.4:5"), SavedPeers::default());
-        assert_eq!(parse(&format!("{HEAD}\npeer x\n\u{0}\npeer 1.2.3.4:5\npeer 1.2.3.4:5 a\n")).peers.len(), 1);
+        assert_eq!(parse(&format!("{FILE_HEADER}\npeer x\n\u{0}\npeer 1.2.3.4:5\npeer 1.2.3.4:5 a\n")).peers.len(), 1);
     }
 }

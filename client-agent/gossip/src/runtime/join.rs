@@ -13,16 +13,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Command, Gossip, Link, tcp};
 use crate::JoinError;
-use crate::retry_join::{FIRST_PAUSE, JoinSchedule, LONGEST_PAUSE};
+use crate::retry_join::{JoinSchedule, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 
 /// Number of addresses tried concurrently.
 const MAX_CONCURRENT: usize = 8;
 /// Maximum number of addresses of one name.
 const MAX_ADDRS: usize = 64;
 /// Timeout of a name lookup.
-const RESOLVE_DEADLINE: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of an attempt to join by `retry_join`.
-const ATTEMPT_DEADLINE: Duration = Duration::from_secs(15);
+const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Result of a round of joins.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ async fn resolve(addr: &str, default_port: u16) -> Result<Vec<SocketAddr>, Strin
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
-    let found = timeout(RESOLVE_DEADLINE, tokio::net::lookup_host((host.as_str(), port))).await;
+    let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
     let found = found
         .map_err(|_| format!("lookup {host}: i/o timeout"))?
         .map_err(|e| format!("lookup {host}: no such host ({e})"))?;
@@ -126,7 +126,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
             let answered = futures::stream::iter(peers.clone())
                 .map(|(addr, name)| async move {
                     tcp::who_is(link, &name, addr).await.is_some()
-                        && tcp::exchange(link, addr, tcp::DEADLINE).await.is_ok()
+                        && tcp::exchange(link, addr, tcp::CONNECTION_TIMEOUT).await.is_ok()
                 })
                 .buffer_unordered(MAX_CONCURRENT)
                 .filter(|ok| std::future::ready(*ok))
@@ -137,7 +137,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
                 tracing::info!("rejoined the saved members");
                 return;
             }
-            tokio::time::sleep(backoff::pause(FIRST_PAUSE, LONGEST_PAUSE, failures, rand::random())).await;
+            tokio::time::sleep(backoff::pause(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
         }
         tracing::warn!("cannot rejoin: no saved member answered");
     };
@@ -172,25 +172,25 @@ impl RetryJoin {
         let link = &gossip.0.link;
         let mut schedule = JoinSchedule::new(self.interval, self.max);
         loop {
-            let Some(joined) = stop.run_until_cancelled(join(link, &self.addrs, ATTEMPT_DEADLINE)).await else {
+            let Some(joined) = stop.run_until_cancelled(join(link, &self.addrs, JOIN_ATTEMPT_TIMEOUT)).await else {
                 return Ok(());
             };
             let has_joined = joined.others > 0 || joined.failures.is_empty();
-            let pause = joined.next_pause(&mut schedule, has_joined, link);
+            let delay = joined.next_delay(&mut schedule, has_joined, link);
             let last = JoinError { failures: joined.failures };
-            let Some(pause) = pause else {
+            let Some(delay) = delay else {
                 return Err(RetryJoinError { attempts: self.max, last });
             };
             if has_joined {
                 tracing::info!(answered = joined.others, "joined");
                 let link = Arc::clone(link);
                 gossip.0.tracker.spawn(async move {
-                    link.stop.run_until_cancelled(join_the_rest(&link, &self.addrs, schedule, pause)).await;
+                    link.stop.run_until_cancelled(join_the_rest(&link, &self.addrs, schedule, delay)).await;
                 });
                 return Ok(());
             }
-            tracing::warn!(error = %last.to_string().trim_end(), retry_in_ms = pause.as_millis() as u64, "join failed");
-            if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+            tracing::warn!(error = %last.to_string().trim_end(), retry_in_ms = delay.as_millis() as u64, "join failed");
+            if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
                 return Ok(());
             }
         }
@@ -199,7 +199,7 @@ impl RetryJoin {
 
 impl JoinOutcome {
     /// Records this attempt, and returns the pause before the next one; `None`: give up.
-    fn next_pause(&self, schedule: &mut JoinSchedule, has_joined: bool, link: &Link) -> Option<Duration> {
+    fn next_delay(&self, schedule: &mut JoinSchedule, has_joined: bool, link: &Link) -> Option<Duration> {
         for (addr, advertised) in &self.answers {
             schedule.answered(*addr, *advertised);
         }
@@ -208,9 +208,9 @@ impl JoinOutcome {
 }
 
 /// After the first join, contacts the addresses that belong to no live member, until this node leaves gossip.
-pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: JoinSchedule, mut pause: Duration) {
+pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: JoinSchedule, mut delay: Duration) {
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         let (tx, rx) = oneshot::channel();
         link.send(Command::Claim(tx)).await;
         // Only a node that takes part in gossip replies. Others would list this one again if it offered its state after leaving.
@@ -226,15 +226,15 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
         }
         let targets = schedule.targets(&all, &link.members.borrow());
         let targets: Vec<String> = targets.iter().map(SocketAddr::to_string).collect();
-        let joined = join(link, &targets, ATTEMPT_DEADLINE).await;
+        let joined = join(link, &targets, JOIN_ATTEMPT_TIMEOUT).await;
         for (addr, reason) in &joined.failures {
             tracing::debug!(%addr, why = %reason, "an address of retry_join does not answer");
         }
         if joined.others > 0 {
             tracing::info!(answered = joined.others, "joined further nodes");
         }
-        let Some(next) = joined.next_pause(&mut schedule, true, link) else { return };
-        pause = next;
+        let Some(next) = joined.next_delay(&mut schedule, true, link) else { return };
+        delay = next;
     }
 }
 

@@ -34,9 +34,9 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of relays for a member that does not answer, as for Consul's relay factor.
 const MAX_RELAYS: u32 = 5;
 /// Maximum size of two authorities' certificates, in bytes; they fit into one frame.
-const MAX_AUTHORITY: usize = 32 << 10;
+const MAX_CA_BYTES: usize = 32 << 10;
 /// Maximum size of the keyring file, in bytes.
-const MAX_FILE: u64 = 64 << 10;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Loads the keyring from the file, or creates the file from the configured keys.
 pub(super) async fn open(file: Option<&Path>, configured: Vec<Key>) -> Result<Ring, StartError> {
@@ -47,7 +47,7 @@ pub(super) async fn open(file: Option<&Path>, configured: Vec<Key>) -> Result<Ri
         let text = match std::fs::File::open(&path) {
             Ok(file) => {
                 let mut text = String::new();
-                file.take(MAX_FILE).read_to_string(&mut text).map_err(|e| e.to_string())?;
+                file.take(MAX_FILE_BYTES).read_to_string(&mut text).map_err(|e| e.to_string())?;
                 text
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -150,7 +150,7 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
                 return Frame::KeyringRefusal(KeyringError::Stranger);
             }
             match timeout(MEMBER_TIMEOUT, tcp::operation(link, addr, &Frame::Keyring(operation))).await {
-                Ok(Ok(said)) => said,
+                Ok(Ok(reply)) => reply,
                 Ok(Err(_)) | Err(_) => Err(KeyringError::Silent),
             }
         }
@@ -162,28 +162,28 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
     }
 }
 
-async fn ask(link: &Link, addr: SocketAddr, frame: &Frame, within: Duration) -> MemberReply {
+async fn request_from(link: &Link, addr: SocketAddr, frame: &Frame, within: Duration) -> MemberReply {
     match timeout(within, tcp::operation(link, addr, frame)).await {
-        Ok(Ok(said)) => Ok(said),
+        Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(format!("dial tcp {addr}: i/o timeout")),
     }
 }
 
 /// Asks a member, and through relays if it does not answer.
-async fn ask_with_relays(
+async fn request_with_relays(
     link: &Link,
     name: &str,
     addr: SocketAddr,
     operation: &KeyringOperation,
     others: &[SocketAddr],
 ) -> MemberReply {
-    let said = ask(link, addr, &Frame::Keyring(operation.clone()), MEMBER_TIMEOUT).await;
-    if said.is_ok() || others.is_empty() {
-        return said;
+    let reply = request_from(link, addr, &Frame::Keyring(operation.clone()), MEMBER_TIMEOUT).await;
+    if reply.is_ok() || others.is_empty() {
+        return reply;
     }
     let frame = Frame::ForwardKeyring(operation.clone(), name.into(), addr);
-    let handed = others.iter().map(|other| Box::pin(ask(link, *other, &frame, MEMBER_TIMEOUT * 2)));
+    let handed = others.iter().map(|other| Box::pin(request_from(link, *other, &frame, MEMBER_TIMEOUT * 2)));
     let mut handed: futures::stream::FuturesUnordered<_> = handed.collect();
     while let Some(answer) = handed.next().await {
         // A relay that cannot reach the member either does not count as an answer.
@@ -191,7 +191,7 @@ async fn ask_with_relays(
             return answer;
         }
     }
-    said
+    reply
 }
 
 impl Gossip {
@@ -221,31 +221,31 @@ impl Gossip {
         let link = self.link();
         let own = self.0.name.clone();
         let until = Instant::now() + TOTAL_TIMEOUT;
-        let mut said: Vec<(String, MemberReply)> = Vec::new();
+        let mut replies: Vec<(String, MemberReply)> = Vec::new();
         if !link.envelope.ring().keys().is_empty() && !link.envelope.encrypts() {
             return Report::refused(self.alive(), &KeyringError::InClear.to_string());
         }
-        said.push((own.clone(), Ok(execute(link, &operation).await)));
+        replies.push((own.clone(), Ok(execute(link, &operation).await)));
         let members = link.members.borrow().clone();
         let others = members.iter().filter(|m| m.name != own && m.is_alive());
         let (earlier, others): (Vec<_>, Vec<_>) = others.partition(|m| m.is_first_release() && !operation.is_old());
-        said.extend(earlier.into_iter().map(|m| (m.name.clone(), Ok(Err(KeyringError::Earlier)))));
+        replies.extend(earlier.into_iter().map(|m| (m.name.clone(), Ok(Err(KeyringError::Earlier)))));
         let others: Vec<_> = others.into_iter().map(|m| (m.name.clone(), m.addr)).collect();
         let relays = usize::try_from(relays.min(MAX_RELAYS)).unwrap_or_default();
-        let mut asked = Vec::new();
+        let mut requests = Vec::new();
         for (at, (name, addr)) in others.iter().cloned().enumerate() {
             // The next ones in the list, which spreads the relaying evenly.
             let helpers = others.iter().cycle().skip(at + 1).take(relays.min(others.len() - 1));
             let helpers: Vec<_> = helpers.map(|(_, addr)| *addr).collect();
             let operation = &operation;
-            asked.push(async move {
-                let asked = timeout_at(until, ask_with_relays(link, &name, addr, operation, &helpers)).await;
+            requests.push(async move {
+                let reply = timeout_at(until, request_with_relays(link, &name, addr, operation, &helpers)).await;
                 let late = || Err("the time for asking all members was over".to_owned());
-                (name, asked.unwrap_or_else(|_| late()))
+                (name, reply.unwrap_or_else(|_| late()))
             });
         }
-        said.extend(futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT).collect::<Vec<_>>().await);
-        Report::of(&operation, said)
+        replies.extend(futures::stream::iter(requests).buffer_unordered(MAX_CONCURRENT).collect::<Vec<_>>().await);
+        Report::of(&operation, replies)
     }
 
     fn reply(&self, report: Report) -> OperateReply {
@@ -299,7 +299,7 @@ impl Keyrings for Gossip {
             (Verb::Use, Some(Ok(key))) => self.keyring(KeyringOperation::Use(key), request.relay_factor).await,
             (Verb::Remove, Some(Ok(key))) => self.keyring(KeyringOperation::Remove(key), request.relay_factor).await,
             (Verb::Authority, _) => match (request.authority, self.check_all_alive(|_| true)) {
-                (Some(change), _) if change.old.len() + change.new.len() > MAX_AUTHORITY => {
+                (Some(change), _) if change.old.len() + change.new.len() > MAX_CA_BYTES => {
                     return Err(Reason::Invalid.status("the certificates of the authorities are too long"));
                 }
                 (Some(change), Ok(())) => {

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::tcp::{DEADLINE, REFUSED, read_envelope, who_is, write_frame};
+use super::tcp::{CONNECTION_TIMEOUT, REFUSED, read_envelope, who_is, write_frame};
 use super::{Command, Link, OfferReply, keyring};
 use crate::envelope::SEALED;
 use crate::wire::{Frame, Snapshot};
@@ -37,7 +37,7 @@ async fn answer_state(link: &Link, theirs: Snapshot) -> Option<Frame> {
 /// Serves one connection: one request, one response.
 pub(super) async fn serve(link: &Link, mut stream: TcpStream) {
     let _ = stream.set_nodelay(true);
-    let served = timeout(DEADLINE, async {
+    let served = timeout(CONNECTION_TIMEOUT, async {
         let body = read_envelope(&mut stream).await?;
         let plain = match link.envelope.open(&body) {
             Ok(plain) => plain,

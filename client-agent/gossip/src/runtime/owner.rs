@@ -18,12 +18,12 @@ use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, timeout};
 
-use super::{Command, FILE_EVERY, LeaveStep, Link, OfferReply, file, tcp};
+use super::{Command, LeaveStep, Link, MIN_SAVE_INTERVAL, OfferReply, file, tcp};
 use crate::event::Event;
-use crate::machine::{Effect, MAX_PACKET, Machine, StateOffer};
+use crate::machine::{Effect, MAX_RECEIVED_PACKET_BYTES, Machine, StateOffer};
 
 /// Above this number of changes, the list of members is rebuilt instead of updated.
-const MANY: usize = 100;
+const MAX_INCREMENTAL_CHANGES: usize = 100;
 
 /// The task that owns the machine.
 pub(super) struct Owner {
@@ -76,7 +76,7 @@ impl Owner {
             }
             self.carry_out();
             if self.file_at <= Instant::now() {
-                self.file_at = Instant::now() + FILE_EVERY;
+                self.file_at = Instant::now() + MIN_SAVE_INTERVAL;
                 self.store(false);
             }
         }
@@ -103,7 +103,9 @@ impl Owner {
             let Ok((len, from)) = self.udp.try_recv_from(buf) else { return };
             let counters = &self.link.counters;
             counters.packets_in.fetch_add(1, Relaxed);
-            let Some(datagram) = buf.get(..len).filter(|_| len <= MAX_PACKET && self.link.admits(from.ip())) else {
+            let Some(datagram) =
+                buf.get(..len).filter(|_| len <= MAX_RECEIVED_PACKET_BYTES && self.link.admits(from.ip()))
+            else {
                 counters.malformed.fetch_add(1, Relaxed);
                 continue;
             };
@@ -235,7 +237,7 @@ impl Owner {
                     {
                         return;
                     }
-                    if let Err(error) = tcp::exchange(&link, with, tcp::DEADLINE).await {
+                    if let Err(error) = tcp::exchange(&link, with, tcp::CONNECTION_TIMEOUT).await {
                         tracing::debug!(%with, %error, "state exchange failed");
                     }
                 }),
@@ -258,7 +260,7 @@ impl Owner {
     /// Publishes the list of members with these changes.
     fn show(&self, changed: &[Arc<str>]) {
         self.members.send_modify(|members| {
-            if changed.len() > MANY {
+            if changed.len() > MAX_INCREMENTAL_CHANGES {
                 *members = Arc::new(self.machine.members());
                 return;
             }

@@ -31,7 +31,7 @@ use crate::successor::MAX_SECRETS;
 /// Timeout for one node to replace secrets in its settings.
 const NODE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of relays for a member that does not answer.
-const HELPERS: u32 = 3;
+const RELAY_COUNT: u32 = 3;
 
 /// Whether both are UUIDs or both are private keys. Nothing else is written into settings.
 fn is_secret((old, new): &(Secret, Secret)) -> bool {
@@ -85,7 +85,7 @@ impl Gossip {
             return Report { keys: Default::default(), primary: Default::default(), ..listed };
         }
         let mut bytes = [0; 32];
-        let drawn = self.link().chance.fill(&mut bytes).ok().and_then(|()| Key::new(&bytes).ok());
+        let drawn = self.link().random.fill(&mut bytes).ok().and_then(|()| Key::new(&bytes).ok());
         let Some(new) = drawn else {
             return Report::refused(self.alive(), "the system gave no random numbers");
         };
@@ -124,7 +124,7 @@ impl Gossip {
             }
             let (old, new) = (Secret(pair.old.clone()), Secret(pair.new.clone()));
             let mut nonce = [0; 12];
-            self.link().chance.fill(&mut nonce).ok()?;
+            self.link().random.fill(&mut nonce).ok()?;
             Some(Replacement { sealed: successor::seal(&old, &new, nonce)?, ..Replacement::default() })
         };
         secrets.iter().map(seal).collect()
@@ -159,8 +159,8 @@ impl Gossip {
             let servers = settings.servers().into_iter().map(|node| (node, metadata.clone(), &plain));
             let gateways = settings.gateways().into_iter().map(|node| (node, MetadataMap::new(), &sealed));
             let all = servers.chain(gateways).map(|((name, channel), metadata, secrets)| {
-                let asked = replace_there(channel, metadata, secrets.clone());
-                async move { (name, asked.await) }
+                let call = replace_there(channel, metadata, secrets.clone());
+                async move { (name, call.await) }
             });
             done.extend(join_all(all).await);
         }
@@ -171,7 +171,7 @@ impl Gossip {
         let tokens: Vec<_> =
             secrets.iter().filter(|(old, _)| uuid::is_valid(&old.0)).map(|(old, _)| fingerprint(old)).collect();
         if !message.here && error.is_none() && !tokens.is_empty() {
-            let left = self.keyring(KeyringOperation::Ending(tokens.into()), HELPERS).await;
+            let left = self.keyring(KeyringOperation::Ending(tokens.into()), RELAY_COUNT).await;
             return Ok(Report { nodes, ..left });
         }
         let members = self.link().members.borrow().clone();

@@ -13,12 +13,12 @@ use tokio::time::timeout;
 use super::{Command, Link};
 use crate::envelope::{OVERHEAD, OpenError};
 use crate::keyring::{KeyringError, Ring};
-use crate::wire::{Claim, Frame, MAX_FRAME};
+use crate::wire::{Claim, Frame, MAX_FRAME_BYTES};
 
 /// Longest lifetime of a connection.
-pub(super) const DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the holder of a name to prove that it is alive.
-const HOLDER_DEADLINE: Duration = Duration::from_secs(1);
+const NAME_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// First byte of a refusal in place of an envelope; an error code follows. It is not authenticated and only serves as an
 /// explanation.
 pub(super) const REFUSED: u8 = 0xC2;
@@ -66,7 +66,7 @@ fn explain(to: SocketAddr, error: &io::Error) -> ExchangeError {
 
 pub(super) async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), link: &Link, frame: &Frame) -> io::Result<()> {
     let body = link.seal(&frame.encode()).ok_or_else(|| io::Error::other("no random numbers"))?;
-    let len = u32::try_from(body.len()).ok().filter(|n| *n as usize <= MAX_FRAME + OVERHEAD);
+    let len = u32::try_from(body.len()).ok().filter(|n| *n as usize <= MAX_FRAME_BYTES + OVERHEAD);
     let len = len.ok_or_else(|| io::Error::other("the state is too large for one message"))?;
     stream.write_all(&len.to_be_bytes()).await?;
     stream.write_all(&body).await?;
@@ -78,7 +78,7 @@ pub(super) async fn read_envelope(stream: &mut (impl AsyncRead + Unpin)) -> io::
     let mut len = [0; 4];
     stream.read_exact(&mut len).await?;
     let len = u32::from_be_bytes(len) as usize;
-    if len == 0 || len > MAX_FRAME + OVERHEAD {
+    if len == 0 || len > MAX_FRAME_BYTES + OVERHEAD {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes")));
     }
     let mut body = Vec::with_capacity(len.min(16 << 10));
@@ -99,7 +99,7 @@ async fn read_answer(stream: &mut TcpStream, link: &Link, peer: SocketAddr) -> R
 }
 
 async fn call(link: &Link, to: SocketAddr, frame: &Frame) -> Result<Frame, ExchangeError> {
-    ask(connect(to).await?, link, to, frame).await
+    round_trip(connect(to).await?, link, to, frame).await
 }
 
 async fn connect(to: SocketAddr) -> Result<TcpStream, ExchangeError> {
@@ -108,7 +108,7 @@ async fn connect(to: SocketAddr) -> Result<TcpStream, ExchangeError> {
     Ok(stream)
 }
 
-async fn ask(mut stream: TcpStream, link: &Link, to: SocketAddr, frame: &Frame) -> Result<Frame, ExchangeError> {
+async fn round_trip(mut stream: TcpStream, link: &Link, to: SocketAddr, frame: &Frame) -> Result<Frame, ExchangeError> {
     write_frame(&mut stream, link, frame).await.map_err(|e| ExchangeError::Io(to, e))?;
     read_answer(&mut stream, link, to).await
 }
@@ -127,7 +127,7 @@ pub(super) async fn exchange(link: &Link, to: SocketAddr, deadline: Duration) ->
         link.send(Command::State(tx)).await;
         let state = rx.await.map_err(|_| ExchangeError::Stopped)?;
         let sent = state.from.clone();
-        match call_within(link, to, &Frame::State(state), deadline.min(DEADLINE)).await? {
+        match call_within(link, to, &Frame::State(state), deadline.min(CONNECTION_TIMEOUT)).await? {
             Frame::State(theirs) if theirs.from == sent => return Ok(Responder { addr: sent.addr, is_own: true }),
             Frame::State(theirs) => {
                 addr = theirs.from.addr;
@@ -165,12 +165,12 @@ pub(super) async fn operation(
 
 /// Sends a packet over TCP and passes the responses to the machine.
 pub(super) async fn packet(link: &Link, to: SocketAddr, packet: Vec<u8>) {
-    let asked = async {
+    let request = async {
         let stream = connect(to).await?;
         link.send(Command::Listening(to)).await;
-        ask(stream, link, to, &Frame::Packets(vec![packet])).await
+        round_trip(stream, link, to, &Frame::Packets(vec![packet])).await
     };
-    match timeout(DEADLINE, asked).await.unwrap_or(Err(ExchangeError::Timeout(to))) {
+    match timeout(CONNECTION_TIMEOUT, request).await.unwrap_or(Err(ExchangeError::Timeout(to))) {
         Ok(Frame::Packets(answers)) => link.send(Command::Packets(answers, None)).await,
         Ok(_) => {}
         Err(ExchangeError::NobodyListens(_)) => link.send(Command::Refused(to)).await,
@@ -180,7 +180,7 @@ pub(super) async fn packet(link: &Link, to: SocketAddr, packet: Vec<u8>) {
 
 /// Asks for the node of this name at its address. `None`: it is not alive there.
 pub(super) async fn who_is(link: &Link, name: &str, at: SocketAddr) -> Option<Claim> {
-    match call_within(link, at, &Frame::WhoIs, HOLDER_DEADLINE).await {
+    match call_within(link, at, &Frame::WhoIs, NAME_HOLDER_TIMEOUT).await {
         Ok(Frame::IAm(claim)) if *claim.id.name == *name => Some(claim),
         _ => None,
     }

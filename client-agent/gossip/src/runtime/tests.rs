@@ -12,7 +12,7 @@ use super::super::keyring::{KeyringError, KeyringOperation};
 use super::super::retry_join::JoinSchedule;
 use super::super::{Config, StartError};
 use super::*;
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 
 fn config(name: &str) -> Config {
     let local: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -37,7 +37,7 @@ impl Node {
     }
 
     async fn join(&self, other: &Node) -> Result<usize, JoinError> {
-        self.gossip.join(&[other.addr()], PATIENCE).await
+        self.gossip.join(&[other.addr()], TEST_TIMEOUT).await
     }
 
     /// Waits until this node lists `name` with this status.
@@ -45,9 +45,10 @@ impl Node {
         self.sees_that(name, |m| m.status == status).await;
     }
 
-    async fn sees_that(&self, name: &str, wanted: impl Fn(&causeway_proto::member::Member) -> bool) {
+    async fn sees_that(&self, name: &str, condition: impl Fn(&causeway_proto::member::Member) -> bool) {
         let mut members = self.gossip.members();
-        let found = timeout(PATIENCE, members.wait_for(|all| all.iter().any(|m| m.name == name && wanted(m)))).await;
+        let found =
+            timeout(TEST_TIMEOUT, members.wait_for(|all| all.iter().any(|m| m.name == name && condition(m)))).await;
         let ok = found.is_ok();
         drop(found);
         assert!(ok, "{name}: {:?}", self.gossip.members().borrow());
@@ -55,7 +56,7 @@ impl Node {
 
     async fn kill(self) {
         self.stop.cancel();
-        timeout(PATIENCE, self.gossip.stopped()).await.expect("all tasks end");
+        timeout(TEST_TIMEOUT, self.gossip.stopped()).await.expect("all tasks end");
     }
 }
 
@@ -91,7 +92,7 @@ async fn one_is_killed_and_one_leaves() {
     for node in &nodes {
         node.sees("n4", MemberStatus::Failed).await;
     }
-    timeout(PATIENCE, leaver.gossip.leave()).await.expect("an end, though one of them does not answer");
+    timeout(TEST_TIMEOUT, leaver.gossip.leave()).await.expect("an end, though one of them does not answer");
     leaver.sees("n3", MemberStatus::Left).await;
     for node in &nodes {
         node.sees("n3", MemberStatus::Left).await;
@@ -133,8 +134,8 @@ async fn a_name_in_use_is_refused_and_nobody_is_harmed() {
     let second = Node::start(config("n2")).await;
     for node in &nodes {
         let error = second.join(node).await.unwrap_err().to_string();
-        let wanted = format!("node name n2 is already used by {}; choose another node_name", nodes[2].addr());
-        assert!(error.contains(&wanted), "{error}");
+        let expected = format!("node name n2 is already used by {}; choose another node_name", nodes[2].addr());
+        assert!(error.contains(&expected), "{error}");
     }
     assert_eq!(second.gossip.members().borrow().len(), 1);
     for node in &nodes {
@@ -172,7 +173,7 @@ async fn keys_must_fit() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, counted).await.unwrap();
+    timeout(TEST_TIMEOUT, counted).await.unwrap();
     assert_eq!(a.gossip.members().borrow().len(), 2);
 }
 
@@ -184,7 +185,8 @@ async fn each_address_says_why_it_failed() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mute_addr = mute.local_addr().unwrap();
     let addrs = [closed.to_string(), mute_addr.to_string(), "no such host".to_owned(), "[::1".to_owned()];
-    let error = timeout(PATIENCE, a.gossip.join(&addrs, Duration::from_secs(1))).await.expect("an end").unwrap_err();
+    let error =
+        timeout(TEST_TIMEOUT, a.gossip.join(&addrs, Duration::from_secs(1))).await.expect("an end").unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with("4 errors occurred:\n\t* Failed to join 127.0.0.1: dial tcp"), "{text}");
     assert!(text.contains(&format!("dial tcp {closed}: connect: connection refused")), "{text}");
@@ -192,7 +194,7 @@ async fn each_address_says_why_it_failed() {
     assert!(text.contains("Failed to join [::1: not an address"), "{text}");
     // One answer is enough.
     let b = Node::start(config("b")).await;
-    assert_eq!(a.gossip.join(&[closed.to_string(), b.addr()], PATIENCE).await, Ok(1));
+    assert_eq!(a.gossip.join(&[closed.to_string(), b.addr()], TEST_TIMEOUT).await, Ok(1));
 }
 
 #[tokio::test]
@@ -224,7 +226,7 @@ async fn a_restart_finds_the_others_by_its_file() {
     b.kill().await;
     // A node that stops does not wait long for a slow disk.
     let saved = async |after: u64, peers: &[(SocketAddr, String)]| {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
             match file::load(&path) {
                 Ok(saved) if saved.generation > after && saved.peers == peers => return saved.generation,
@@ -296,10 +298,10 @@ async fn pools_that_formed_apart_find_each_other() {
     b.sees("far", MemberStatus::Alive).await;
     far.sees("b", MemberStatus::Alive).await;
     // Once it has left, it contacts nobody.
-    timeout(PATIENCE, a.gossip.leave()).await.unwrap();
+    timeout(TEST_TIMEOUT, a.gossip.leave()).await.unwrap();
     let schedule = JoinSchedule::new(Duration::ZERO, 0);
     let rest = join::join_the_rest(a.gossip.link(), &addrs, schedule, Duration::ZERO);
-    timeout(PATIENCE, rest).await.expect("an end, since the node has left");
+    timeout(TEST_TIMEOUT, rest).await.expect("an end, since the node has left");
     a.kill().await;
 }
 
@@ -366,19 +368,19 @@ async fn who_is_outside_of_the_allowed_networks_is_not_heard() {
 async fn a_stranger_does_not_take_all_connections() {
     let node = Node::start(config("node")).await;
     let at: SocketAddr = node.addr().parse().unwrap();
-    let mut held = Vec::new();
-    for _ in 0..2 * CONNECTIONS {
+    let mut connections = Vec::new();
+    for _ in 0..2 * MAX_CONNECTIONS {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.9:0".parse().unwrap()).unwrap();
         let mut stream = socket.connect(at).await.unwrap();
         // The start of a message that never completes.
         let _ = tokio::io::AsyncWriteExt::write_all(&mut stream, &[0, 0, 1, 0, 7]).await;
-        held.push(stream);
+        connections.push(stream);
     }
     let newcomer = Node::start(config("newcomer")).await;
     assert_eq!(newcomer.join(&node).await, Ok(1));
     let refused = node.gossip.stats()["connections_refused"].parse::<usize>().unwrap();
-    assert_eq!(refused, 2 * CONNECTIONS - CONNECTIONS_EACH);
+    assert_eq!(refused, 2 * MAX_CONNECTIONS - MAX_CONNECTIONS_PER_ADDRESS);
 }
 
 /// Keys are sent only to peers that prove to have one, even if unencrypted connections are accepted.
@@ -390,15 +392,15 @@ async fn keys_do_not_travel_in_clear() {
     let lax = Node::start(lax).await;
     let plain = Node::start(config("plain")).await;
     let addr = lax.addr().parse().unwrap();
-    let said = tcp::operation(plain.gossip.link(), addr, &Frame::Keyring(KeyringOperation::List)).await;
+    let reply = tcp::operation(plain.gossip.link(), addr, &Frame::Keyring(KeyringOperation::List)).await;
     // The refusal itself is sealed, and unreadable without a key.
-    assert!(said.is_err(), "{said:?}");
+    assert!(reply.is_err(), "{reply:?}");
     let off =
         Config { keys: vec![key], encrypt_verify_incoming: false, encrypt_verify_outgoing: false, ..config("off") };
     let off = Node::start(off).await;
     let addr = off.addr().parse().unwrap();
-    let said = tcp::operation(plain.gossip.link(), addr, &Frame::Keyring(KeyringOperation::List)).await.unwrap();
-    assert_eq!(said, Err(KeyringError::InClear));
+    let reply = tcp::operation(plain.gossip.link(), addr, &Frame::Keyring(KeyringOperation::List)).await.unwrap();
+    assert_eq!(reply, Err(KeyringError::InClear));
     let report = off.gossip.keyring(KeyringOperation::List, 0).await;
     assert_eq!((report.keys.len(), report.error.as_deref()), (0, Some("1/1 nodes reported failure")));
     let report = plain.gossip.keyring(KeyringOperation::List, 0).await;
@@ -429,12 +431,12 @@ async fn errands_reach_all_and_are_handed_on_to_members_only() {
     // A relay refuses unknown members.
     let nobody = Frame::ForwardKeyring(KeyringOperation::List, "nobody".into(), ([127, 0, 0, 1], 1).into());
     let addr = middle.addr().parse().unwrap();
-    let said = tcp::operation(own.gossip.link(), addr, &nobody).await.unwrap();
-    assert_eq!(said, Err(KeyringError::Stranger));
+    let reply = tcp::operation(own.gossip.link(), addr, &nobody).await.unwrap();
+    assert_eq!(reply, Err(KeyringError::Stranger));
     let far_addr = format!("127.0.0.3:{}", far.gossip.port()).parse().unwrap();
     let handed = Frame::ForwardKeyring(KeyringOperation::List, "far".into(), far_addr);
-    let said = tcp::operation(own.gossip.link(), addr, &handed).await.unwrap();
-    assert_eq!(said.unwrap().keys().len(), 2);
+    let reply = tcp::operation(own.gossip.link(), addr, &handed).await.unwrap();
+    assert_eq!(reply.unwrap().keys().len(), 2);
 }
 
 /// A machine's address changes while its agent runs: the other members learn it and reach the agent there.
@@ -527,7 +529,7 @@ async fn who_left_holds_up_a_rotation_until_it_is_forgotten() {
         assert_eq!(away.join(&stays).await, Ok(1));
         stays.sees(name, MemberStatus::Alive).await;
         if !is_killed {
-            timeout(PATIENCE, away.gossip.leave()).await.unwrap();
+            timeout(TEST_TIMEOUT, away.gossip.leave()).await.unwrap();
         }
         away.kill().await;
         stays.sees(name, if is_killed { MemberStatus::Failed } else { MemberStatus::Left }).await;
@@ -551,7 +553,7 @@ async fn who_left_holds_up_a_rotation_until_it_is_forgotten() {
         assert!(rotate().await.messages.contains_key(name));
         assert_eq!(stays.gossip.force_leave(name, true).await, Ok(()));
         let mut members = stays.gossip.members();
-        timeout(PATIENCE, members.wait_for(|all| all.len() == 1)).await.expect("it is forgotten").unwrap();
+        timeout(TEST_TIMEOUT, members.wait_for(|all| all.len() == 1)).await.expect("it is forgotten").unwrap();
         assert_eq!(rotate().await.error, "");
         assert_ne!(stays.gossip.keyring(KeyringOperation::List, 0).await.keys, before);
     }

@@ -31,14 +31,14 @@ const fn s(n: u64) -> Duration {
 /// Datagrams that a kernel buffers for a process that does not read: 208 KiB with the overhead of each.
 const SOCKET_BUFFER: usize = 160;
 /// Interval at which the pausing members pause.
-const PAUSE_EVERY: Duration = s(10);
+const PAUSE_INTERVAL: Duration = s(10);
 /// Length of a pause in milliseconds.
-const PAUSE: std::ops::RangeInclusive<u64> = 1000..=5000;
+const PAUSE_MILLIS: std::ops::RangeInclusive<u64> = 1000..=5000;
 /// Time until a restart is known to all members.
-const NOTICED: Duration = s(5);
+const RESTART_PROPAGATION_TIME: Duration = s(5);
 
 /// Simulations of this size take minutes, and report their progress.
-const LARGE: usize = 5000;
+const LARGE_SIMULATION_MEMBERS: usize = 5000;
 
 enum SimEventKind {
     Wake,
@@ -228,7 +228,7 @@ impl Crowd {
     /// Whether it has been running for a while. A member that restarted just now was rightly listed as failed.
     fn runs_long(&self, n: u32) -> bool {
         let node = &self.nodes[n as usize];
-        node.machine.is_some() && (node.began.is_zero() || self.now - node.began >= NOTICED)
+        node.machine.is_some() && (node.began.is_zero() || self.now - node.began >= RESTART_PROPAGATION_TIME)
     }
 
     fn near(&self, a: u32, b: u32) -> bool {
@@ -268,13 +268,13 @@ impl Crowd {
                 Effect::Changed(name) => changed.push(name),
             }
         }
-        changed.iter().for_each(|name| self.look(n, name));
+        changed.iter().for_each(|name| self.observe(n, name));
         self.schedule(n);
         Some(result)
     }
 
     /// Records how a node now lists another one.
-    fn look(&mut self, n: u32, name: &str) {
+    fn observe(&mut self, n: u32, name: &str) {
         let about = name.trim_start_matches('n').parse::<u32>().unwrap();
         let observer = &mut self.nodes[n as usize];
         let Some(status) = observer.machine.as_ref().and_then(|machine| machine.listed(name)) else { return };
@@ -305,7 +305,7 @@ impl Crowd {
             && next.at <= end
         {
             let Some(Reverse(next)) = self.queue.pop() else { break };
-            if self.nodes.len() >= LARGE && next.at.as_secs() > self.now.as_secs() {
+            if self.nodes.len() >= LARGE_SIMULATION_MEMBERS && next.at.as_secs() > self.now.as_secs() {
                 eprintln!("{} s of virtual time", next.at.as_secs());
             }
             self.now = self.now.max(next.at);
@@ -360,11 +360,11 @@ impl Crowd {
                 }
             }
             SimEventKind::Pause => {
-                let pause = Duration::from_millis(self.rng.random_range(PAUSE));
+                let pause = Duration::from_millis(self.rng.random_range(PAUSE_MILLIS));
                 self.nodes[n as usize].paused = true;
                 self.push(pause, n, SimEventKind::Resume);
                 // Spreads the next pauses.
-                self.push(PAUSE_EVERY, n, SimEventKind::Pause);
+                self.push(PAUSE_INTERVAL, n, SimEventKind::Pause);
             }
             SimEventKind::Resume => {
                 node.paused = false;
@@ -459,7 +459,7 @@ impl Crowd {
         for n in 0..self.nodes.len() as u32 / 4 {
             self.nodes[n as usize].pauses = true;
             let begin =
-                Duration::from_micros(self.rng.random_range(0..u64::try_from(PAUSE_EVERY.as_micros()).unwrap()));
+                Duration::from_micros(self.rng.random_range(0..u64::try_from(PAUSE_INTERVAL.as_micros()).unwrap()));
             self.push(begin, n, SimEventKind::Pause);
         }
         self.run(time);
@@ -469,7 +469,7 @@ impl Crowd {
     /// would not fit into memory.
     fn partition(&mut self, time: Duration) {
         self.judging = false;
-        let part = self.nodes.len() / if self.nodes.len() < LARGE { 3 } else { 1000 };
+        let part = self.nodes.len() / if self.nodes.len() < LARGE_SIMULATION_MEMBERS { 3 } else { 1000 };
         self.nodes[..part].iter_mut().for_each(|node| node.side = 1);
         self.run(time);
         self.nodes[..part].iter_mut().for_each(|node| node.side = 0);
@@ -569,14 +569,14 @@ fn range(times: &[Duration]) -> String {
 #[test]
 fn a_crowd_holds() {
     let (nodes, seconds, seed) = (setting("NODES", 60), setting("SECONDS", 30), setting("SEED", 1));
-    let wanted: String = setting("ROWS", String::new());
+    let selected: String = setting("ROWS", String::new());
     println!("{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures per node-hour");
     println!(
         "{:24} {:>12} {:>12} {:>8} {:>12} {:>12} {:>12} {:>8}",
         "", "first knows", "last knows", "healed", "of healthy", "by healthy", "of paused", "took"
     );
     let mut wrong = Vec::new();
-    for row in ROWS.iter().filter(|row| wanted.is_empty() || wanted.split(',').any(|key| key == row.key)) {
+    for row in ROWS.iter().filter(|row| selected.is_empty() || selected.split(',').any(|key| key == row.key)) {
         let began = Instant::now();
         let mut crowd = Crowd::new(seed, nodes, row.loss, row.lifeguard);
         crowd.hosts_live = row.hosts_live;

@@ -10,10 +10,10 @@ impl World {
         self.effects(at);
     }
 
-    fn assert_heard(&self, n: u16, wanted: &[&str]) {
-        let mut heard = self.heard.get(&addr(n)).cloned().unwrap_or_default();
-        heard.sort();
-        assert_eq!(heard, wanted, "seed {}: n{n}", self.seed);
+    fn assert_received(&self, n: u16, expected: &[&str]) {
+        let mut received = self.received.get(&addr(n)).cloned().unwrap_or_default();
+        received.sort();
+        assert_eq!(received, expected, "seed {}: n{n}", self.seed);
     }
 }
 
@@ -34,18 +34,18 @@ fn an_event_is_heard_once_by_all_that_are_up() {
         all.push("twice".to_owned());
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         for n in 0..14 {
-            world.assert_heard(n, &all);
+            world.assert_received(n, &all);
         }
         // A member that joins later does not get the event, and does not fire with an outdated Lamport time.
         world.start_at("late", addr(40), 9000);
         assert_eq!(world.exchange(addr(40), addr(5)), Ok(()));
         world.run(s(5));
-        world.assert_heard(40, &[]);
-        world.heard.clear();
+        world.assert_received(40, &[]);
+        world.received.clear();
         world.fire(addr(40), 2, "by the late one");
         world.run(s(120));
         for n in (0..14).chain([40]) {
-            world.assert_heard(n, &["by the late one"]);
+            world.assert_received(n, &["by the late one"]);
         }
     }
 }
@@ -63,12 +63,12 @@ fn a_flood_of_events_is_bounded_and_nobody_fails_by_it() {
     }
     world.run(s(90));
     world.assert_all_alive();
-    assert_eq!(world.heard[&addr(1)].len(), 2000);
+    assert_eq!(world.received[&addr(1)].len(), 2000);
     assert!(world.nodes.values().all(|n| n.backlog() == 0));
     world.fire(addr(2), u128::MAX, "after");
     world.run(s(5));
     for n in 0..5 {
-        assert_eq!(world.heard[&addr(n)].iter().filter(|name| *name == "after").count(), 1);
+        assert_eq!(world.received[&addr(n)].iter().filter(|name| *name == "after").count(), 1);
     }
 }
 
@@ -82,17 +82,17 @@ fn who_was_cut_off_hears_it_afterwards_and_who_restarts_does_not() {
     world.fire(addr(1), 1, "here");
     world.fire(addr(5), 2, "over there");
     world.run(s(20));
-    world.assert_heard(0, &["here"]);
-    world.assert_heard(4, &["over there"]);
+    world.assert_received(0, &["here"]);
+    world.assert_received(4, &["over there"]);
     world.sides.clear();
     world.nodes.remove(&addr(2));
-    world.heard.remove(&addr(2));
+    world.received.remove(&addr(2));
     world.start_at("n2", addr(2), 5000);
     assert_eq!(world.exchange(addr(2), addr(0)), Ok(()));
     world.run(s(120));
     for n in [0, 1, 3, 4, 5] {
-        world.assert_heard(n, &["here", "over there"]);
+        world.assert_received(n, &["here", "over there"]);
     }
-    let restarted = world.heard.get(&addr(2)).cloned().unwrap_or_default();
+    let restarted = world.received.get(&addr(2)).cloned().unwrap_or_default();
     assert!(!restarted.contains(&"here".to_owned()), "{restarted:?}");
 }

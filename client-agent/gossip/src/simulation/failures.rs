@@ -322,8 +322,9 @@ fn a_suspect_is_told_that_it_is_suspected() {
     let tells = |packet: &[u8]| {
         let packet = Packet::decode(packet).unwrap();
         let first = packet.updates.first();
-        first
-            .is_some_and(|said| said.state == State::Suspect && said.id.addr == addr(1) && *said.id == packet.header.to)
+        first.is_some_and(|update| {
+            update.state == State::Suspect && update.id.addr == addr(1) && *update.id == packet.header.to
+        })
     };
     let udp = effects.iter().any(|e| matches!(e, Effect::Send { packet, .. } if tells(packet)));
     let tcp = effects.iter().any(|e| matches!(e, Effect::ByTcp { packet, .. } if tells(packet)));

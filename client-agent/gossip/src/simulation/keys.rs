@@ -9,7 +9,7 @@ struct Activity {
     pings: usize,
     /// Gossip rounds, and members contacted in each.
     rounds: usize,
-    told: usize,
+    recipients: usize,
     /// Time from a probe until its fallback to TCP.
     otherwise: Duration,
     /// Time from a probe until its target is declared failed.
@@ -58,16 +58,16 @@ fn watch(timing: Timing) -> Activity {
             }
         }
     }
-    let told = *gossip.values().next().unwrap();
+    let recipients = *gossip.values().next().unwrap();
     let (otherwise, failed) = (otherwise.unwrap(), failed.unwrap());
-    Activity { pings, rounds: gossip.len(), told, otherwise, failed, sent }
+    Activity { pings, rounds: gossip.len(), recipients, otherwise, failed, sent }
 }
 
 #[test]
 fn each_timing_key_does_what_it_says() {
     let ms = Duration::from_millis;
     let plain = watch(timing());
-    assert!((9..=10).contains(&plain.pings) && plain.told == 3 && plain.sent == 12, "{plain:?}");
+    assert!((9..=10).contains(&plain.pings) && plain.recipients == 3 && plain.sent == 12, "{plain:?}");
     // Up to the time step of this simulation.
     let near = |a: Duration, b: Duration| a.abs_diff(b) <= ms(10);
     assert!(near(plain.otherwise, ms(500)) && near(plain.failed, ms(3000)), "{plain:?}");
@@ -78,7 +78,7 @@ fn each_timing_key_does_what_it_says() {
     let rare = watch(Timing { gossip_interval: s(1), ..timing() });
     assert!(rare.rounds * 2 < plain.rounds, "{rare:?} {plain:?}");
     let many = watch(Timing { gossip_nodes: 6, ..timing() });
-    assert_eq!(many.told, 6);
+    assert_eq!(many.recipients, 6);
     let lenient = watch(Timing { suspicion_mult: 8, ..timing() });
     assert!(near(lenient.failed, ms(1000 + 8 * 500)), "{lenient:?}");
     let often = watch(Timing { retransmit_mult: 10, ..timing() });

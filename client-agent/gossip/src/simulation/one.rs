@@ -51,18 +51,18 @@ fn one_of_many() {
 
     // Each member reports that the next one is suspected.
     let packets = (1..many).map(|n| {
-        let said =
+        let update =
             Update { id: Arc::new(member(n + 1).id().clone()), incarnation: 0, state: State::Suspect, left: false };
         let (from, to) = (member(n).id().clone(), one.id().clone());
         let header = Header { message: Message::Gossip, from, incarnation: 0, to };
-        [header.encode(), 1_u16.to_be_bytes().to_vec(), said.encode()].concat()
+        [header.encode(), 1_u16.to_be_bytes().to_vec(), update.encode()].concat()
     });
     let packets: Vec<Vec<u8>> = packets.collect();
-    let ((), heard) = timed(|| packets.iter().for_each(|packet| one.handle_packet(s(2), packet).unwrap()));
+    let ((), packet_time) = timed(|| packets.iter().for_each(|packet| one.handle_packet(s(2), packet).unwrap()));
     println!(
         "one of {many}: joined with {} bytes of state in {joined:?}, another exchange {exchanged:?}, a packet {:?}",
         bytes.len(),
-        heard / u32::from(many)
+        packet_time / u32::from(many)
     );
 }
 
@@ -84,7 +84,7 @@ fn many_lives_do_not_keep_an_event_waiting() {
         _ => None,
     });
     let sent: Vec<Packet> = sent.collect();
-    let told = |packet: &&Packet| packet.items.iter().any(|item| matches!(item, Item::Event(_)));
-    assert!(sent.len() >= 2 && sent.iter().take(2).filter(told).count() == 1, "{}", sent.len());
+    let has_event = |packet: &&Packet| packet.items.iter().any(|item| matches!(item, Item::Event(_)));
+    assert!(sent.len() >= 2 && sent.iter().take(2).filter(has_event).count() == 1, "{}", sent.len());
     assert!(sent.iter().all(|packet| !packet.updates.is_empty()));
 }

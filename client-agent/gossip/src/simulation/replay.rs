@@ -5,11 +5,11 @@ use rand::seq::SliceRandom;
 use super::*;
 
 /// Runs the simulation and records all packets in flight.
-fn tapped(world: &mut World, time: Duration, heard: &mut Vec<Vec<u8>>) {
+fn tapped(world: &mut World, time: Duration, received: &mut Vec<Vec<u8>>) {
     let end = world.now + time;
     while world.now < end {
         world.run(Duration::from_millis(1));
-        heard.extend(world.events.values().filter_map(|event| match event {
+        received.extend(world.events.values().filter_map(|event| match event {
             Event::Packet(_, packet) | Event::ByTcp(_, _, packet) => Some(packet.clone()),
             Event::Exchange(..) => None,
         }));
@@ -31,7 +31,7 @@ fn what_was_heard_once_and_is_sent_again_to_all_changes_nothing() {
         world.fire(addr(2), 2, "twice");
         tapped(&mut world, s(10), &mut tape);
         world.assert_all_alive();
-        let (failures, heard) = (world.failures.len(), world.heard.clone());
+        let (failures, received) = (world.failures.len(), world.received.clone());
         let tags = |world: &World| world.nodes[&addr(0)].members();
         let before = tags(&world);
         tape.sort_unstable();
@@ -53,7 +53,7 @@ fn what_was_heard_once_and_is_sent_again_to_all_changes_nothing() {
         world.run(s(30));
         world.assert_all_alive();
         assert_eq!(world.failures.len(), failures, "seed {seed}: {:?}", world.failures.last());
-        assert_eq!(world.heard, heard, "seed {seed}: an event was heard again");
+        assert_eq!(world.received, received, "seed {seed}: an event was heard again");
         let names = |all: &[causeway_proto::member::Member]| {
             all.iter().map(|m| (m.name.clone(), m.addr, m.status)).collect::<BTreeSet<_>>()
         };

@@ -17,7 +17,7 @@ use crate::keyring::{BY_HAND, KeyringError, KeyringOperation, MAX_KEYS, Ring};
 use crate::successor::MAX_SECRETS;
 
 /// Maximum length of an instruction for operators, in bytes.
-const MAX_TEXT: usize = 8 << 10;
+const MAX_TEXT_BYTES: usize = 8 << 10;
 
 /// One member in a [`Frame::State`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -220,7 +220,7 @@ impl Frame {
                 out.put_u8(reason.code());
                 if let KeyringError::ByHand(text) = reason {
                     let text = text.as_bytes();
-                    let text = text.get(..MAX_TEXT).unwrap_or(text);
+                    let text = text.get(..MAX_TEXT_BYTES).unwrap_or(text);
                     out.put_u16(text.len() as u16);
                     out.put_slice(text);
                 }

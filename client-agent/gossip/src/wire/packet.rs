@@ -144,12 +144,12 @@ mod tests {
 
     fn packets() -> Vec<(Packet, Vec<u8>)> {
         let (a, b, c) = (id("a", "1.2.3.4:5"), id("b", "[::1]:6"), id("c", "1.2.3.4:7"));
-        let said = |state, left| Update { id: Arc::new(c.clone()), incarnation: 3, state, left };
+        let update_in = |state, left| Update { id: Arc::new(c.clone()), incarnation: 3, state, left };
         let updates = vec![
-            said(State::Alive, false),
-            said(State::Suspect, false),
-            said(State::Down, false),
-            said(State::Down, true),
+            update_in(State::Alive, false),
+            update_in(State::Suspect, false),
+            update_in(State::Down, false),
+            update_in(State::Down, true),
         ];
         let items =
             vec![Item::Renew { name: "d".into(), generation: 8 }, Item::Renew { name: "e".into(), generation: 9 }];

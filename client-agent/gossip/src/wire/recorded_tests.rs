@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn recorded(wanted: &str) -> Vec<Vec<u8>> {
+fn recorded(kind: &str) -> Vec<Vec<u8>> {
     let all = include_str!("../../../../tests/upgrade/0.1.0.messages");
-    let of_kind = all.lines().filter_map(|line| line.strip_prefix(wanted)?.strip_prefix(' '));
+    let of_kind = all.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()

@@ -17,7 +17,7 @@ use super::super::{Authorizers, DownPolicy, Permissions, TokenState};
 use super::{Acls, SERVER_TIMEOUT};
 
 /// How long the servers hold a request for a change.
-const WAIT: Duration = Duration::from_secs(30);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(30);
 /// Interval between requests that the servers do not hold: for a token that does not exist, and if they run an earlier release.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the first answer is awaited before `acl.down_policy` applies. An agent needs a moment to find its servers.
@@ -117,8 +117,8 @@ impl Acls {
             ..Meta::default()
         };
         let mut client = AclClient::new(self.0.channel.clone());
-        let asked = client.resolve(meta.request(ResolveRequest { known_version, ..ResolveRequest::default() }));
-        match timeout(wait + SERVER_TIMEOUT, asked).await {
+        let call = client.resolve(meta.request(ResolveRequest { known_version, ..ResolveRequest::default() }));
+        match timeout(wait + SERVER_TIMEOUT, call).await {
             Ok(reply) => reply.map(tonic::Response::into_inner),
             Err(_) => Err(Reason::Deadline.status("no server resolved the token in time")),
         }
@@ -127,7 +127,11 @@ impl Acls {
 
 impl<'a> Watched<'a> {
     fn new(secret: Option<&'a str>, reply: ResolveReply) -> Self {
-        let wait = if reply.expires_in_ms == 0 { WAIT } else { WAIT.min(Duration::from_millis(reply.expires_in_ms)) };
+        let wait = if reply.expires_in_ms == 0 {
+            BLOCKING_QUERY_WAIT
+        } else {
+            BLOCKING_QUERY_WAIT.min(Duration::from_millis(reply.expires_in_ms))
+        };
         Self { secret, token: Arc::new(ResolvedToken::new(reply)), wait }
     }
 }

@@ -32,7 +32,7 @@ async fn server(answer: impl Fn(&str) -> String + Send + 'static) -> SocketAddr 
     addr
 }
 
-fn said(status: &str, headers: &str, body: &str) -> String {
+fn response(status: &str, headers: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n{headers}\r\n{body}", body.len())
 }
 
@@ -55,7 +55,7 @@ async fn statuses() {
         ("304 Not Modified", Status::Critical),
     ] {
         let body = if line.starts_with("200") { "hello" } else { "" };
-        let addr = server(move |_| said(line, "", body)).await;
+        let addr = server(move |_| response(line, "", body)).await;
         let url = format!("http://{addr}/health");
         let outcome = go(&check(url.clone())).await;
         assert_eq!(outcome, Outcome::new(status, format!("HTTP GET {url}: {line} Output: {body}")));
@@ -82,7 +82,7 @@ async fn bad_urls_are_critical() {
 
 #[tokio::test]
 async fn method_headers_and_body_are_sent() {
-    let addr = server(|request| said("200 OK", "", &request.to_ascii_lowercase())).await;
+    let addr = server(|request| response("200 OK", "", &request.to_ascii_lowercase())).await;
     let check = HttpCheck {
         method: "POST".into(),
         header: BTreeMap::from([("X-A".into(), vec!["1".into(), "2".into()]), ("Host".into(), vec!["other".into()])]),
@@ -106,14 +106,14 @@ async fn method_headers_and_body_are_sent() {
 async fn redirects_are_followed_ten_times_and_take_no_secrets_along() {
     let other = server(|request| {
         let secret = request.to_ascii_lowercase().contains("authorization");
-        said(if secret { "500 Leaked" } else { "200 OK" }, "", "")
+        response(if secret { "500 Leaked" } else { "200 OK" }, "", "")
     })
     .await;
     let addr = server(move |request| match request.split(' ').nth(1) {
-        Some("/a") => said("302 Found", "location: /b\r\n", ""),
-        Some("/b") => said("200 OK", "", "at b"),
-        Some("/away") => said("307 Temporary Redirect", &format!("location: http://{other}/\r\n"), ""),
-        _ => said("301 Moved Permanently", "location: loop\r\n", ""),
+        Some("/a") => response("302 Found", "location: /b\r\n", ""),
+        Some("/b") => response("200 OK", "", "at b"),
+        Some("/away") => response("307 Temporary Redirect", &format!("location: http://{other}/\r\n"), ""),
+        _ => response("301 Moved Permanently", "location: loop\r\n", ""),
     })
     .await;
     let outcome = go(&check(format!("http://{addr}/a"))).await;
@@ -131,7 +131,7 @@ async fn redirects_are_followed_ten_times_and_take_no_secrets_along() {
 
 #[tokio::test]
 async fn large_answers_are_cut() {
-    let addr = server(|_| said("200 OK", "", &"x".repeat(100_000))).await;
+    let addr = server(|_| response("200 OK", "", &"x".repeat(100_000))).await;
     let url = format!("http://{addr}/");
     let outcome = run(&check(url), 10, &Tls::new(&[]).unwrap()).await;
     assert!(outcome.output.ends_with(&format!("Output: {}", "x".repeat(10))), "{}", outcome.output.len());
@@ -176,7 +176,7 @@ async fn https_server_with(cert: CertificateDer<'static>, key: &PrivateKeyDer<'_
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(mut stream) = acceptor.accept(stream).await else { continue };
             let _ = stream.read(&mut [0; 4096]).await;
-            let _ = stream.write_all(said("200 OK", "", "safe").as_bytes()).await;
+            let _ = stream.write_all(response("200 OK", "", "safe").as_bytes()).await;
             let _ = stream.shutdown().await;
         }
     });

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tonic::{Request, Response};
 
 use super::*;
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::registry::{ChangeError, CheckTls, Policy, ScriptCheck, ServiceDefinition, Source};
 use crate::views::fake::{Fake, instance};
 
@@ -38,7 +38,7 @@ impl Bench {
                 return check.check.output.clone();
             }
             assert!(
-                start.elapsed() < PATIENCE,
+                start.elapsed() < TEST_TIMEOUT,
                 "{id} never was {status}: {:?}",
                 self.registry.snapshot().checks.get(id)
             );
@@ -75,8 +75,8 @@ async fn a_tcp_check_follows_its_server() {
 async fn a_check_is_run_at_once_for_who_asks() {
     let bench = bench(Settings::new("n1"));
     let script = every_second("script", CheckKind::Script(ScriptCheck::Shell("echo hm; exit 1".into())));
-    let told = CheckDefinition { interval: Duration::ZERO, ttl: SECOND, ..every_second("told", CheckKind::Ttl) };
-    for check in [CheckDefinition { interval: 3600 * SECOND, ..script }, told] {
+    let ttl_check = CheckDefinition { interval: Duration::ZERO, ttl: SECOND, ..every_second("told", CheckKind::Ttl) };
+    for check in [CheckDefinition { interval: 3600 * SECOND, ..script }, ttl_check] {
         bench.registry.add_check(check, Source::Api).await.unwrap();
     }
     assert_eq!(bench.registry.run_check("script").await, Ok((Status::Warning, "hm\n".into())));
@@ -100,7 +100,7 @@ async fn a_check_that_is_redefined_during_its_run_is_run_again_for_who_asked() {
     let redefine = async {
         let start = std::time::Instant::now();
         while std::fs::read_to_string(file.path()).unwrap().is_empty() {
-            assert!(start.elapsed() < PATIENCE, "the script never ran");
+            assert!(start.elapsed() < TEST_TIMEOUT, "the script never ran");
             sleep(Duration::from_millis(2)).await;
         }
         bench.registry.add_check(hourly("echo hm; exit 1"), Source::Api).await.unwrap();
@@ -126,14 +126,14 @@ async fn scripts_run_and_end_with_the_agent() {
         if text.ends_with('\n') {
             break text.trim().to_owned();
         }
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TEST_TIMEOUT);
         sleep(Duration::from_millis(2)).await;
     };
     bench.stop.cancel();
     let stopping = std::time::Instant::now();
-    tokio::time::timeout(PATIENCE, bench.checks.stopped()).await.expect("the script holds up the stop");
+    tokio::time::timeout(TEST_TIMEOUT, bench.checks.stopped()).await.expect("the script holds up the stop");
     while std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|s| !s.contains(") Z")) {
-        assert!(stopping.elapsed() < PATIENCE, "the script lives on");
+        assert!(stopping.elapsed() < TEST_TIMEOUT, "the script lives on");
         sleep(Duration::from_millis(2)).await;
     }
 }

@@ -46,8 +46,8 @@ pub(super) struct Clients(Mutex<HashMap<Option<String>, Client>>);
 
 impl Failover {
     /// Whether a rule, or `any`, applies to a lookup.
-    pub fn applies_to(&self, asked: FailoverQuery<'_>) -> bool {
-        self.0.definition(asked).is_some()
+    pub fn applies_to(&self, query: FailoverQuery<'_>) -> bool {
+        self.0.definition(query).is_some()
     }
 
     /// Whether these decisions are known to rest on every instance of a service, or with `None` of all services.
@@ -81,14 +81,14 @@ impl Inner {
             channel: self.channel.clone(),
             own: Arc::clone(&self.own),
             definitions: Arc::clone(&self.definitions),
-            heard: self.heard.clone(),
+            has_definitions: self.has_definitions.clone(),
             sites: Arc::clone(&self.sites),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
-            epoch: Arc::clone(&self.epoch),
-            world: Arc::clone(&self.world),
-            wanted: Arc::clone(&self.wanted),
+            definitions_version: Arc::clone(&self.definitions_version),
+            inputs_version: Arc::clone(&self.inputs_version),
+            needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),
             any: Arc::clone(&self.any),
             clients: Clients::default(),

@@ -11,14 +11,14 @@ use causeway_util::backoff;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{CALL, Inner, MAX_BYTES};
+use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 
 /// How long the servers hold a request for the rules.
-const WAIT: Duration = Duration::from_secs(300);
+const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
 /// The same while servers of an earlier release hide some entries: they do not respond when the token gets more permissions.
-const WAIT_IF_FILTERED: Duration = Duration::from_secs(10);
+const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// How long requests may fail before that is logged. They do so at each start, until the agent has found its servers.
-const LOG_AFTER: Duration = Duration::from_secs(5);
+const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 
 impl Inner {
     pub(super) async fn follow_definitions(self: Arc<Self>) {
@@ -31,7 +31,7 @@ impl Inner {
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };
-            let wait = if last.filtered { WAIT_IF_FILTERED } else { WAIT };
+            let wait = if last.filtered { FILTERED_RULES_QUERY_WAIT } else { RULES_QUERY_WAIT };
             match self.list(min_index, wait, &known).await {
                 Ok((reply, answer)) => {
                     if std::mem::take(&mut is_logged) {
@@ -51,7 +51,7 @@ impl Inner {
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
-                    if !is_logged && (since.elapsed() >= LOG_AFTER || Reason::of(&status) == Reason::Denied) {
+                    if !is_logged && (since.elapsed() >= FAILURE_LOG_DELAY || Reason::of(&status) == Reason::Denied) {
                         is_logged = true;
                         tracing::warn!(
                             error = status.message(),
@@ -75,8 +75,8 @@ impl Inner {
     ) -> Result<(EntriesReply, AnswerMeta), Status> {
         let meta = Meta { consistency: Consistency::Stale, min_index, wait: Some(wait), ..Meta::default() };
         let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
-        let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_BYTES);
-        let reply = timeout(meta.wait_time(1.0) + CALL, client.list(meta.request(request))).await;
+        let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let reply = timeout(meta.wait_time(1.0) + RPC_TIMEOUT, client.list(meta.request(request))).await;
         let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
         let answer = AnswerMeta::of(&reply);
         Ok((reply.into_inner(), answer))

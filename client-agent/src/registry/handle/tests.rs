@@ -94,13 +94,13 @@ async fn the_last_known_health_outlives_a_restart() {
         ttl: Duration::ZERO,
         ..ttl(id, 0)
     };
-    let told = CheckDefinition { status: Some(Status::Passing), ..ttl("silent", 60) };
+    let ttl_check = CheckDefinition { status: Some(Status::Passing), ..ttl("silent", 60) };
     for (registered, last) in
         [(Some(Status::Passing), Status::Critical), (None, Status::Passing), (None, Status::Warning)]
     {
         let dir = tempfile::tempdir().unwrap();
         let registry = open(&dir);
-        registry.add_service(web(vec![http("h", registered), told.clone()]), Source::Api, false).await.unwrap();
+        registry.add_service(web(vec![http("h", registered), ttl_check.clone()]), Source::Api, false).await.unwrap();
         registry.set_status("h", last, "last words").unwrap();
         assert_eq!(registry.expire_ttl("silent", now() + Duration::from_secs(61)), None);
         registry.flush().await;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use causeway_proto::member::{Member, MemberStatus};
 
 use super::*;
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 
 type Answer = Arc<dyn Fn(usize) -> BoxFuture<'static, Result<Response, TransportError>> + Send + Sync>;
 
@@ -138,8 +138,12 @@ async fn a_refused_retry_leaves_the_outcome_open() {
             let broken = first.clone();
             let fakes = Fakes::all(move |n| if n == 0 { Err(broken.clone()) } else { refusal(refused) });
             let (servers, _keep) = fakes.servers(2, None);
-            let wanted = if leaves_doubt { Reason::Doubtful } else { refused };
-            assert_eq!(reason(servers.channel().call(request(path)).await), Some(wanted), "{path} {first} {refused:?}");
+            let expected = if leaves_doubt { Reason::Doubtful } else { refused };
+            assert_eq!(
+                reason(servers.channel().call(request(path)).await),
+                Some(expected),
+                "{path} {first} {refused:?}"
+            );
         }
     }
 }
@@ -152,8 +156,8 @@ async fn writes_are_repeated_by_their_name() {
         (Ok(Reason::Draining), 2),
         (Ok(Reason::Unreachable), 1),
     ] {
-        let (told, shown) = (first.clone(), format!("{first:?}"));
-        let fakes = Fakes::all(move |n| match (n, &told) {
+        let (first_reply, shown) = (first.clone(), format!("{first:?}"));
+        let fakes = Fakes::all(move |n| match (n, &first_reply) {
             (0, Err(broken)) => Err(broken.clone()),
             (0, Ok(reason)) => refusal(*reason),
             _ => ok(),
@@ -249,7 +253,7 @@ async fn members_are_followed() {
     let (servers, sender) = fakes.servers(1, None);
     assert_eq!(servers.addresses().len(), 1);
     sender.send_replace(members(3));
-    tokio::time::timeout(PATIENCE, async {
+    tokio::time::timeout(TEST_TIMEOUT, async {
         while servers.addresses().len() != 3 {
             tokio::task::yield_now().await;
         }
@@ -262,11 +266,11 @@ async fn members_are_followed() {
 async fn a_body_is_sent_again_whole_and_large_ones_are_refused() {
     let (servers, _keep) = {
         let (sender, receiver) = watch::channel(members(3));
-        let asked = Arc::new(AtomicUsize::new(0));
+        let calls = Arc::new(AtomicUsize::new(0));
         let dial = move |_| {
-            let asked = asked.clone();
+            let calls = calls.clone();
             Channel::from_fn(move |request: Request| {
-                let n = asked.fetch_add(1, Ordering::SeqCst);
+                let n = calls.fetch_add(1, Ordering::SeqCst);
                 async move {
                     let body = request.into_body().collect().await.unwrap().to_bytes();
                     assert_eq!(body, "hello");
@@ -278,36 +282,36 @@ async fn a_body_is_sent_again_whole_and_large_ones_are_refused() {
     };
     let with = |text: Vec<u8>| request(READ).map(|_| Body::new(Full::new(Bytes::from(text))));
     assert_eq!(reason(servers.channel().call(with(b"hello".to_vec())).await), None);
-    assert_eq!(reason(servers.channel().call(with(vec![0; MAX_REQUEST + 1])).await), Some(Reason::TooLarge));
+    assert_eq!(reason(servers.channel().call(with(vec![0; MAX_REQUEST_BYTES + 1])).await), Some(Reason::TooLarge));
 }
 
 /// A response without end is aborted, and those of other datacenters continue.
 #[tokio::test]
 async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
-    let piece = Bytes::from(vec![0; 1 << 20]);
+    let chunk = Bytes::from(vec![0; 1 << 20]);
     let fakes = Fakes::all(move |_| {
-        let piece = piece.clone();
-        let pieces =
-            futures::stream::repeat_with(move || Ok::<_, tonic::Status>(hyper::body::Frame::data(piece.clone())));
-        Ok(Response::new(Body::new(http_body_util::StreamBody::new(pieces))))
+        let chunk = chunk.clone();
+        let chunks =
+            futures::stream::repeat_with(move || Ok::<_, tonic::Status>(hyper::body::Frame::data(chunk.clone())));
+        Ok(Response::new(Body::new(http_body_util::StreamBody::new(chunks))))
     });
     let (servers, _keep) = fakes.servers(1, None);
-    // MiB received before an error, up to `wanted`, and the response, which has not ended.
-    let read = async |datacenter: &str, wanted: usize| {
+    // MiB received before an error, up to `expected`, and the response, which has not ended.
+    let read = async |datacenter: &str, count: usize| {
         let mut request = request(READ);
         request.headers_mut().insert(meta::DATACENTER, datacenter.parse().unwrap());
         let mut body = servers.channel().call(request).await.unwrap().into_body();
-        for came in 0..wanted {
+        for came in 0..count {
             if body.frame().await.unwrap().is_err() {
                 return (came, body);
             }
         }
-        (wanted, body)
+        (count, body)
     };
-    let (first, held) = read("dc2", 200).await;
+    let (first, open_body) = read("dc2", 200).await;
     assert_eq!((first, read("dc2", 200).await.0, read("dc3", 200).await.0), (200, 56, 200));
     assert_eq!(read("dc1", 600).await.0, 600, "the own datacenter is not counted");
-    drop(held);
+    drop(open_body);
     assert_eq!(read("dc2", 200).await.0, 200);
 }
 

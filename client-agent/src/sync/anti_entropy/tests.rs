@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tonic::{Request, Response};
 
 use super::*;
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::registry::{CheckDefinition, Policy, ServiceDefinition, Source, Status as CheckStatus};
 
 /// A catalog of one node.
@@ -196,7 +196,7 @@ impl Bench {
     async fn until(&self, what: &str, is: impl Fn(&Inner) -> bool) -> Duration {
         let start = Instant::now();
         while !is(&self.fake.inner()) {
-            assert!(start.elapsed() < PATIENCE, "never came: {what}");
+            assert!(start.elapsed() < TEST_TIMEOUT, "never came: {what}");
             sleep(Duration::from_millis(1)).await;
         }
         start.elapsed()
@@ -241,7 +241,7 @@ async fn an_outage_is_outlived() {
     bench.until("all of them", |i| i.services.len() == 50 && i.checks.len() == 50).await;
     let start = Instant::now();
     while !bench.sync.in_sync() {
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TEST_TIMEOUT);
         sleep(Duration::from_millis(1)).await;
     }
 }

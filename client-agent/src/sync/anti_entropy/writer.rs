@@ -11,10 +11,10 @@ use super::Shared;
 use crate::registry::{Local, Registry};
 
 /// Longest wait. It outlasts an election; Consul's agent waits for 7 s.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Longest wait once the catalog has been unreachable for more than [`PATIENCE`]. Clients that report their health every few
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait once the catalog has been unreachable for more than [`SYNC_TIMEOUT`]. Clients that report their health every few
 /// seconds must not fall behind.
-const PATIENCE_IN_OUTAGE: Duration = Duration::from_secs(1);
+const OUTAGE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How far the catalog is up to date with the registry.
 #[derive(Debug, Clone, Copy, Default)]
@@ -80,7 +80,7 @@ impl Writer {
     /// Waits until the catalog has the changes made since this writer was created. If the servers are unreachable, returns within
     /// seconds: the change is in force here, and is sent as soon as possible.
     pub async fn synced(self) {
-        let asked = Instant::now();
+        let started = Instant::now();
         let after = self.registry.snapshot();
         let mut progress = self.shared.progress.subscribe();
         if progress.borrow().registrations < self.registrations {
@@ -92,9 +92,9 @@ impl Writer {
             if now.version >= after.version && now.registrations >= self.registrations {
                 break;
             }
-            let outage = now.failing_since.is_some_and(|since| asked.saturating_duration_since(since) > PATIENCE);
-            let patience = if outage { PATIENCE_IN_OUTAGE } else { PATIENCE };
-            if now.alone || !matches!(timeout_at(asked + patience, progress.changed()).await, Ok(Ok(()))) {
+            let outage = now.failing_since.is_some_and(|since| started.saturating_duration_since(since) > SYNC_TIMEOUT);
+            let max_wait = if outage { OUTAGE_SYNC_TIMEOUT } else { SYNC_TIMEOUT };
+            if now.alone || !matches!(timeout_at(started + max_wait, progress.changed()).await, Ok(Ok(()))) {
                 return;
             }
         }
@@ -103,7 +103,7 @@ impl Writer {
             names.extend(after.services.get(&self.service).map(|local| local.service.name.as_str()));
             let shown = views.wait_for_writes(names);
             // The servers have the write already; only its event is in flight.
-            let _ = timeout_at(asked + PATIENCE, shown).await;
+            let _ = timeout_at(started + SYNC_TIMEOUT, shown).await;
         }
     }
 }

@@ -8,10 +8,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use super::dial::{Dial, Path};
-use super::flow_task::{End, reset, tune};
+use super::flow_task::{FlowTask, reset, set_socket_options};
 use super::metrics::Metrics;
 use super::tunnel_stream::TunnelStream;
-use super::{Inner, MAX_FLOWS, MAX_FLOWS_EACH, PAUSE, WINDOW};
+use super::{ACCEPT_RETRY_DELAY, INITIAL_RECEIVE_WINDOW, Inner, MAX_FLOWS, MAX_FLOWS_PER_HOST};
 use crate::tunnel::flow::Flow;
 use crate::tunnel::frame::{FlowId, Frame, Target};
 use crate::tunnel::host::{Host, Kind};
@@ -33,16 +33,17 @@ impl AcceptLoop {
                 Ok((socket, _)) => this.clone().take(socket),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection to another datacenter");
-                    sleep(PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Carries a connection unless the limits are reached.
+    // rename: spawn_flow
     pub(super) fn take(self: Arc<Self>, socket: TcpStream) {
-        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_EACH, MAX_FLOWS) else {
-            let text = format!("this agent carries {MAX_FLOWS_EACH} connections to it, or {MAX_FLOWS} in all");
+        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
+            let text = format!("this agent carries {MAX_FLOWS_PER_HOST} connections to it, or {MAX_FLOWS} in all");
             self.metrics.refuse("limit", text);
             return reset(socket);
         };
@@ -75,11 +76,12 @@ impl AcceptLoop {
         Some((channel, target))
     }
 
+    // rename: run_flow
     async fn carry(&self, socket: TcpStream) {
         let (parts, host, program) = (&self.inner.parts, &self.host, socket.peer_addr().ok());
         let Some((channel, target)) = self.target(program, false) else { return reset(socket) };
-        tune(&socket);
-        let (mut flow, id) = (Flow::new(WINDOW), FlowId(rand::random()));
+        set_socket_options(&socket);
+        let (mut flow, id) = (Flow::new(INITIAL_RECEIVE_WINDOW), FlowId(rand::random()));
         let first = Frame::Open(id, target.clone(), flow.open());
         let tunnel_stream = TunnelStream::open(&channel, &host.datacenter, &target.service, &first);
         let (datacenter, path) = (host.datacenter.as_str().into(), self.path.clone());
@@ -89,7 +91,7 @@ impl AcceptLoop {
         let program = program.map(|addr| addr.to_string()).unwrap_or_default();
         tracing::debug!(%host, port = self.port, program, "flow started");
         let withdrawn = self.inner.stop.child_token();
-        let end = End {
+        let end = FlowTask {
             flow,
             channels,
             accepted: false,

@@ -29,13 +29,13 @@ use crate::tunnel::callers::CallerRules;
 use crate::tunnel::frame::{Frame, Refusal};
 
 /// Timeout for the first frame.
-const FIRST: Duration = Duration::from_secs(5);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a flow waits for the first verdict on its token. Its agent waits twice as long for an answer.
-const VERDICT: Duration = Duration::from_millis(1500);
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for telling the service's end that a flow is over.
-const RESET: Duration = Duration::from_millis(2500);
+const RESET_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Rate of warnings about agents without a token.
-const WARNINGS: Rate = Rate { per_second: 0.002, burst: 5 };
+const WARNING_RATE: Rate = Rate { per_second: 0.002, burst: 5 };
 /// Stands for the service of a resumed flow that names none. Only a rule for all services covers it.
 const ANY_SERVICE: &str = "*";
 
@@ -62,7 +62,7 @@ pub fn admitting(parts: AdmissionParts, tasks: Tasks, stop: CancellationToken) -
     }
 
     let permits = parts.tokens_checked_by.clone().map(|channel| Permits::new(channel, tasks, stop));
-    let admission = Arc::new(Admission { parts, permits, warnings: Mutex::new(Bucket::new(WARNINGS)) });
+    let admission = Arc::new(Admission { parts, permits, warnings: Mutex::new(Bucket::new(WARNING_RATE)) });
     Channel::from_fn(move |request| {
         let admission = admission.clone();
         async move { Box::pin(admission.open(request)).await }
@@ -94,8 +94,9 @@ impl Admission {
         }
 
         let (head, body) = request.into_parts();
-        let mut incoming = Incoming::of_body(body);
-        let Ok(Ok(first @ (Frame::Open(..) | Frame::Resume(..)))) = timeout(FIRST, incoming.next()).await else {
+        let mut incoming = Incoming::from_body(body);
+        let Ok(Ok(first @ (Frame::Open(..) | Frame::Resume(..)))) = timeout(FIRST_FRAME_TIMEOUT, incoming.next()).await
+        else {
             return Ok(Reason::Deadline.status("the first frame of a flow did not arrive").into_http());
         };
 
@@ -155,7 +156,7 @@ impl Admission {
         let undecided = |reason: Reason, text: &str| AdmissionError::Undecided(reason.status(text));
         let permit =
             permits.get(question).ok_or_else(|| undecided(Reason::Overloaded, "too many tokens are in use"))?;
-        match permit.verdict(VERDICT).await {
+        match permit.verdict(VERDICT_TIMEOUT).await {
             Verdict::Allowed => Ok(Some(permit)),
             Verdict::Denied(reason) => Err(AdmissionError::Denied(format!(
                 "{reason}; connections need service:read for the agent's DNS token (acl.tokens.dns, else acl.tokens.default, else the anonymous token)"
@@ -178,7 +179,7 @@ impl Admission {
     /// Returns whether the other datacenter answered.
     async fn reset(&self, datacenter: &str, resume: &Frame) -> bool {
         let mut tunnel_stream = TunnelStream::open(&self.parts.gateway, datacenter, ANY_SERVICE, resume);
-        tunnel_stream.say(&Frame::Reset);
+        tunnel_stream.send_now(&Frame::Reset);
 
         let mut has_answered = false;
         let confirmed = async {
@@ -189,7 +190,7 @@ impl Admission {
                 }
             }
         };
-        let _ = timeout(RESET, confirmed).await;
+        let _ = timeout(RESET_TIMEOUT, confirmed).await;
         has_answered
     }
 }
@@ -218,18 +219,19 @@ mod tests {
     struct Servers {
         is_deleted: AtomicBool,
         is_down: AtomicBool,
-        asked: AtomicUsize,
+        requests: AtomicUsize,
     }
 
     async fn answer(servers: Arc<Servers>, request: Request) -> Result<Response, TransportError> {
-        servers.asked.fetch_add(1, Ordering::SeqCst);
+        servers.requests.fetch_add(1, Ordering::SeqCst);
         let meta = Meta::read(request.headers());
         let body = request.into_body().collect().await.unwrap().to_bytes();
-        let asked = (meta.datacenter, meta.token, ExportsRequest::decode(&body[5..]).unwrap().readers_of);
+        let question = (meta.datacenter, meta.token, ExportsRequest::decode(&body[5..]).unwrap().readers_of);
         if servers.is_down.load(Ordering::SeqCst) {
             return Ok(Reason::Unreachable.status("down").into_http());
         }
-        if servers.is_deleted.load(Ordering::SeqCst) || asked != (Some("dc2".into()), Some("db".into()), "db".into()) {
+        if servers.is_deleted.load(Ordering::SeqCst) || requests != (Some("dc2".into()), Some("db".into()), "db".into())
+        {
             return Ok(Reason::Denied.status("Permission denied").into_http());
         }
 
@@ -245,9 +247,9 @@ mod tests {
         let (report, frames) = mpsc::unbounded_channel();
         let far_end = Channel::from_fn(move |request: Request| {
             let (report, (out, body)) = (report.clone(), outgoing());
-            let mut tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(request.into_body()) };
+            let mut tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(request.into_body()) };
             tokio::spawn(async move {
-                tunnel_stream.say(&Frame::Accept(Position::default()));
+                tunnel_stream.send_now(&Frame::Accept(Position::default()));
                 while let Ok(frame) = tunnel_stream.incoming.next().await {
                     let _ = report.send(frame);
                 }
@@ -299,9 +301,9 @@ mod tests {
         let accepted = Some(Frame::Accept(Position::default()));
         let (mut running, answer) = open(&channel, Some("db"), &to("DB")).await;
         assert_eq!(answer, accepted);
-        let asked = servers.asked.load(Ordering::SeqCst);
+        let requests = servers.requests.load(Ordering::SeqCst);
         assert_eq!(open(&channel, Some("db"), &to("db")).await.1, accepted);
-        assert_eq!(servers.asked.load(Ordering::SeqCst), asked, "flows share the answer");
+        assert_eq!(servers.requests.load(Ordering::SeqCst), requests, "flows share the answer");
 
         // No answer is no refusal, and no permission either.
         servers.is_down.store(true, Ordering::SeqCst);

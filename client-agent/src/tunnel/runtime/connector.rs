@@ -19,7 +19,7 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use super::exports::{Exports, FRESH};
+use super::exports::{EXPORTS_MAX_AGE, Exports};
 use crate::tunnel::destination::{Basis, DestinationError, Surroundings};
 use crate::tunnel::frame::{Refusal, Target};
 use crate::tunnel::grants::Grants;
@@ -28,19 +28,20 @@ use crate::tunnel::instances::{Endpoint, endpoint, is_healthy, listens_at};
 use crate::tunnel::{address, proxy_header};
 use crate::views::Views;
 
-/// Timeout of a connection attempt, and the number of attempts.
-const CONNECT: Duration = Duration::from_secs(2);
-const TRIES: usize = 3;
+/// Timeout of a connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of instances that are tried for one flow.
+const MAX_ATTEMPTS: usize = 3;
 /// Maximum number of concurrent name lookups, since each takes a thread of the system's resolver.
-const LOOKUPS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Timeout for the first view of a service.
-const VIEW: Duration = Duration::from_secs(2);
+const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses for documentation, which no machine has.
-const NOBODYS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
-const NOBODYS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
+const UNASSIGNED_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
+const UNASSIGNED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
 /// Rate of warnings about refused addresses. Callers decide how often there is a reason for one.
-const WARNINGS: Rate = Rate { per_second: 0.1, burst: 10 };
+const WARNING_RATE: Rate = Rate { per_second: 0.1, burst: 10 };
 
 /// Looks up a service in this agent's registry by its ID.
 pub type RegisteredService = Arc<dyn Fn(&str) -> Option<Service> + Send + Sync>;
@@ -72,6 +73,7 @@ impl PortRule {
     }
 
     /// Whether the rule still allows connections.
+    // rename: is_allowed
     pub(super) fn holds(self, grants: &Grants, service: &str) -> bool {
         grants.allow(service)
             && match self {
@@ -83,7 +85,7 @@ impl PortRule {
 }
 
 /// Maximum number of rate limiters.
-const MAX_RATES: usize = 4096;
+const MAX_RATE_LIMITERS: usize = 4096;
 
 /// Rate limiters for new connections, by datacenter and service.
 #[derive(Default)]
@@ -93,7 +95,7 @@ impl Rates {
     fn take(&mut self, from: &str, service: &str, rate: usize) -> bool {
         let Ok(burst) = u32::try_from(rate) else { return true };
         let rate = Rate::of(f64::from(burst), burst);
-        if self.0.len() >= MAX_RATES {
+        if self.0.len() >= MAX_RATE_LIMITERS {
             // Resets all limiters, which grants each a burst of one second.
             self.0.clear();
         }
@@ -151,14 +153,24 @@ impl Connector {
         registered: RegisteredService,
     ) -> Self {
         let (quotas, rates) = (Arc::default(), Mutex::default());
-        let warnings = Mutex::new(Bucket::new(WARNINGS));
-        Self { node, views, exports, members, registered, warnings, quotas, rates, lookups: Semaphore::new(LOOKUPS) }
+        let warnings = Mutex::new(Bucket::new(WARNING_RATE));
+        Self {
+            node,
+            views,
+            exports,
+            members,
+            registered,
+            warnings,
+            quotas,
+            rates,
+            lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+        }
     }
 
     /// Connects to an instance of the service if that is allowed.
     pub(super) async fn connect(&self, from: &str, target: &Target) -> Result<InstanceConnection, ConnectError> {
         let name = target.service.to_lowercase();
-        let grants = self.exports.grants(from, FRESH).await.map_err(|reason| (Refusal::Other, reason))?;
+        let grants = self.exports.grants(from, EXPORTS_MAX_AGE).await.map_err(|reason| (Refusal::Other, reason))?;
         let port = PortRule::of(&grants, &name, target).filter(|_| grants.allow(&name)).ok_or_else(|| {
             let kind = if target.udp { "UDP port" } else { "port" };
             let text = format!(
@@ -190,7 +202,7 @@ impl Connector {
                 }
                 Ok::<_, AttemptError>((Instance::Tcp(socket), basis))
             };
-            let tried = timeout(CONNECT, tried).await;
+            let tried = timeout(CONNECT_TIMEOUT, tried).await;
 
             // A refused IP address takes no time, and must not keep the allowed instances from being tried.
             let is_free = matches!(tried, Ok(Err(AttemptError::Refused(_)))) && endpoint.host.parse::<IpAddr>().is_ok();
@@ -200,7 +212,7 @@ impl Connector {
                 Ok(Err(error)) => format!("{name} at {}:{}: {error}", endpoint.host, endpoint.port),
                 Err(_) => format!("{name} at {}:{}: no answer", endpoint.host, endpoint.port),
             };
-            if tries == TRIES {
+            if tries == MAX_ATTEMPTS {
                 break;
             }
         }
@@ -214,13 +226,13 @@ impl Connector {
         target: &Target,
         port: PortRule,
     ) -> Result<Vec<(Arc<ServiceHealth>, Endpoint)>, ConnectError> {
-        let deadline = (Instant::now() + VIEW).into_std();
+        let deadline = (Instant::now() + VIEW_TIMEOUT).into_std();
         let live = self.views.live_service(self.views.datacenter(), name, deadline).await;
         let view = live.map_err(|error| (Refusal::Other, error.to_string()))?.value;
         let is_on =
             |i: &ServiceHealth, node: &str| i.node.as_ref().is_some_and(|on| on.name.eq_ignore_ascii_case(node));
         // A node requested by name may be unhealthy: its cluster may still be starting it.
-        let is_wanted = |instance: &&Arc<ServiceHealth>| match target.node.as_str() {
+        let is_eligible = |instance: &&Arc<ServiceHealth>| match target.node.as_str() {
             "" => is_healthy(instance),
             node => is_on(instance, node),
         };
@@ -231,7 +243,7 @@ impl Connector {
             };
             Some((instance.clone(), Endpoint { port, ..endpoint(instance)? }))
         };
-        let mut found: Vec<_> = view.instances.iter().filter(is_wanted).filter_map(at_port).collect();
+        let mut found: Vec<_> = view.instances.iter().filter(is_eligible).filter_map(at_port).collect();
         // If this agent was chosen for an instance on its node, it connects to that one.
         if found.iter().any(|(instance, _)| is_on(instance, &self.node)) {
             found.retain(|(instance, _)| is_on(instance, &self.node));
@@ -271,6 +283,7 @@ impl Connector {
     }
 
     /// Reserves a flow in the caller's quotas.
+    // rename: reserve_quotas
     fn quotas(
         &self,
         from: &str,
@@ -283,11 +296,12 @@ impl Connector {
             let text = format!("{from} has reached its limit of {} new connections a second to {service}", limits.rate);
             return Err((Refusal::Limit, text));
         }
-        let take = |node: &str, most: usize| {
+        let take = |node: &str, max_flows: usize| {
             let client = (from.to_owned(), service.to_owned(), node.to_lowercase());
-            let who = if node.is_empty() { from.to_owned() } else { format!("{node} of {from}") };
-            let full = || (Refusal::Limit, format!("{who} has reached its limit of {most} connections to {service}"));
-            self.quotas.take(client, 1, most, usize::MAX).ok_or_else(full)
+            let caller = if node.is_empty() { from.to_owned() } else { format!("{node} of {from}") };
+            let full =
+                || (Refusal::Limit, format!("{caller} has reached its limit of {max_flows} connections to {service}"));
+            self.quotas.take(client, 1, max_flows, usize::MAX).ok_or_else(full)
         };
         Ok([take("", limits.flows)?, take(&target.from_node, limits.flows_per_client)?])
     }
@@ -316,16 +330,18 @@ fn is_local(to: SocketAddr) -> bool {
     };
     // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`). Then the kernel's choice of a
     // source address tells, which misses only the secondary addresses of an interface.
-    let nobodys = if to.is_ipv4() { IpAddr::from(NOBODYS_V4) } else { IpAddr::from(NOBODYS_V6) };
-    to.ip().is_loopback() || (can_bind(to.ip()) && (!can_bind(nobodys) || is_own_source().unwrap_or(false)))
+    let unassigned = if to.is_ipv4() { IpAddr::from(UNASSIGNED_V4) } else { IpAddr::from(UNASSIGNED_V6) };
+    to.ip().is_loopback() || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
 }
 
 /// Source address for a connection. A service on this machine sees the virtual address of the caller's node, where it can connect
 /// back, and does not mistake a remote caller for a local one.
+// rename: source_address
 fn source(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
     (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)).then(|| (address_of(from, target), 0).into())
 }
 
+// rename: connect_tcp
 async fn tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
     let Some(source) = source(to, from, target) else { return TcpStream::connect(to).await };
     let socket = TcpSocket::new_v4()?;
@@ -333,6 +349,7 @@ async fn tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStrea
     socket.connect(to).await
 }
 
+// rename: connect_udp
 async fn udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(source(to, from, target).unwrap_or(any_address(to))).await?;
     socket.connect(to).await?;

@@ -16,17 +16,17 @@ use super::accept_loop::AcceptLoop;
 use super::metrics::Metrics;
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
-use super::{MAX_FLOWS, MAX_FLOWS_EACH, PAUSE};
+use super::{ACCEPT_RETRY_DELAY, MAX_FLOWS, MAX_FLOWS_PER_HOST};
 use crate::tunnel::frame::{FlowId, Frame, Position};
 
 /// Idle timeout of a session, as in a NAT (RFC 4787, section 4.3).
-const IDLE: Duration = Duration::from_secs(300);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Capacity of a program's send queue, in datagrams.
-const QUEUE: usize = 64;
+const SEND_QUEUE_CAPACITY: usize = 64;
 /// Largest datagram over IPv4.
-const MAX_SIZE: usize = 65_507;
+const MAX_DATAGRAM_BYTES: usize = 65_507;
 /// Number of sessions at which ended ones are removed. Afterwards it is twice the number of those left, if that is more.
-const SWEEP: usize = 64;
+const MIN_SWEEP_SESSIONS: usize = 64;
 
 /// The local side of a session: the program or the service.
 pub(super) enum Local {
@@ -46,7 +46,7 @@ impl Local {
                     return None;
                 }
                 // Allocated only while there is something to read, since thousands of sessions are idle.
-                let mut buffer = BytesMut::with_capacity(MAX_SIZE);
+                let mut buffer = BytesMut::with_capacity(MAX_DATAGRAM_BYTES);
                 match socket.try_recv_buf(&mut buffer) {
                     Ok(_) => return Some(Bytes::copy_from_slice(&buffer)),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -62,6 +62,7 @@ impl Local {
     }
 
     /// Delivers a datagram. If the socket cannot take it now, it is lost, as on any network.
+    // rename: deliver
     async fn give(&self, datagram: &Bytes) {
         let _ = match self {
             Self::Program { socket, at, .. } => socket.send_to(datagram, at).await,
@@ -70,16 +71,16 @@ impl Local {
     }
 }
 
-/// Forwards datagrams in both directions until the session is idle for [`IDLE`] or its channel is lost.
+/// Forwards datagrams in both directions until the session is idle for [`SESSION_IDLE_TIMEOUT`] or its channel is lost.
 pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, metrics: &Metrics) -> Outcome {
-    let mut idle_at = Instant::now() + IDLE;
+    let mut idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
     // Once the other end has answered, its end of the session is regular, whichever side times out first.
     let mut answered = matches!(local, Local::Service(_));
     loop {
         tokio::select! {
             datagram = local.next() => {
                 let Some(datagram) = datagram else { return Outcome::Regular };
-                let mut bytes = BytesMut::with_capacity(datagram.len() + super::super::frame::PREFIX);
+                let mut bytes = BytesMut::with_capacity(datagram.len() + super::super::frame::HEADER_BYTES);
                 metrics.sent(datagram.len());
                 Frame::Datagram(datagram).encode(&mut bytes);
                 // A full queue drops the datagram.
@@ -103,7 +104,7 @@ pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, 
             },
             () = sleep_until(idle_at) => return Outcome::Regular,
         }
-        idle_at = Instant::now() + IDLE;
+        idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
     }
 }
 
@@ -112,13 +113,13 @@ impl AcceptLoop {
     pub(super) async fn run_udp(self, socket: UdpSocket) {
         let (this, socket) = (Arc::new(self), Arc::new(socket));
         let mut sessions: HashMap<SocketAddr, mpsc::Sender<Bytes>> = HashMap::new();
-        let (mut buffer, mut sweep_at) = (vec![0; MAX_SIZE], SWEEP);
+        let (mut buffer, mut sweep_at) = (vec![0; MAX_DATAGRAM_BYTES], MIN_SWEEP_SESSIONS);
         loop {
             let (len, program) = match socket.recv_from(&mut buffer).await {
                 Ok(received) => received,
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive a datagram for another datacenter");
-                    sleep(PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -131,9 +132,9 @@ impl AcceptLoop {
             }
             if sessions.len() >= sweep_at {
                 sessions.retain(|_, session| !session.is_closed());
-                sweep_at = (2 * sessions.len()).max(SWEEP);
+                sweep_at = (2 * sessions.len()).max(MIN_SWEEP_SESSIONS);
             }
-            let (session, queue) = mpsc::channel(QUEUE);
+            let (session, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // The queue is empty, so this succeeds.
             let _ = session.try_send(datagram);
             if this.clone().take_udp(Local::Program { socket: socket.clone(), at: program, queue }) {
@@ -143,8 +144,9 @@ impl AcceptLoop {
     }
 
     /// Starts a session unless the limits are reached.
+    // rename: spawn_session
     fn take_udp(self: Arc<Self>, local: Local) -> bool {
-        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_EACH, MAX_FLOWS) else {
+        let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
             self.metrics.refuse("limit", "too many connections are carried already".to_owned());
             return false;
         };
@@ -161,7 +163,8 @@ impl AcceptLoop {
         let Local::Program { at, .. } = &local else { return };
         let Some((channel, target)) = self.target(Some(*at), true) else { return };
         let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
-        let tunnel_stream = TunnelStream::open_with(&channel, &self.host.datacenter, &target.service, &first, QUEUE);
+        let tunnel_stream =
+            TunnelStream::open_with(&channel, &self.host.datacenter, &target.service, &first, SEND_QUEUE_CAPACITY);
         self.metrics.begin();
         let ended = exchange(tunnel_stream, local, &self.metrics).await;
         tracing::debug!(host = %self.host, port = self.port, ?ended, "UDP session ended");
@@ -181,7 +184,7 @@ mod tests {
         let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let at = socket.local_addr().unwrap();
         let ((program, queue), (out, mut sent), (_answers, body)) = (mpsc::channel(1), mpsc::channel(1), outgoing());
-        let tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(body) };
+        let tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(body) };
         let session = tokio::spawn(async move {
             let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "log"));
             exchange(tunnel_stream, Local::Program { socket, at, queue }, &metrics).await
@@ -189,7 +192,7 @@ mod tests {
         for _ in 0..2 {
             program.send(Bytes::from_static(b"a line")).await.unwrap();
             assert!(sent.recv().await.is_some());
-            sleep(IDLE - Duration::from_secs(1)).await;
+            sleep(SESSION_IDLE_TIMEOUT - Duration::from_secs(1)).await;
         }
         assert!(!session.is_finished());
         sleep(Duration::from_secs(2)).await;

@@ -10,19 +10,19 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
-use super::dial_queue::{LastUse, Turns};
+use super::dial_queue::{DialQueue, LastUse};
 use super::flow_task::{Channels, NextChannel, ReplacementChannel};
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
 
 /// Timeout for the other end's answer on a new channel.
-const ANSWER: Duration = Duration::from_secs(3);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between attempts while no flow gets through.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of flows to one datacenter that open channels concurrently.
-const TURNS: usize = 256;
+const MAX_CONCURRENT_DIALS: usize = 256;
 /// After every gateway has refused a datacenter for this long, its flows end.
-const REFUSED: Duration = Duration::from_secs(10);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Channels to the gateways of this datacenter, in the order to try them.
 pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
@@ -32,7 +32,7 @@ pub(super) struct Path {
     /// Whether the last attempt failed. Then one flow at a time probes the path, and the others wait for it.
     broken: AtomicBool,
     probe: Semaphore,
-    turns: Turns,
+    dial_queue: DialQueue,
     /// Counts channels that were opened successfully.
     restored: watch::Sender<u64>,
     /// Why the last attempt through all gateways failed; `None`: it succeeded.
@@ -44,7 +44,7 @@ impl Default for Path {
         Self {
             broken: AtomicBool::new(false),
             probe: Semaphore::new(1),
-            turns: Turns::new(TURNS),
+            dial_queue: DialQueue::new(MAX_CONCURRENT_DIALS),
             restored: watch::Sender::new(0),
             last_error: Mutex::default(),
         }
@@ -70,6 +70,7 @@ pub(super) struct Dial {
 }
 
 impl Dial {
+    // rename: open_channel
     async fn join(
         self,
         at: Position,
@@ -93,7 +94,7 @@ impl Dial {
                 }
             }
             // One failure is excused: the path may have come back during that attempt.
-            let turn = self.path.turns.take(failures.saturating_sub(1), &mut used).await;
+            let dial_permit = self.path.dial_queue.take(failures.saturating_sub(1), &mut used).await;
             restored.mark_unchanged();
             let (mut refusal, mut last_error) = (None, ChannelError::NoGateway("none is a live member".to_owned()));
             for channel in (self.gateways)() {
@@ -121,15 +122,15 @@ impl Dial {
             }
             if let Some(text) = refusal {
                 // A gateway that has just started knows no other datacenter yet.
-                if refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSED {
+                if refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSAL_TIMEOUT {
                     return Err(Outcome::Refused(Refusal::Other, text));
                 }
             }
             failures = failures.saturating_add(restored.has_changed().unwrap_or(false).into());
             self.path.set_last_error(Some(last_error));
             self.path.broken.store(true, Ordering::Relaxed);
-            drop(turn);
-            sleep(PAUSE).await;
+            drop(dial_permit);
+            sleep(RETRY_DELAY).await;
             drop(probe);
         }
     }
@@ -149,12 +150,12 @@ impl Dial {
                 }
             }
         };
-        match timeout(ANSWER, answer).await {
-            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel { tunnel_stream, at, greets: None })),
+        match timeout(ACCEPT_TIMEOUT, answer).await {
+            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel { tunnel_stream, at, announce_as: None })),
             Ok(Ok(Frame::Refuse(refusal, text))) => Ok(Err(Outcome::Refused(refusal, text))),
             Ok(Ok(_)) => Err(ChannelError::Broken("an answer out of turn".to_owned())),
             Ok(Err(lost)) => Err(lost),
-            Err(_) => Err(ChannelError::Broken(format!("no answer within {} s", ANSWER.as_secs()))),
+            Err(_) => Err(ChannelError::Broken(format!("no answer within {} s", ACCEPT_TIMEOUT.as_secs()))),
         }
     }
 }
@@ -170,11 +171,11 @@ impl Channels for Dial {
         Box::pin(self.clone().join(at, accepted, used.watch()))
     }
 
-    fn arrive(&self) -> bool {
+    fn is_passive(&self) -> bool {
         false
     }
 
-    fn held_by(&mut self, node: String) {
+    fn set_remote_node(&mut self, node: String) {
         self.set_holder(node);
     }
 

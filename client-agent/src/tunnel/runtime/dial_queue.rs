@@ -49,15 +49,15 @@ struct State {
 }
 
 /// A semaphore whose queue is ordered by last use.
-pub(super) struct Turns(Mutex<State>);
+pub(super) struct DialQueue(Mutex<State>);
 
 /// A permit, or a place in the queue; released on drop.
-pub(super) struct Turn<'a> {
-    turns: &'a Turns,
+pub(super) struct DialPermit<'a> {
+    queue: &'a DialQueue,
     priority: Priority,
 }
 
-impl Turns {
+impl DialQueue {
     pub(super) fn new(count: usize) -> Self {
         Self(Mutex::new(State { free: count, arrived: 0, waiting: BTreeMap::new() }))
     }
@@ -68,33 +68,35 @@ impl Turns {
 
     /// Waits for a turn. A flow that is used meanwhile moves up. `failures`: attempts that failed while those of others succeeded;
     /// such flows go last, so that a machine that hangs does not take all turns.
-    pub(super) async fn take(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> Turn<'_> {
+    // rename: acquire
+    pub(super) async fn take(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> DialPermit<'_> {
         loop {
             let (wake, woken) = oneshot::channel();
             let last_use = *used.borrow_and_update();
-            let turn = {
+            let permit = {
                 let mut state = self.state();
                 state.arrived += 1;
-                let turn = Turn { turns: self, priority: (Reverse(failures), last_use, Reverse(state.arrived)) };
+                let permit =
+                    DialPermit { queue: self, priority: (Reverse(failures), last_use, Reverse(state.arrived)) };
                 if state.free > 0 {
                     state.free -= 1;
-                    return turn;
+                    return permit;
                 }
-                state.waiting.insert(turn.priority, wake);
-                turn
+                state.waiting.insert(permit.priority, wake);
+                permit
             };
             tokio::select! {
                 biased;
-                _ = woken => return turn,
+                _ = woken => return permit,
                 Ok(()) = used.changed() => {}
             }
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for DialPermit<'_> {
     fn drop(&mut self) {
-        let mut state = self.turns.state();
+        let mut state = self.queue.state();
         if state.waiting.remove(&self.priority).is_some() {
             return;
         }
@@ -116,47 +118,47 @@ mod tests {
 
     #[tokio::test]
     async fn the_most_recently_used_flow_goes_first() {
-        let (turns, began) = (Turns::new(1), Instant::now());
+        let (queue, began) = (DialQueue::new(1), Instant::now());
         let at = |seconds| began + Duration::from_secs(seconds);
         let mut flows = [0, 1, 2, 3].map(|seconds| LastUse::new(at(seconds)));
         let [mut first, mut woken, mut idle, mut busy] = flows.each_mut().map(LastUse::watch);
-        let held = turns.take(0, &mut first).await;
+        let permit = queue.take(0, &mut first).await;
         let [mut woken, mut idle, mut busy] =
-            [&mut woken, &mut idle, &mut busy].map(|used| turns.take(0, used).boxed());
+            [&mut woken, &mut idle, &mut busy].map(|used| queue.take(0, used).boxed());
         assert!([&mut woken, &mut idle, &mut busy].into_iter().all(|waits| waits.now_or_never().is_none()));
-        drop(held);
-        let held = busy.now_or_never().expect("an idle flow went first");
+        drop(permit);
+        let permit = busy.now_or_never().expect("an idle flow went first");
         flows[1].update(at(4), 1);
         flows[2].update(at(5), 0);
         assert!((&mut woken).now_or_never().is_none() && (&mut idle).now_or_never().is_none(), "beyond the limit");
-        drop(held);
+        drop(permit);
         drop(woken.now_or_never().expect("its program wrote, but it did not move up"));
         assert!(idle.now_or_never().is_some());
     }
 
     #[tokio::test]
     async fn a_flow_that_keeps_failing_goes_last() {
-        let (turns, now) = (Turns::new(1), Instant::now());
+        let (queue, now) = (DialQueue::new(1), Instant::now());
         let [mut idle, mut busy] = [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
-        let held = turns.take(0, &mut idle).await;
-        let (mut failing, mut idle) = (turns.take(1, &mut busy).boxed(), turns.take(0, &mut idle).boxed());
+        let permit = queue.take(0, &mut idle).await;
+        let (mut failing, mut idle) = (queue.take(1, &mut busy).boxed(), queue.take(0, &mut idle).boxed());
         assert!((&mut failing).now_or_never().is_none() && (&mut idle).now_or_never().is_none());
-        drop(held);
+        drop(permit);
         assert!((&mut failing).now_or_never().is_none() && idle.now_or_never().is_some());
     }
 
     #[tokio::test]
     async fn flows_that_give_up_keep_no_turn() {
-        let (turns, (_, used)) = (Turns::new(1), watch::channel(Instant::now()));
-        let take = || async { turns.take(0, &mut used.clone()).await }.boxed();
-        let held = take().await;
+        let (queue, (_, used)) = (DialQueue::new(1), watch::channel(Instant::now()));
+        let take = || async { queue.take(0, &mut used.clone()).await }.boxed();
+        let permit = take().await;
         let (mut before, mut after) = (take(), take());
         assert!((&mut before).now_or_never().is_none() && (&mut after).now_or_never().is_none());
         drop(before);
-        drop(held);
+        drop(permit);
         // It was given the turn, and has not noticed yet.
         drop(after);
-        let held = take().now_or_never();
-        assert!(held.is_some() && take().now_or_never().is_none());
+        let permit = take().now_or_never();
+        assert!(permit.is_some() && take().now_or_never().is_none());
     }
 }

@@ -14,11 +14,11 @@ use tokio::time::{Instant, timeout};
 use crate::tunnel::grants::Grants;
 
 /// Maximum age of cached exports for a new flow, and the interval of checks of running flows.
-pub(super) const FRESH: Duration = Duration::from_secs(2);
+pub(super) const EXPORTS_MAX_AGE: Duration = Duration::from_secs(2);
 /// Time after which unused entries are evicted.
-const KEPT: Duration = Duration::from_secs(60);
+const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a request to the servers.
-const ASK: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rights of a datacenter as reported by the servers.
 struct CachedGrants {
@@ -50,8 +50,8 @@ impl Exports {
         let at = Instant::now();
         let meta = Meta { from: Some(from.to_owned()).filter(|from| !from.is_empty()), ..Meta::default() };
         let mut client = StatusClient::new(self.servers.clone());
-        let asked = timeout(ASK, client.exports(meta.request(ExportsRequest::default()))).await;
-        let reply = asked.map_err(|_| "cannot read the exports from the servers".to_owned())?;
+        let response = timeout(REQUEST_TIMEOUT, client.exports(meta.request(ExportsRequest::default()))).await;
+        let reply = response.map_err(|_| "cannot read the exports from the servers".to_owned())?;
         let reply =
             reply.map_err(|status| format!("cannot read the exports from the servers: {}", status.message()))?;
         let grants = Arc::new(Grants::of(reply.get_ref()));
@@ -63,11 +63,11 @@ impl Exports {
     /// continue.
     pub(super) async fn may_connect(&self, from: &str) -> bool {
         let known = self.cached().get(from).is_some_and(|cached| !cached.grants.is_empty());
-        known || !self.grants(from, FRESH).await.is_ok_and(|grants| grants.is_empty())
+        known || !self.grants(from, EXPORTS_MAX_AGE).await.is_ok_and(|grants| grants.is_empty())
     }
 
     /// Evicts entries that were not used lately, except for these datacenters.
     pub(super) fn evict(&self, used: &[String]) {
-        self.cached().retain(|from, cached| used.contains(from) || cached.at.elapsed() < KEPT);
+        self.cached().retain(|from, cached| used.contains(from) || cached.at.elapsed() < CACHE_IDLE_TIMEOUT);
     }
 }

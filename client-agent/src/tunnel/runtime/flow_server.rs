@@ -24,12 +24,12 @@ use super::super::flow::Flow;
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::super::host::{Host, Kind};
 use super::super::instances::healthy;
-use super::WINDOW;
+use super::INITIAL_RECEIVE_WINDOW;
 use super::connector::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
 use super::datagrams::{self, Local};
 use super::dial_queue::LastUse;
-use super::exports::{Exports, FRESH};
-use super::flow_task::{Channels, End, NextChannel, ReplacementChannel, tune};
+use super::exports::{EXPORTS_MAX_AGE, Exports};
+use super::flow_task::{Channels, FlowTask, NextChannel, ReplacementChannel, set_socket_options};
 use super::memory_budget::Budgets;
 use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
@@ -38,15 +38,15 @@ use super::tunnel_stream::{Incoming, TunnelStream, outgoing};
 use crate::views::Views;
 
 /// Timeout for the first frame of a channel.
-const FIRST: Duration = Duration::from_secs(5);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the view from which the agent for a flow is chosen.
-const VIEW: Duration = Duration::from_millis(500);
+const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for flows to find another channel after their gateway's certificate was revoked.
-const GRACE: Duration = Duration::from_secs(2);
+const REVOCATION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Time after a start in which agents may register.
-const SETTLE: Duration = Duration::from_secs(30);
+const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent flows from one datacenter, to all services together.
-const MAX_FLOWS: usize = 20_000;
+const MAX_FLOWS_PER_DATACENTER: usize = 20_000;
 
 /// A flow from another datacenter that ends here.
 struct ServedFlow {
@@ -63,6 +63,7 @@ struct ServedFlow {
 
 /// Dependencies of [`Services`].
 #[derive(Clone)]
+// rename-later: TunnelServerParts
 pub struct ServicesParts {
     /// Name of this node.
     pub node: String,
@@ -96,11 +97,12 @@ pub(super) struct FlowServer {
 
 /// Accepts flows from other datacenters. Cheap to clone.
 #[derive(Clone)]
+// rename-later: TunnelServer
 pub struct Services(Arc<FlowServer>);
 
 impl std::fmt::Debug for Services {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Services")
+        f.write_str("TunnelServer")
     }
 }
 
@@ -150,6 +152,7 @@ impl Services {
 }
 
 impl FlowServer {
+    // rename: handle_request
     fn take(self: &Arc<Self>, request: Request) -> Response {
         match request.uri().path() {
             tunnel::ATTACH => return self.agents.attach(&request, &self.members.borrow().clone()),
@@ -166,7 +169,7 @@ impl FlowServer {
             return Response::default();
         }
         let (out, body) = outgoing();
-        let tunnel_stream = TunnelStream { out, incoming: Incoming::of_body(request.into_body()) };
+        let tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(request.into_body()) };
         let (inner, stop) = (self.clone(), self.stop.clone());
         self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream))).await });
         Response::new(body)
@@ -175,23 +178,23 @@ impl FlowServer {
     /// Ends those flows of a datacenter that still have no channel after a grace period. A new channel needs a gateway with a
     /// valid certificate.
     pub(super) async fn end_lost(&self, from: &str) {
-        sleep(GRACE).await;
-        for held in self.flows.lock().get(from).into_iter().flat_map(HashMap::values) {
-            if !held.is_connected.load(Ordering::Relaxed) {
-                held.withdrawn.cancel();
+        sleep(REVOCATION_GRACE_PERIOD).await;
+        for served in self.flows.lock().get(from).into_iter().flat_map(HashMap::values) {
+            if !served.is_connected.load(Ordering::Relaxed) {
+                served.withdrawn.cancel();
             }
         }
     }
 
     /// Serves a stream that another datacenter opened.
     pub(super) async fn serve(self: Arc<Self>, from: String, mut tunnel_stream: TunnelStream) {
-        let Ok(Ok(first)) = timeout(FIRST, tunnel_stream.incoming.next()).await else {
+        let Ok(Ok(first)) = timeout(FIRST_FRAME_TIMEOUT, tunnel_stream.incoming.next()).await else {
             return tracing::debug!(from, "closed a stream that carries no flow");
         };
         let (Frame::Open(id, _, at) | Frame::Resume(id, at, _)) = &first else { return };
-        let greets = Some(self.node.clone());
-        let Some(ReplacementChannel { tunnel_stream, at, greets }) =
-            self.hand_over(&from, *id, ReplacementChannel { tunnel_stream, at: *at, greets })
+        let announce_as = Some(self.node.clone());
+        let Some(ReplacementChannel { tunnel_stream, at, announce_as }) =
+            self.hand_over(&from, *id, ReplacementChannel { tunnel_stream, at: *at, announce_as })
         else {
             return;
         };
@@ -219,7 +222,7 @@ impl FlowServer {
         };
         match first {
             Frame::Open(id, target, _) => {
-                self.begin(from, id, target, ReplacementChannel { tunnel_stream, at, greets }).await
+                self.begin(from, id, target, ReplacementChannel { tunnel_stream, at, announce_as }).await
             }
             // The agent has not registered with this gateway yet. The caller retries.
             Frame::Resume(_, _, holder) if !holder.eq_ignore_ascii_case(&self.node) && self.is_expected(&holder) => {}
@@ -232,7 +235,7 @@ impl FlowServer {
 
     /// Whether the agent of this node may register soon. For a node that never did, the answer must not reveal whether it exists.
     fn is_expected(&self, node: &str) -> bool {
-        self.is_alive(node) && (self.agents.had(node) || self.started.elapsed() < SETTLE)
+        self.is_alive(node) && (self.agents.had(node) || self.started.elapsed() < REGISTRATION_GRACE_PERIOD)
     }
 
     /// Whether gossip lists a live node of this name.
@@ -248,9 +251,9 @@ impl FlowServer {
         }
         let (here, name) = (self.views.datacenter(), target.service.to_lowercase());
         let is_cold = self.views.peek_service(here, &name).is_none();
-        if is_cold && self.exports.grants(from, FRESH).await.is_ok_and(|grants| grants.allow(&name)) {
+        if is_cold && self.exports.grants(from, EXPORTS_MAX_AGE).await.is_ok_and(|grants| grants.allow(&name)) {
             // If this fails, the attempt to connect reports why.
-            let _ = self.views.live_service(here, &name, (Instant::now() + VIEW).into_std()).await;
+            let _ = self.views.live_service(here, &name, (Instant::now() + VIEW_TIMEOUT).into_std()).await;
         }
 
         let view = self.views.peek_service(here, &name);
@@ -261,36 +264,39 @@ impl FlowServer {
     /// Passes a channel to its flow. Returns the channel if there is no such flow.
     fn hand_over(&self, from: &str, id: FlowId, joined: ReplacementChannel) -> Option<ReplacementChannel> {
         let flows = self.flows.lock();
-        let Some(held) = flows.get(from).and_then(|flows| flows.get(&id)) else { return Some(joined) };
+        let Some(served) = flows.get(from).and_then(|flows| flows.get(&id)) else { return Some(joined) };
         // If two are waiting already, this one is dropped, and the caller retries.
-        let _ = held.arrivals.try_send(Box::new(joined));
+        let _ = served.arrivals.try_send(Box::new(joined));
         None
     }
 
+    // rename: start_flow
     async fn begin(self: Arc<Self>, from: String, id: FlowId, target: Target, joined: ReplacementChannel) {
         let (arrivals, arriving) = mpsc::channel(2);
         let (withdrawn, is_connected) = (self.stop.child_token(), Arc::new(AtomicBool::new(true)));
         // Registered before anything is awaited, so that a retry finds the flow.
-        let enough = {
+        let is_at_limit = {
             let mut flows = self.flows.lock();
             let flows = flows.entry(from.clone()).or_default();
-            if let Some(held) = flows.get(&id) {
+            if let Some(served) = flows.get(&id) {
                 // A retry of the caller, which came while the exports were read for the first attempt.
-                let _ = held.arrivals.try_send(Box::new(joined));
+                let _ = served.arrivals.try_send(Box::new(joined));
                 return;
             }
-            let enough = flows.len() >= MAX_FLOWS;
-            if !enough {
+            let is_at_limit = flows.len() >= MAX_FLOWS_PER_DATACENTER;
+            if !is_at_limit {
                 let (service, withdrawn) = (target.service.clone(), withdrawn.clone());
                 let is_connected = is_connected.clone();
-                let held =
+                let served =
                     ServedFlow { service, port: PortRule::Registered, basis: None, arrivals, withdrawn, is_connected };
-                flows.insert(id, held);
+                flows.insert(id, served);
             }
-            enough
+            is_at_limit
         };
-        let opened = match enough {
-            true => Err((Refusal::Limit, format!("{from} has reached its limit of {MAX_FLOWS} connections"))),
+        let opened = match is_at_limit {
+            true => {
+                Err((Refusal::Limit, format!("{from} has reached its limit of {MAX_FLOWS_PER_DATACENTER} connections")))
+            }
             false => Box::pin(self.connector.connect(&from, &target)).await,
         };
         match opened {
@@ -303,8 +309,8 @@ impl FlowServer {
                 let (node, service) = (&target.from_node, &target.service);
                 tracing::debug!(from, node, service, instance, seen_as, "flow started");
                 let metrics = self.metrics_of(&from, service);
-                if let Some(held) = self.flows.lock().get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
-                    (held.port, held.basis) = (port, Some(basis));
+                if let Some(served) = self.flows.lock().get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
+                    (served.port, served.basis) = (port, Some(basis));
                 }
                 metrics.begin();
                 let ended = match socket {
@@ -324,7 +330,7 @@ impl FlowServer {
             }
             Err((refusal, text)) => {
                 tracing::debug!(from, node = target.from_node, service = target.service, text, "refused a flow");
-                if !enough {
+                if !is_at_limit {
                     self.forget(&from, id);
                 }
                 self.metrics_of_refused(&from, &target.service).refuse(refusal.as_str(), text.clone());
@@ -342,18 +348,19 @@ impl FlowServer {
         (withdrawn, is_connected): (CancellationToken, Arc<AtomicBool>),
         metrics: &Metrics,
     ) -> Outcome {
-        tune(&socket);
-        let mut flow = Flow::new(WINDOW);
+        set_socket_options(&socket);
+        let mut flow = Flow::new(INITIAL_RECEIVE_WINDOW);
         if let Err(error) = flow.connected(joined.at) {
             return Outcome::Lost(error.to_string());
         }
         joined.tunnel_stream.accept(self.node.clone(), flow.position());
         let budget = self.budgets.of(from);
-        End { flow, channels, accepted: true, withdrawn, is_connected, budget }
+        FlowTask { flow, channels, accepted: true, withdrawn, is_connected, budget }
             .run(socket, joined.tunnel_stream, metrics)
             .await
     }
 
+    // rename: remove_flow
     fn forget(&self, from: &str, id: FlowId) {
         let mut flows = self.flows.lock();
         if let Some(of) = flows.get_mut(from) {
@@ -366,7 +373,7 @@ impl FlowServer {
 
     fn metrics_of(&self, from: &str, service: &str) -> Arc<Metrics> {
         let mut metrics = self.metrics.lock();
-        if metrics.len() >= MAX_FLOWS {
+        if metrics.len() >= MAX_FLOWS_PER_DATACENTER {
             metrics.retain(|_, of| Arc::strong_count(of) > 1);
         }
         let service = service.to_lowercase();
@@ -382,18 +389,19 @@ impl FlowServer {
     }
 
     /// Ends flows to services that are no longer exported.
+    // rename: enforce_exports
     async fn review(self: Arc<Self>) {
-        let mut tick = interval(FRESH);
+        let mut tick = interval(EXPORTS_MAX_AGE);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
-            let sites: Vec<String> = self.flows.lock().keys().cloned().collect();
-            self.exports.evict(&sites);
-            for from in sites {
+            let datacenters: Vec<String> = self.flows.lock().keys().cloned().collect();
+            self.exports.evict(&datacenters);
+            for from in datacenters {
                 // Without an answer from the servers, allowed flows continue.
-                let Ok(grants) = self.exports.grants(&from, FRESH / 2).await else { continue };
-                for held in self.flows.lock().get(&from).into_iter().flat_map(HashMap::values) {
-                    let has_lost_network = matches!(held.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&held.service), ip));
-                    if has_lost_network || !held.port.holds(&grants, &held.service) {
-                        held.withdrawn.cancel();
+                let Ok(grants) = self.exports.grants(&from, EXPORTS_MAX_AGE / 2).await else { continue };
+                for served in self.flows.lock().get(&from).into_iter().flat_map(HashMap::values) {
+                    let has_lost_network = matches!(served.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&served.service), ip));
+                    if has_lost_network || !served.port.holds(&grants, &served.service) {
+                        served.withdrawn.cancel();
                     }
                 }
             }
@@ -403,9 +411,9 @@ impl FlowServer {
 
 /// Sends the reason of a refusal, and waits briefly until the other end has closed.
 async fn refuse(mut tunnel_stream: TunnelStream, refusal: Refusal, text: String) {
-    tunnel_stream.say(&Frame::Refuse(refusal, text));
+    tunnel_stream.send_now(&Frame::Refuse(refusal, text));
     drop(tunnel_stream.out);
-    let _ = timeout(FIRST, async move { while tunnel_stream.incoming.next().await.is_ok() {} }).await;
+    let _ = timeout(FIRST_FRAME_TIMEOUT, async move { while tunnel_stream.incoming.next().await.is_ok() {} }).await;
 }
 
 /// Channels opened by the other end.
@@ -429,7 +437,7 @@ impl Channels for Arrivals {
         })
     }
 
-    fn arrive(&self) -> bool {
+    fn is_passive(&self) -> bool {
         true
     }
 }

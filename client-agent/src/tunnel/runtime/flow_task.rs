@@ -24,30 +24,30 @@ use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
 
 /// Maximum number of bytes moved at once.
-pub(super) const BATCH: usize = 64 << 10;
+pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 /// Room for frames without data, in bytes.
-const SMALL: usize = 64;
+const CONTROL_FRAME_RESERVE_BYTES: usize = 64;
 /// Maximum number of buffers per write to the program.
-const SLICES: usize = 16;
+const MAX_WRITE_SLICES: usize = 16;
 /// Delay of an acknowledgement, so that it can travel with data.
 const ACK_DELAY: Duration = Duration::from_millis(40);
 /// How long a flow survives without a channel; about as long as TCP retransmits by default.
-const HOLD: Duration = Duration::from_secs(900);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for a new flow to be accepted or refused.
-const OPEN: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a gateway to explain why it stopped reading.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the last frames, and for reporting an abort to the other end.
-const LINGER: Duration = Duration::from_secs(5);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time after which keep-alive probes the program's connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
+const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// A replacement for a lost channel, with the position of the other end.
 pub(super) struct ReplacementChannel {
     pub(super) tunnel_stream: TunnelStream,
     pub(super) at: Position,
     /// This node's name, if the other end waits for this end's position.
-    pub(super) greets: Option<String>,
+    pub(super) announce_as: Option<String>,
 }
 
 /// A channel that is being opened or waited for.
@@ -56,11 +56,11 @@ pub(super) type NextChannel = BoxFuture<'static, Result<ReplacementChannel, Outc
 /// Source of new channels.
 pub(super) trait Channels: Send {
     /// The next channel for a flow at position `at`. `accepted`: whether the other end ever answered.
-    fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextChannel;
+    fn next(&mut self, at: Position, accepted: bool, last_use: &mut LastUse) -> NextChannel;
     /// Whether the other end opens the channels, possibly while there is still one.
-    fn arrive(&self) -> bool;
+    fn is_passive(&self) -> bool;
     /// Reports the node where the flow ends.
-    fn held_by(&mut self, _node: String) {}
+    fn set_remote_node(&mut self, _node: String) {}
     /// Why the last attempt to open a channel failed, if that is known.
     fn last_error(&self) -> Option<ChannelError> {
         None
@@ -68,11 +68,11 @@ pub(super) trait Channels: Send {
 }
 
 /// Sets the socket options of a program's connection.
-pub(super) fn tune(socket: &TcpStream) {
+pub(super) fn set_socket_options(socket: &TcpStream) {
     // Optional: a flow works without them.
     let socket = SockRef::from(socket);
     let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE));
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE_IDLE_TIME));
 }
 
 /// Resets a program's connection, so that it notices the abort.
@@ -88,7 +88,7 @@ struct Program {
     /// Whether it closed its sending half.
     finished: bool,
     /// Whether its receiving half was closed.
-    told: bool,
+    write_shut_down: bool,
 }
 
 impl Program {
@@ -112,7 +112,7 @@ impl Program {
             return Err(error);
         }
         if flow.has_inbox() && (ready.is_writable() || ready.is_write_closed()) {
-            let mut slices = [IoSlice::new(&[]); SLICES];
+            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
             let mut filled = 0;
             for (slice, bytes) in slices.iter_mut().zip(flow.inbox()) {
                 *slice = IoSlice::new(bytes);
@@ -127,7 +127,7 @@ impl Program {
                 Err(error) => return Err(error),
             }
         }
-        let room = flow.room().min(BATCH);
+        let room = flow.room().min(MAX_BATCH_BYTES);
         if !self.finished && room > 0 && (ready.is_readable() || ready.is_read_closed()) {
             let mut buffer = BytesMut::with_capacity(room);
             match self.socket.try_read_buf(&mut (&mut buffer).limit(room)) {
@@ -150,8 +150,8 @@ impl Program {
 
     /// Closes the receiving half once the other program has finished.
     fn close_half(&mut self, flow: &Flow) {
-        if !self.told && flow.is_received() {
-            self.told = true;
+        if !self.write_shut_down && flow.is_received() {
+            self.write_shut_down = true;
             // Fails if the program has gone. Its socket error then ends the flow.
             let _ = SockRef::from(&self.socket).shutdown(Shutdown::Write);
         }
@@ -159,6 +159,7 @@ impl Program {
 }
 
 /// Waits for the program's socket; forever if there is none.
+// rename: program_ready
 async fn ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
     match program {
         Some(program) => program.socket.ready(program.interest(flow)).await,
@@ -167,8 +168,8 @@ async fn ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
 }
 
 /// The last error from a channel whose other side stopped reading.
-async fn last_word(tunnel_stream: &mut Option<TunnelStream>) -> ChannelError {
-    let word = async {
+async fn read_close_reason(tunnel_stream: &mut Option<TunnelStream>) -> ChannelError {
+    let close_reason = async {
         loop {
             // Skipped frames are sent again on the next channel.
             if let Err(reason) = next(tunnel_stream).await {
@@ -177,16 +178,17 @@ async fn last_word(tunnel_stream: &mut Option<TunnelStream>) -> ChannelError {
         }
     };
     let silent = || ChannelError::Broken("the gateway stopped reading".to_owned());
-    tokio::time::timeout(LAST_WORD, word).await.unwrap_or_else(|_| silent())
+    tokio::time::timeout(CLOSE_REASON_TIMEOUT, close_reason).await.unwrap_or_else(|_| silent())
 }
 
-async fn until(at: Option<Instant>) {
+async fn sleep_until_some(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
     }
 }
 
+// rename: next_frame
 async fn next(tunnel_stream: &mut Option<TunnelStream>) -> Result<Frame, ChannelError> {
     match tunnel_stream {
         Some(tunnel_stream) => tunnel_stream.incoming.next().await,
@@ -195,7 +197,7 @@ async fn next(tunnel_stream: &mut Option<TunnelStream>) -> Result<Frame, Channel
 }
 
 /// One end of a flow and its dependencies.
-pub(super) struct End<C> {
+pub(super) struct FlowTask<C> {
     pub(super) flow: Flow,
     pub(super) channels: C,
     /// Whether the other end has answered.
@@ -207,10 +209,10 @@ pub(super) struct End<C> {
     pub(super) budget: Arc<Budget>,
 }
 
-impl<C: Channels> End<C> {
+impl<C: Channels> FlowTask<C> {
     /// Runs until both programs have finished, or the flow fails.
     pub(super) async fn run(mut self, socket: TcpStream, tunnel_stream: TunnelStream, metrics: &Metrics) -> Outcome {
-        let mut program = Some(Program { socket, finished: false, told: false });
+        let mut program = Some(Program { socket, finished: false, write_shut_down: false });
         let mut tunnel_stream = Some(tunnel_stream);
         let ended = self.carry(&mut program, &mut tunnel_stream, metrics).await;
         if let Some(Program { socket, .. }) = program {
@@ -222,24 +224,25 @@ impl<C: Channels> End<C> {
         if let Some(TunnelStream { out, mut incoming }) = tunnel_stream {
             // Keeps receiving until the other end closes as well, so that the last frames arrive.
             drop(out);
-            let _ = tokio::time::timeout(LINGER, async move { while incoming.next().await.is_ok() {} }).await;
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, async move { while incoming.next().await.is_ok() {} }).await;
         }
         ended
     }
 
+    // rename: relay
     async fn carry(
         &mut self,
         program: &mut Option<Program>,
         tunnel_stream: &mut Option<TunnelStream>,
         metrics: &Metrics,
     ) -> Outcome {
-        let mut joining: Option<NextChannel> = None;
+        let mut next_channel: Option<NextChannel> = None;
         // The reason of an abort that the other end does not know yet.
         let mut aborted: Option<Outcome> = None;
         let (began, mut share) = (Instant::now(), BudgetShare::new(self.budget.clone()));
-        let mut used = LastUse::new(began);
+        let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
-        let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN);
+        let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN_TIMEOUT);
         loop {
             if let Some(program) = program {
                 program.close_half(&self.flow);
@@ -258,11 +261,11 @@ impl<C: Channels> End<C> {
                 return Outcome::Reset;
             }
             let now = Instant::now();
-            used.update(now, self.flow.carried());
-            if joining.is_none() && (tunnel_stream.is_none() || self.channels.arrive()) {
+            last_use.update(now, self.flow.carried());
+            if next_channel.is_none() && (tunnel_stream.is_none() || self.channels.is_passive()) {
                 // If the other end opens the channels, it is told the position on arrival.
-                let at = if self.channels.arrive() { Position::default() } else { self.flow.position() };
-                joining = Some(self.channels.next(at, self.accepted, &mut used));
+                let at = if self.channels.is_passive() { Position::default() } else { self.flow.position() };
+                next_channel = Some(self.channels.next(at, self.accepted, &mut last_use));
             }
             self.flow.widen(now - began, |bytes| share.take(bytes));
             if !self.flow.owes_acknowledgement() {
@@ -282,18 +285,18 @@ impl<C: Channels> End<C> {
                 () = self.withdrawn.cancelled(), if aborted.is_none() => {
                     self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
                 }
-                () = until(give_up_at) => {
+                () = sleep_until_some(give_up_at) => {
                     let last = match tunnel_stream {
                         None => self.channels.last_error(),
-                        Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN.as_secs()))),
+                        Some(_) => Some(ChannelError::Broken(format!("no answer within {} s", OPEN_TIMEOUT.as_secs()))),
                     };
                     return aborted.unwrap_or_else(|| Outcome::unconnected(last));
                 }
-                joined = async { match &mut joining { Some(joining) => joining.await, None => std::future::pending().await } } => {
-                    joining = None;
-                    match joined {
-                        Ok(joined) => {
-                            if let Err(error) = self.join(joined, tunnel_stream) {
+                replacement = async { match &mut next_channel { Some(next_channel) => next_channel.await, None => std::future::pending().await } } => {
+                    next_channel = None;
+                    match replacement {
+                        Ok(replacement) => {
+                            if let Err(error) = self.join(replacement, tunnel_stream) {
                                 return Outcome::Lost(error.to_string());
                             }
                             self.accepted = true;
@@ -318,7 +321,7 @@ impl<C: Channels> End<C> {
                             return Outcome::Lost(error.to_string());
                         }
                     }
-                    Ok(Frame::Holder(node)) => self.channels.held_by(node),
+                    Ok(Frame::Holder(node)) => self.channels.set_remote_node(node),
                     Ok(Frame::Reset) => {
                         // What preceded the reset may say why. An error changes nothing: the connection is reset next.
                         let _ = program.as_mut().map(|program| program.transfer(Ready::WRITABLE, &mut self.flow, metrics));
@@ -343,10 +346,10 @@ impl<C: Channels> End<C> {
                 permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
                     match permit {
                         Ok(permit) => permit.send(self.frames(false)),
-                        Err(_) => lost = Some(last_word(tunnel_stream).await),
+                        Err(_) => lost = Some(read_close_reason(tunnel_stream).await),
                     }
                 }
-                () = until(acknowledge_at) => {
+                () = sleep_until_some(acknowledge_at) => {
                     acknowledge_at = None;
                     if let Some(tunnel_stream) = tunnel_stream {
                         // If the queue is full, the acknowledgement follows with the queued data.
@@ -363,7 +366,7 @@ impl<C: Channels> End<C> {
                     *tunnel_stream = None;
                     self.is_connected.store(false, Ordering::Relaxed);
                     self.flow.disconnected();
-                    give_up_at.get_or_insert(Instant::now() + HOLD);
+                    give_up_at.get_or_insert(Instant::now() + RESUME_TIMEOUT);
                 }
                 None => {}
             }
@@ -383,27 +386,35 @@ impl<C: Channels> End<C> {
         }
         self.flow.abort();
         aborted.get_or_insert(reason);
-        *give_up_at = Some(Instant::now() + LINGER);
+        *give_up_at = Some(Instant::now() + LINGER_TIMEOUT);
     }
 
-    fn join(&mut self, joined: ReplacementChannel, tunnel_stream: &mut Option<TunnelStream>) -> Result<(), Violation> {
+    // rename: switch_channel
+    fn join(
+        &mut self,
+        replacement: ReplacementChannel,
+        tunnel_stream: &mut Option<TunnelStream>,
+    ) -> Result<(), Violation> {
         self.flow.disconnected();
-        self.flow.connected(joined.at)?;
-        if let Some(node) = joined.greets {
-            joined.tunnel_stream.accept(node, self.flow.position());
+        self.flow.connected(replacement.at)?;
+        if let Some(node) = replacement.announce_as {
+            replacement.tunnel_stream.accept(node, self.flow.position());
         }
-        *tunnel_stream = Some(joined.tunnel_stream);
+        *tunnel_stream = Some(replacement.tunnel_stream);
         self.is_connected.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    fn frames(&mut self, all: bool) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(self.flow.sendable().min(BATCH) + SMALL);
-        self.flow.fill(&mut bytes, BATCH, all);
+    // rename: encode_frames
+    fn frames(&mut self, flush_ack: bool) -> Bytes {
+        let mut bytes =
+            BytesMut::with_capacity(self.flow.sendable().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES);
+        self.flow.fill(&mut bytes, MAX_BATCH_BYTES, flush_ack);
         bytes.freeze()
     }
 
     /// Delivers the remaining data to the program without the other end.
+    // rename: drain_to_program
     async fn deliver(&mut self, program: &mut Option<Program>, metrics: &Metrics) -> Outcome {
         while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
             let ready = open.socket.ready(open.interest(&self.flow)).await;
@@ -439,7 +450,7 @@ mod tests {
             Box::pin(std::future::pending())
         }
 
-        fn arrive(&self) -> bool {
+        fn is_passive(&self) -> bool {
             false
         }
     }
@@ -449,7 +460,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
-        let end = End {
+        let end = FlowTask {
             flow,
             channels: SingleChannel,
             accepted: true,
@@ -467,7 +478,7 @@ mod tests {
         let (mut near, mut far) = (Flow::new(0), Flow::new(0));
         far.connected(near.open()).unwrap();
         near.receive(Frame::Ack(far.position())).unwrap();
-        let tunnel_stream = |out, body| TunnelStream { out, incoming: Incoming::of_body(body) };
+        let tunnel_stream = |out, body| TunnelStream { out, incoming: Incoming::from_body(body) };
         let (mut program, near) = start(near, tunnel_stream(near_out, far_body)).await;
         let (mut service, far) = start(far, tunnel_stream(far_out, near_body)).await;
         for _ in 0..3 {
@@ -486,7 +497,7 @@ mod tests {
         let ((out, _sent), (far, body)) = (outgoing(), outgoing());
         let mut flow = Flow::new(0);
         flow.open();
-        let (mut program, end) = start(flow, TunnelStream { out, incoming: Incoming::of_body(body) }).await;
+        let (mut program, end) = start(flow, TunnelStream { out, incoming: Incoming::from_body(body) }).await;
         for (text, resets) in [("hello", false), ("too many clients", true)] {
             let mut frames = BytesMut::new();
             Frame::Data(text.into()).encode(&mut frames);
@@ -514,7 +525,7 @@ mod tests {
         let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
         let (withdrawn, is_connected) = (CancellationToken::new(), Arc::default());
         let budget = Budgets::default().of("dc2");
-        let end = End { flow, channels, accepted: false, withdrawn, is_connected, budget };
+        let end = FlowTask { flow, channels, accepted: false, withdrawn, is_connected, budget };
         end.run(socket, tunnel_stream, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
     }
 

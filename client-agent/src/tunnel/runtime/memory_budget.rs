@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 /// Bytes that all flows of a process may buffer beyond their initial windows.
-const AHEAD: u64 = 256 << 20;
+const TOTAL_BUDGET_BYTES: u64 = 256 << 20;
 /// The part of them that the flows with one datacenter may use.
-const AHEAD_EACH: u64 = AHEAD / 4;
+const DATACENTER_BUDGET_BYTES: u64 = TOTAL_BUDGET_BYTES / 4;
 
 /// Memory budget for the flows with one datacenter, a part of the common budget.
 #[derive(Debug)]
@@ -18,11 +18,13 @@ pub(super) struct Budget {
     all: Arc<AtomicU64>,
 }
 
+// rename: try_subtract
 fn take(left: &AtomicU64, bytes: u64) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
 }
 
 impl Budget {
+    // rename: reserve
     fn take(&self, bytes: u64) -> bool {
         let taken = take(&self.left, bytes);
         if taken && !take(&self.all, bytes) {
@@ -32,7 +34,7 @@ impl Budget {
         taken
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.left.fetch_add(bytes, Ordering::Relaxed);
         self.all.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -47,18 +49,19 @@ pub(super) struct Budgets {
 
 impl Default for Budgets {
     fn default() -> Self {
-        Self { all: Arc::new(AtomicU64::new(AHEAD)), each: Mutex::default() }
+        Self { all: Arc::new(AtomicU64::new(TOTAL_BUDGET_BYTES)), each: Mutex::default() }
     }
 }
 
 impl Budgets {
+    // rename: for_datacenter
     pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
         let mut each = self.each.lock();
         if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
             return budget;
         }
         each.retain(|_, budget| budget.strong_count() > 0);
-        let budget = Arc::new(Budget { left: AtomicU64::new(AHEAD_EACH), all: self.all.clone() });
+        let budget = Arc::new(Budget { left: AtomicU64::new(DATACENTER_BUDGET_BYTES), all: self.all.clone() });
         each.insert(datacenter.to_owned(), Arc::downgrade(&budget));
         budget
     }
@@ -76,6 +79,7 @@ impl BudgetShare {
     }
 
     /// Reserves more bytes. Returns whether the budget has them.
+    // rename: reserve
     pub(super) fn take(&mut self, bytes: u64) -> bool {
         let taken = self.budget.take(bytes);
         self.taken += if taken { bytes } else { 0 };
@@ -85,7 +89,7 @@ impl BudgetShare {
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        self.budget.give_back(self.taken);
+        self.budget.release(self.taken);
     }
 }
 
@@ -97,15 +101,18 @@ mod tests {
     fn flows_with_one_datacenter_have_their_part_of_the_memory() {
         let budgets = Budgets::default();
         let (greedy, other) = (budgets.of("dc2"), budgets.of("dc3"));
-        assert!(greedy.take(AHEAD_EACH) && !greedy.take(1) && !budgets.of("dc2").take(1));
-        assert!(other.take(AHEAD_EACH));
-        greedy.give_back(AHEAD_EACH);
-        assert!(budgets.of("dc2").take(AHEAD_EACH));
+        assert!(greedy.take(DATACENTER_BUDGET_BYTES) && !greedy.take(1) && !budgets.of("dc2").take(1));
+        assert!(other.take(DATACENTER_BUDGET_BYTES));
+        greedy.release(DATACENTER_BUDGET_BYTES);
+        assert!(budgets.of("dc2").take(DATACENTER_BUDGET_BYTES));
         // The sum is limited as well.
         let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.of(name)).collect();
-        assert_eq!(more.iter().map(|budget| budget.take(AHEAD_EACH)).collect::<Vec<_>>(), [true, true, false]);
+        assert_eq!(
+            more.iter().map(|budget| budget.take(DATACENTER_BUDGET_BYTES)).collect::<Vec<_>>(),
+            [true, true, false]
+        );
         assert!(!more[2].take(1), "what could not be had is not counted either");
-        greedy.give_back(AHEAD_EACH);
-        assert!(more[2].take(AHEAD_EACH));
+        greedy.release(DATACENTER_BUDGET_BYTES);
+        assert!(more[2].take(DATACENTER_BUDGET_BYTES));
     }
 }

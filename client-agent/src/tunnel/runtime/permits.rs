@@ -22,16 +22,16 @@ use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::MAX_EXPORTS;
+use super::MAX_EXPORTS_BYTES;
 
 /// Interval at which a granted permission is checked again.
-const RECHECK: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a request without an answer, and the time for which a refusal is remembered.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of a request.
-const ASK: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a permission is kept current without a flow, so that the next flow need not wait for the other datacenter.
-const KEPT: Duration = Duration::from_secs(60);
+const PERMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of permissions that are kept current.
 const MAX_PERMITS: usize = 20_000;
 
@@ -118,7 +118,7 @@ impl Permits {
     async fn follow(self: Arc<Self>, question: Question, permit: Arc<Permit>) {
         loop {
             let was_allowed = matches!(*permit.verdict.borrow(), Verdict::Allowed);
-            let verdict = match Box::pin(self.ask(&question)).await {
+            let verdict = match Box::pin(self.check_permission(&question)).await {
                 Ok(()) => Verdict::Allowed,
                 Err(status) if Reason::of(&status) == Reason::Denied => Verdict::Denied(status.message().to_owned()),
                 Err(_) if was_allowed => Verdict::Allowed,
@@ -130,10 +130,11 @@ impl Permits {
                 permit.denied.cancel();
             }
 
-            sleep(if is_allowed { RECHECK } else { PAUSE }).await;
+            sleep(if is_allowed { RECHECK_INTERVAL } else { RETRY_DELAY }).await;
             let mut permits = self.permits.lock();
             // The table and this task hold it; every other holder is a flow.
-            let is_unused = Arc::strong_count(&permit) == 2 && (!is_allowed || permit.used.lock().elapsed() > KEPT);
+            let is_unused =
+                Arc::strong_count(&permit) == 2 && (!is_allowed || permit.used.lock().elapsed() > PERMIT_IDLE_TIMEOUT);
             if is_denied || is_unused {
                 permits.remove(&question);
                 return;
@@ -142,7 +143,7 @@ impl Permits {
     }
 
     /// Asks for the readers of the service, which takes `service:read` and nothing else.
-    async fn ask(&self, question: &Question) -> Result<(), Status> {
+    async fn check_permission(&self, question: &Question) -> Result<(), Status> {
         let meta = Meta {
             datacenter: Some(question.datacenter.clone()),
             token: question.token.get().map(str::to_owned),
@@ -150,8 +151,8 @@ impl Permits {
             ..Meta::default()
         };
         let request = meta.request(ExportsRequest { readers_of: question.service.clone(), alone: true });
-        let mut client = StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS);
-        match timeout(ASK, client.exports(request)).await {
+        let mut client = StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
+        match timeout(REQUEST_TIMEOUT, client.exports(request)).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(Reason::Unreachable.status(format!("{} does not answer", question.datacenter))),
         }

@@ -20,9 +20,9 @@ use crate::tunnel::{address, instances, listeners};
 use crate::views::Lookup;
 
 /// How long to avoid a port that a local program used on all addresses, since the program may be restarting.
-const LEFT_ALONE: Duration = Duration::from_secs(60);
+const PORT_HOLD_OFF_TIME: Duration = Duration::from_secs(60);
 /// Backlog of a listener.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// Ports of a service or node that currently accept connections.
 #[derive(Default)]
@@ -145,12 +145,12 @@ impl Inner {
         for port in change.open {
             let now = Instant::now();
             let opened = match open(remote.address, port) {
-                Ok(_) if state.in_use.get(&port).is_some_and(|seen| now < *seen + LEFT_ALONE) => {
+                Ok(_) if state.in_use.get(&port).is_some_and(|seen| now < *seen + PORT_HOLD_OFF_TIME) => {
                     let text = || format!("port {port} is left to a program of this machine that had it a moment ago");
                     remote.failed.entry(port).or_insert_with(text);
                     continue;
                 }
-                opened => opened.and_then(|socket| socket.listen(BACKLOG)),
+                opened => opened.and_then(|socket| socket.listen(LISTEN_BACKLOG)),
             };
             match opened {
                 Ok(socket) => {
@@ -180,7 +180,7 @@ impl Inner {
         // A service needs all its own ports. A node is useful with any.
         let lacks = host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
         let works = if redirected { !remote.ports.is_empty() } else { !lacks && !remote.listeners.is_empty() };
-        remote.is_told |= works;
+        remote.is_advertised |= works;
         let addressing = Some(if works { Addressing::Virtual(remote.address) } else { Addressing::Direct });
         std::mem::replace(&mut remote.addressing, addressing) != addressing
     }
@@ -189,11 +189,11 @@ impl Inner {
     fn reconcile_udp(self: &Arc<Self>, remote: &mut RemoteHost, host: &Host, path: &Arc<Path>) {
         let (address, UdpListeners { ports, listeners, failed }) = (remote.address, &mut remote.udp);
         listeners.retain(|port, listener| {
-            let wanted = ports.contains_key(port);
-            if !wanted {
+            let is_exported = ports.contains_key(port);
+            if !is_exported {
                 listener.stop.cancel();
             }
-            wanted
+            is_exported
         });
         failed.retain(|port, _| ports.contains_key(port));
         for port in ports.keys().filter(|port| !listeners.contains_key(port)).copied().collect::<Vec<u16>>() {
@@ -234,12 +234,12 @@ fn open(address: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpSocket> {
 }
 
 pub(super) fn bind(address: Ipv4Addr, port: u16) -> std::io::Result<TcpListener> {
-    open(address, port)?.listen(BACKLOG)
+    open(address, port)?.listen(LISTEN_BACKLOG)
 }
 
 /// Whether a program listens on this port of all addresses.
 fn is_used_everywhere(port: u16) -> bool {
-    open(address::PROBE, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    open(address::PROBE_ADDRESS, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// The state of local services that are registered with this port.

@@ -10,14 +10,14 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{interval, sleep, timeout};
 
-use super::super::address::{PROBE, REDIRECT_PORT};
+use super::super::address::{PROBE_ADDRESS, REDIRECT_PORT};
 use super::reconcile::bind;
-use super::{Inner, PAUSE, flow_task};
+use super::{ACCEPT_RETRY_DELAY, Inner, flow_task};
 
 /// Interval of checks for the rule.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of a local connection.
-const PROBE_TIME: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The original destination of a redirected connection.
 #[cfg(target_os = "linux")]
@@ -34,8 +34,8 @@ fn destination(_socket: &TcpStream) -> Option<SocketAddrV4> {
 
 impl Inner {
     /// Opens the listener and checks for the rule, once.
-    pub(super) async fn look_for_rule(self: &Arc<Self>) {
-        let look = || async {
+    pub(super) async fn detect_redirect_rule(self: &Arc<Self>) {
+        let detect = || async {
             match bind(Ipv4Addr::LOCALHOST, REDIRECT_PORT) {
                 Ok(listener) => {
                     let (inner, stop) = (self.clone(), self.stop.clone());
@@ -46,15 +46,15 @@ impl Inner {
                 Err(error) => tracing::debug!(port = REDIRECT_PORT, %error, "cannot listen for redirected connections"),
             }
         };
-        self.rule_looked_for.get_or_init(look).await;
+        self.redirect_rule_detected.get_or_init(detect).await;
     }
 
     async fn probe(&self) {
         let led_somewhere =
-            timeout(PROBE_TIME, TcpStream::connect((PROBE, REDIRECT_PORT))).await.is_ok_and(|c| c.is_ok());
+            timeout(PROBE_TIMEOUT, TcpStream::connect((PROBE_ADDRESS, REDIRECT_PORT))).await.is_ok_and(|c| c.is_ok());
         if led_somewhere {
             // If the connection reached this listener, `redirected` becomes true.
-            let _ = timeout(PROBE_TIME, self.redirected.subscribe().wait_for(|redirected| *redirected)).await;
+            let _ = timeout(PROBE_TIMEOUT, self.redirected.subscribe().wait_for(|redirected| *redirected)).await;
         } else {
             self.set_redirected(false);
         }
@@ -68,14 +68,14 @@ impl Inner {
     }
 
     async fn take_redirected(self: Arc<Self>, listener: TcpListener) {
-        let mut tick = interval(PROBE_EVERY);
+        let mut tick = interval(PROBE_INTERVAL);
         loop {
             tokio::select! {
                 accepted = causeway_rpc::serve::accept(&listener) => match accepted {
                     Ok((socket, _)) => self.route(socket),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a redirected connection");
-                        sleep(PAUSE).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
                 _ = tick.tick() => {
@@ -89,7 +89,7 @@ impl Inner {
     /// Passes a connection to the service at its original destination.
     fn route(self: &Arc<Self>, socket: TcpStream) {
         let Some(destination) = destination(&socket) else { return flow_task::reset(socket) };
-        if *destination.ip() == PROBE {
+        if *destination.ip() == PROBE_ADDRESS {
             return self.set_redirected(true);
         }
         match self.accepting_at(destination) {

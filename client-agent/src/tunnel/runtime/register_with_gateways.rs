@@ -19,19 +19,21 @@ use super::tunnel_stream::{Incoming, TunnelStream, outgoing, refusal};
 use super::{GatewaysByName, LocalServices};
 
 /// Interval at which the agent looks for gateways to register with.
-const LOOK: Duration = Duration::from_secs(1);
-/// Pause between attempts after a gateway disconnected, and for how long. Flows wait for the registration once it has restarted.
-const PAUSE: Duration = Duration::from_millis(100);
-const RESTART: Duration = Duration::from_secs(3);
-/// Maximum age of the exports for this decision.
-const EXPORTS: Duration = Duration::from_secs(15);
+const GATEWAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between attempts after a gateway disconnected. Flows wait for the registration once it has restarted.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long these attempts go on.
+const GATEWAY_RESTART_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum age of the exports from which the agent decides whether to register.
+const MAX_EXPORTS_AGE: Duration = Duration::from_secs(15);
 /// Timeout for registering with a gateway.
-const OFFER: Duration = Duration::from_secs(3);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for fetching a stream.
-const FETCH: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Services {
     /// Registers this node for flows with the gateways of this datacenter.
+    // rename-later: register_with_gateways
     pub fn offer_flows(&self, local: LocalServices, gateways: GatewaysByName) {
         let server = self.server();
         server.tasks.spawn(server.clone().offer_flows(local, gateways));
@@ -41,21 +43,22 @@ impl Services {
 impl FlowServer {
     /// Registers with every gateway while a local service is exported with `connect`. Gateways register with each other as well,
     /// for the flows that end at them.
+    // rename: register_with_gateways
     async fn offer_flows(self: Arc<Self>, local: LocalServices, gateways: GatewaysByName) {
-        let mut held: HashMap<String, tokio::task::JoinHandle<()>> = HashMap::new();
-        while self.stop.run_until_cancelled(sleep(LOOK)).await.is_some() {
-            held.retain(|_, task| !task.is_finished());
+        let mut registrations: HashMap<String, tokio::task::JoinHandle<()>> = HashMap::new();
+        while self.stop.run_until_cancelled(sleep(GATEWAY_POLL_INTERVAL)).await.is_some() {
+            registrations.retain(|_, task| !task.is_finished());
             let names = local();
             if !self.exports_any(names.as_deref()).await {
-                held.drain().for_each(|(_, task)| task.abort());
+                registrations.drain().for_each(|(_, task)| task.abort());
                 continue;
             }
             for (name, channel) in gateways() {
                 let server = self.clone();
-                held.entry(name).or_insert_with(|| {
+                registrations.entry(name).or_insert_with(|| {
                     self.tasks.spawn(async move {
                         let stop = server.stop.clone();
-                        let _ = stop.run_until_cancelled(server.keep_offering(&channel)).await;
+                        let _ = stop.run_until_cancelled(server.stay_registered(&channel)).await;
                     })
                 });
             }
@@ -63,17 +66,17 @@ impl FlowServer {
     }
 
     /// Registers with a gateway, and again as soon as it has restarted.
-    async fn keep_offering(self: &Arc<Self>, channel: &Channel) {
+    async fn stay_registered(self: &Arc<Self>, channel: &Channel) {
         let mut until = Instant::now();
         loop {
             if let Some(incoming) = self.register(channel).await {
-                self.offer(channel, incoming).await;
-                until = Instant::now() + RESTART;
+                self.serve_tickets(channel, incoming).await;
+                until = Instant::now() + GATEWAY_RESTART_TIMEOUT;
             }
             if Instant::now() >= until {
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -81,7 +84,7 @@ impl FlowServer {
     async fn register(&self, channel: &Channel) -> Option<Body> {
         let mut request = post(tunnel::ATTACH, Body::empty());
         request.headers_mut().insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
-        let response = timeout(OFFER, channel.call(request)).await.ok()?.ok()?;
+        let response = timeout(REGISTER_TIMEOUT, channel.call(request)).await.ok()?.ok()?;
         if let Some(status) = refusal(response.headers()) {
             tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
             return None;
@@ -90,7 +93,7 @@ impl FlowServer {
     }
 
     /// Serves the flows that a gateway has for this node, until the gateway disconnects.
-    async fn offer(self: &Arc<Self>, channel: &Channel, mut incoming: Body) {
+    async fn serve_tickets(self: &Arc<Self>, channel: &Channel, mut incoming: Body) {
         let mut buffer = BytesMut::new();
         while let Some(Ok(frame)) = incoming.frame().await {
             let Ok(data) = frame.into_data() else { continue };
@@ -113,9 +116,9 @@ impl FlowServer {
         let mut request = post(tunnel::TAKE, body);
         let Ok(value) = http::HeaderValue::try_from(hex(&ticket)) else { return };
         request.headers_mut().insert(tunnel::TICKET, value);
-        let Ok(Ok(response)) = timeout(FETCH, channel.call(request)).await else { return };
+        let Ok(Ok(response)) = timeout(FETCH_TIMEOUT, channel.call(request)).await else { return };
         if refusal(response.headers()).is_none() {
-            self.serve(from, TunnelStream { out, incoming: Incoming::of_body(response.into_body()) }).await;
+            self.serve(from, TunnelStream { out, incoming: Incoming::from_body(response.into_body()) }).await;
         }
     }
 
@@ -125,7 +128,7 @@ impl FlowServer {
             return false;
         }
         // A request without a foreign datacenter returns the exports to all others.
-        let grants = self.exports.grants("", EXPORTS).await;
+        let grants = self.exports.grants("", MAX_EXPORTS_AGE).await;
         grants.is_ok_and(|grants| match services {
             Some(services) => services.iter().any(|service| grants.allow(service)),
             None => !grants.is_empty(),

@@ -25,13 +25,13 @@ use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::tickets::{self, Ticket, message, unhex};
-use super::tunnel_stream::{TunnelStream, outgoing_of};
+use super::tunnel_stream::{TunnelStream, outgoing_with_capacity};
 use crate::tunnel::frame::Frame;
 
 /// Maximum number of tickets that an agent has not read yet.
-const TICKETS: usize = 64;
+const MAX_UNREAD_TICKETS: usize = 64;
 /// Timeout for an agent to fetch a stream.
-const FETCH: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A stream that an agent has to fetch.
 struct PendingStream {
@@ -48,6 +48,7 @@ pub(super) struct FlowAgents {
     waiting: Mutex<HashMap<Ticket, PendingStream>>,
 }
 
+// rename: header_text
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
@@ -64,17 +65,18 @@ impl FlowAgents {
     /// Tells every agent to end the flows of a datacenter that have lost their channel.
     pub(super) async fn end_lost(&self, from: &str) {
         let agents: Vec<_> = self.agents().values().cloned().collect();
-        let told = join_all(agents.iter().map(|agent| agent.send(message(tickets::END, from))));
+        let notifications = join_all(agents.iter().map(|agent| agent.send(message(tickets::END, from))));
         // Tickets wait for less time. An agent that takes longer does not respond, and will soon be disconnected.
-        let _ = timeout(FETCH * 2, told).await;
+        let _ = timeout(FETCH_TIMEOUT * 2, notifications).await;
     }
 
     /// Whether an agent of this node is registered.
-    fn has(&self, node: &str) -> bool {
+    fn is_registered(&self, node: &str) -> bool {
         self.agents().get(&node.to_lowercase()).is_some_and(|agent| !agent.is_closed())
     }
 
     /// Whether an agent of this node was ever registered.
+    // rename: was_registered
     pub(super) fn had(&self, node: &str) -> bool {
         self.agents().contains_key(&node.to_lowercase())
     }
@@ -83,12 +85,13 @@ impl FlowAgents {
     pub(super) fn attach(&self, request: &Request, members: &[Member]) -> Response {
         let node = text(request.headers(), tunnel::NODE).unwrap_or_default().to_lowercase();
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.addr).map(|addr| addr.ip().to_canonical());
-        let is_it = members.iter().any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
-        if !is_it {
+        let is_member =
+            members.iter().any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
+        if !is_member {
             let text = format!("{node:?} is no member of this datacenter with the address that asks");
             return Reason::Denied.status(text).into_http();
         }
-        let (tickets, body) = outgoing_of(TICKETS);
+        let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
         tracing::debug!(node, "an agent registered to accept flows");
         self.agents().insert(node, tickets);
         Response::new(body)
@@ -115,7 +118,7 @@ impl FlowAgents {
             }
         };
         // Either way, the table tells whether it was fetched.
-        let _ = timeout(FETCH, offered).await;
+        let _ = timeout(FETCH_TIMEOUT, offered).await;
         match self.waiting().remove(&ticket) {
             Some(PendingStream { tunnel_stream, first, .. }) => Err((tunnel_stream, first)),
             None => Ok(()),
@@ -145,9 +148,10 @@ impl FlowAgents {
     }
 
     /// A random registered agent among the nodes of healthy instances.
+    // rename: choose_agent
     pub(super) fn beside(&self, nodes: Vec<String>) -> Option<String> {
         use rand::seq::IndexedRandom;
-        let attached: Vec<String> = nodes.into_iter().filter(|node| self.has(node)).collect();
+        let attached: Vec<String> = nodes.into_iter().filter(|node| self.is_registered(node)).collect();
         attached.choose(&mut rand::rng()).cloned()
     }
 }
@@ -162,10 +166,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_gets_all_flows_of_a_burst() {
-        let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_of(TICKETS));
+        let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_with_capacity(MAX_UNREAD_TICKETS));
         agents.agents().insert("db-1".to_owned(), queue);
-        let tunnel_stream = || TunnelStream { out: outgoing().0, incoming: Incoming::of_body(Body::empty()) };
-        let burst = join_all((0..4 * TICKETS).map(|_| agents.pass_on("db-1", "dc2", tunnel_stream(), Frame::Fin)));
+        let tunnel_stream = || TunnelStream { out: outgoing().0, incoming: Incoming::from_body(Body::empty()) };
+        let burst =
+            join_all((0..4 * MAX_UNREAD_TICKETS).map(|_| agents.pass_on("db-1", "dc2", tunnel_stream(), Frame::Fin)));
         let fetches = async {
             while let Some(Ok(frame)) = registration.frame().await {
                 let (ticket, _) = tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();
@@ -174,7 +179,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            passed = burst => assert_eq!(passed.iter().filter(|passed| passed.is_ok()).count(), 4 * TICKETS),
+            passed = burst => assert_eq!(passed.iter().filter(|passed| passed.is_ok()).count(), 4 * MAX_UNREAD_TICKETS),
             () = fetches => panic!("the registration ended"),
         }
     }

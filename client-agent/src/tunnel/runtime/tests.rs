@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 
 use super::tunnel_stream::TunnelStream;
 use super::*;
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 use crate::tunnel::frame::{FlowId, Frame, Position, Refusal, Target};
 use crate::views::fake::{Fake, instance};
 use crate::views::{self, Views};
@@ -32,7 +32,7 @@ struct Servers {
 }
 
 /// Maximum number of connections from one node to one service.
-const EACH: usize = 3;
+const MAX_FLOWS_PER_CLIENT: usize = 3;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -50,7 +50,7 @@ impl StatusService for Servers {
             services: ["db", "db454", "db2729"].map(str::to_owned).into(),
             operations,
             ports: vec![self.further_port.load(Ordering::SeqCst)],
-            flows_per_client: u32::try_from(EACH).unwrap(),
+            flows_per_client: u32::try_from(MAX_FLOWS_PER_CLIENT).unwrap(),
             ..ExportRule::default()
         };
         let mail = ExportRule {
@@ -125,12 +125,12 @@ async fn echo(listener: TcpListener) {
 
 /// Waits until the listeners are as `holds` wants them.
 #[track_caller]
-fn until<'a>(reach: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
-    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + PATIENCE);
+fn until<'a>(tunnel: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
+    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + TEST_TIMEOUT);
     async move {
         while !holds().await {
-            assert!(Instant::now() < deadline, "{caller}: {:?}", reach.list());
-            sleep(PAUSE).await;
+            assert!(Instant::now() < deadline, "{caller}: {:?}", tunnel.list());
+            sleep(ACCEPT_RETRY_DELAY).await;
         }
     }
 }
@@ -181,20 +181,20 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
         names_file: None,
         local_ports: Arc::new(move || local_ports.lock().unwrap().clone()),
     };
-    let reach = Reach::start(parts, stop.clone());
+    let tunnel = Reach::start(parts, stop.clone());
     let host = |name| Host::new("dc2", Kind::Service, name);
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     views.live_service("dc2", "db", deadline).await.unwrap();
-    let Addressing::Virtual(at) = reach.decide(&host("db"), deadline).await else { panic!("{:?}", reach.list()) };
-    assert_eq!(reach.decide(&host("web"), deadline).await, Addressing::Direct, "not exported");
-    assert_eq!(reach.look("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
+    let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else { panic!("{:?}", tunnel.list()) };
+    assert_eq!(tunnel.decide(&host("web"), deadline).await, Addressing::Direct, "not exported");
+    assert_eq!(tunnel.look("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
 
     let mut socket = TcpStream::connect((at, port)).await.unwrap();
     let sent: Vec<u8> = (0..3_000_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let (mut from, mut to) = socket.split();
     let write = async {
-        for (n, piece) in sent.chunks(200_000).enumerate() {
-            to.write_all(piece).await.unwrap();
+        for (n, chunk) in sent.chunks(200_000).enumerate() {
+            to.write_all(chunk).await.unwrap();
             if n % 3 == 2 {
                 cut.send_modify(|n| *n += 1);
             }
@@ -205,37 +205,37 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
         from.read_exact(&mut received).await.unwrap();
         received
     };
-    let ((), received) = timeout(PATIENCE, async { tokio::join!(write, read) }).await.unwrap();
+    let ((), received) = timeout(TEST_TIMEOUT, async { tokio::join!(write, read) }).await.unwrap();
     assert!(received == sent, "every byte, once and in order");
     // Bytes are counted after they were written to the program, which may have read them by then.
-    until(&reach, async || reach.list()[0].counts.received >= 3_000_000).await;
-    let counts = reach.list().remove(0).counts;
+    until(&tunnel, async || tunnel.list()[0].counts.received >= 3_000_000).await;
+    let counts = tunnel.list().remove(0).counts;
     assert_eq!((counts.open, counts.total, counts.refused), (1, 1, 0));
     assert_eq!((counts.sent, counts.received), (3_000_000, 3_000_000));
 
     // Members of a cluster are reached by name, on further ports, and can connect back to the caller's address.
     let node = Host::new("dc2", Kind::Node, "db-1");
-    let Addressing::Virtual(node_at) = reach.decide(&node, deadline).await else { panic!("{:?}", reach.list()) };
+    let Addressing::Virtual(node_at) = tunnel.decide(&node, deadline).await else { panic!("{:?}", tunnel.list()) };
     assert_ne!(node_at, at);
     let member = TcpStream::connect((node_at, further_port)).await.unwrap();
-    let (_, caller) = timeout(PATIENCE, further.accept()).await.unwrap().unwrap();
+    let (_, caller) = timeout(TEST_TIMEOUT, further.accept()).await.unwrap().unwrap();
     if cfg!(target_os = "linux") {
         assert_eq!(caller.ip(), address::of(&Host::new("dc1", Kind::Node, "app-1")));
     }
     let mut other = TcpStream::connect((node_at, port)).await.unwrap();
     other.write_all(b"!").await.unwrap();
-    assert_eq!(timeout(PATIENCE, other.read_u8()).await.unwrap().unwrap(), b'!');
+    assert_eq!(timeout(TEST_TIMEOUT, other.read_u8()).await.unwrap().unwrap(), b'!');
     assert!(TcpStream::connect((node_at, 1)).await.is_err(), "not exported");
 
     // With the PROXY protocol, the service learns the caller before the program's first byte.
-    let Addressing::Virtual(mail_at) = reach.decide(&host("mail"), deadline).await else {
-        panic!("{:?}", reach.list())
+    let Addressing::Virtual(mail_at) = tunnel.decide(&host("mail"), deadline).await else {
+        panic!("{:?}", tunnel.list())
     };
     let mut letter = TcpStream::connect((mail_at, mail_port)).await.unwrap();
     letter.write_all(b"HELO").await.unwrap();
-    let (mut socket_of_mail, _) = timeout(PATIENCE, mail.accept()).await.unwrap().unwrap();
+    let (mut socket_of_mail, _) = timeout(TEST_TIMEOUT, mail.accept()).await.unwrap().unwrap();
     let mut head = [0; 32];
-    timeout(PATIENCE, socket_of_mail.read_exact(&mut head)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, socket_of_mail.read_exact(&mut head)).await.unwrap().unwrap();
     let caller = address::of(&Host::new("dc1", Kind::Node, "app-1")).octets();
     let from_port = letter.local_addr().unwrap().port().to_be_bytes();
     assert_eq!((&head[16..20], &head[24..26], &head[28..]), (&caller[..], &from_port[..], &b"HELO"[..]));
@@ -245,36 +245,36 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let mut buffer = [0; 2000];
     for sent in [[1; 1200], [2; 1200]] {
         program.send_to(&sent, (mail_at, udp_port)).await.unwrap();
-        let (len, caller) = timeout(PATIENCE, log.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (len, caller) = timeout(TEST_TIMEOUT, log.recv_from(&mut buffer)).await.unwrap().unwrap();
         assert_eq!(buffer[..len], sent);
         log.send_to(&buffer[..7], caller).await.unwrap();
-        let (len, from) = timeout(PATIENCE, program.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (len, from) = timeout(TEST_TIMEOUT, program.recv_from(&mut buffer)).await.unwrap().unwrap();
         assert_eq!((&buffer[..len], from), (&sent[..7], (mail_at, udp_port).into()));
     }
 
     // Reaches the limit of one node. The next connection is refused with the reason.
     // The reset may arrive before the connection is established.
     let one_more = async { TcpStream::connect((at, port)).await?.read_u8().await };
-    let end = timeout(PATIENCE, one_more).await.unwrap().unwrap_err();
+    let end = timeout(TEST_TIMEOUT, one_more).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
     let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|reason| reason.contains("reached its limit"));
-    until(&reach, async || reach.list().iter().any(is_limited)).await;
+    until(&tunnel, async || tunnel.list().iter().any(is_limited)).await;
     drop((member, other));
 
     // A local service that is about to start finds its port free.
     drop(further);
     local.lock().unwrap().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
     let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, reason)| reason.contains("is left to a service"));
-    until(&reach, async || reach.list().iter().any(is_left)).await;
-    until(&reach, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
+    until(&tunnel, async || tunnel.list().iter().any(is_left)).await;
+    until(&tunnel, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
 
     servers.exported.store(false, Ordering::SeqCst);
-    let end = timeout(PATIENCE, socket.read_u8()).await.unwrap().unwrap_err();
+    let end = timeout(TEST_TIMEOUT, socket.read_u8()).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
-    until(&reach, async || reach.look("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
+    until(&tunnel, async || tunnel.look("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
     // The listener's own task closes it, which may be after the name has its real address again.
     let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    until(&reach, async || TcpStream::connect((at, port)).await.is_err_and(is_refused)).await;
+    until(&tunnel, async || TcpStream::connect((at, port)).await.is_err_and(is_refused)).await;
     stop.cancel();
 }
 
@@ -291,19 +291,19 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
         names_file: None,
         local_ports: Arc::new(LocalPorts::new),
     };
-    let reach = Reach::start(parts, stop.clone());
+    let tunnel = Reach::start(parts, stop.clone());
     let host = Host::new("dc2", Kind::Service, "db");
-    let address = async || reach.virtual_address(&host, std::time::Instant::now() + PATIENCE).await;
+    let address = async || tunnel.virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT).await;
     assert_eq!(address().await, Err(UnknownTarget));
     assert_eq!(address().await, Err(UnknownTarget), "the failure is remembered, as one");
     servers.silent.store(false, Ordering::SeqCst);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while address().await != Ok(None) {
         assert!(Instant::now() < deadline, "not exported");
-        sleep(PAUSE).await;
+        sleep(ACCEPT_RETRY_DELAY).await;
     }
     servers.silent.store(true, Ordering::SeqCst);
-    sleep(REFRESH * 3).await;
+    sleep(REFRESH_INTERVAL * 3).await;
     assert_eq!(address().await, Ok(None), "what it said last holds");
     stop.cancel();
 }
@@ -315,7 +315,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
     servers.exported.store(true, Ordering::SeqCst);
     let views = Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone());
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     let [first, second] = ["db454", "db2729"].map(|name| Host::new("dc2", Kind::Service, name));
     for name in [&first.name, &second.name] {
         fake.put("dc2", instance("db-1", "192.0.2.1", name, name, i32::from(port)));
@@ -330,16 +330,16 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
         names_file: None,
         local_ports: Arc::new(LocalPorts::new),
     };
-    let reach = Reach::start(parts, stop.clone());
+    let tunnel = Reach::start(parts, stop.clone());
     // As with the firewall rule, where no listener stands in the way of the second name.
-    reach.0.rule_looked_for.set(()).unwrap();
-    reach.0.redirected.send_replace(true);
-    reach.0.read_exports("dc2", false).await;
+    tunnel.0.rule_looked_for.set(()).unwrap();
+    tunnel.0.redirected.send_replace(true);
+    tunnel.0.read_exports("dc2", false).await;
     let address = address::of(&second);
-    assert_eq!(reach.decide(&first, deadline).await, Addressing::Virtual(address));
-    assert_eq!(reach.decide(&second, deadline).await, Addressing::Direct);
-    assert_eq!(*reach.0.accepting_at(SocketAddrV4::new(address, port)).unwrap().host, first);
-    let failed = reach.list().into_iter().find(|of| of.host == second).unwrap().failed;
+    assert_eq!(tunnel.decide(&first, deadline).await, Addressing::Virtual(address));
+    assert_eq!(tunnel.decide(&second, deadline).await, Addressing::Direct);
+    assert_eq!(*tunnel.0.accepting_at(SocketAddrV4::new(address, port)).unwrap().host, first);
+    let failed = tunnel.list().into_iter().find(|of| of.host == second).unwrap().failed;
     assert!(failed[0].1.starts_with("db454.service.dc2 has the same address"), "{failed:?}");
     stop.cancel();
 }
@@ -373,7 +373,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
             }
         }
     };
-    let _both = timeout(PATIENCE, async { tokio::join!(open(), open()) }).await.unwrap();
+    let _both = timeout(TEST_TIMEOUT, async { tokio::join!(open(), open()) }).await.unwrap();
     listener.accept().await.unwrap();
     assert!(listener.accept().now_or_never().is_none(), "a second connection to the service");
     stop.cancel();

@@ -2,13 +2,13 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-const SIZE: usize = 16;
+const TICKET_BYTES: usize = 16;
 
 /// Identifies a stream.
-pub(super) type Ticket = [u8; SIZE];
+pub(super) type Ticket = [u8; TICKET_BYTES];
 
 /// Identifies no stream. Tells the agent to end flows that have lost their channel ([`causeway_proto::tunnel::END`]).
-pub(super) const END: Ticket = [0; SIZE];
+pub(super) const END: Ticket = [0; TICKET_BYTES];
 
 /// Encodes a ticket for a header.
 pub(super) fn hex(ticket: &Ticket) -> String {
@@ -18,8 +18,8 @@ pub(super) fn hex(ticket: &Ticket) -> String {
 /// Decodes a ticket from a header.
 pub(super) fn unhex(text: &str) -> Option<Ticket> {
     let byte = |at: usize| u8::from_str_radix(text.get(at * 2..at * 2 + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..SIZE).map(byte).collect();
-    bytes?.try_into().ok().filter(|_| text.len() == 2 * SIZE)
+    let bytes: Option<Vec<u8>> = (0..TICKET_BYTES).map(byte).collect();
+    bytes?.try_into().ok().filter(|_| text.len() == 2 * TICKET_BYTES)
 }
 
 /// Encodes a message to an agent: the ticket and the calling datacenter.
@@ -33,10 +33,10 @@ pub(super) fn message(ticket: Ticket, from: &str) -> Bytes {
 
 /// Takes the next message from the buffer, if it is complete.
 pub(super) fn read(buffer: &mut BytesMut) -> Option<(Ticket, String)> {
-    let len = usize::from(*buffer.get(SIZE)?);
-    let from = String::from_utf8_lossy(buffer.get(SIZE + 1..SIZE + 1 + len)?).into_owned();
-    let ticket = buffer.get(..SIZE)?.try_into().ok()?;
-    buffer.advance(SIZE + 1 + len);
+    let len = usize::from(*buffer.get(TICKET_BYTES)?);
+    let from = String::from_utf8_lossy(buffer.get(TICKET_BYTES + 1..TICKET_BYTES + 1 + len)?).into_owned();
+    let ticket = buffer.get(..TICKET_BYTES)?.try_into().ok()?;
+    buffer.advance(TICKET_BYTES + 1 + len);
     Some((ticket, from))
 }
 

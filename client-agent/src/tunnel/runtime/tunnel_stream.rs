@@ -15,8 +15,8 @@ use tonic::body::Body;
 
 use super::super::frame::{Decoder, Frame, Position};
 
-/// Capacity of the send queue, in pieces of up to [`super::flow_task::BATCH`] bytes of data.
-const QUEUE: usize = 2;
+/// Capacity of the send queue, in pieces of up to [`super::flow_task::MAX_BATCH_BYTES`] bytes of data.
+const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// Why a channel ended.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    pub(super) fn of_body(body: Body) -> Self {
+    pub(super) fn from_body(body: Body) -> Self {
         Self { source: Source::Body(body), rest: Bytes::new(), decoder: Decoder::default() }
     }
 
@@ -118,12 +118,12 @@ fn lost(status: &Status) -> ChannelError {
 
 /// The sending side, as the body of a request or response.
 pub(super) fn outgoing() -> (mpsc::Sender<Bytes>, Body) {
-    outgoing_of(QUEUE)
+    outgoing_with_capacity(SEND_QUEUE_CAPACITY)
 }
 
 /// As [`outgoing`], with the given capacity.
-pub(super) fn outgoing_of(pieces: usize) -> (mpsc::Sender<Bytes>, Body) {
-    let (out, queue) = mpsc::channel(pieces);
+pub(super) fn outgoing_with_capacity(capacity: usize) -> (mpsc::Sender<Bytes>, Body) {
+    let (out, queue) = mpsc::channel(capacity);
     let frames = ReceiverStream::new(queue).map(|bytes| Ok::<_, Status>(hyper::body::Frame::data(bytes)));
     (out, Body::new(StreamBody::new(frames)))
 }
@@ -137,12 +137,18 @@ pub(super) struct TunnelStream {
 impl TunnelStream {
     /// Opens a channel through the gateway behind `channel`. Sending need not wait for the response.
     pub(super) fn open(channel: &Channel, datacenter: &str, service: &str, first: &Frame) -> Self {
-        Self::open_with(channel, datacenter, service, first, QUEUE)
+        Self::open_with(channel, datacenter, service, first, SEND_QUEUE_CAPACITY)
     }
 
     /// As [`TunnelStream::open`], with the given capacity.
-    pub(super) fn open_with(channel: &Channel, datacenter: &str, service: &str, first: &Frame, pieces: usize) -> Self {
-        let (out, body) = outgoing_of(pieces);
+    pub(super) fn open_with(
+        channel: &Channel,
+        datacenter: &str,
+        service: &str,
+        first: &Frame,
+        capacity: usize,
+    ) -> Self {
+        let (out, body) = outgoing_with_capacity(capacity);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);
@@ -155,18 +161,18 @@ impl TunnelStream {
         let answer = Box::pin(async move { channel.call(request).await });
         let incoming = Incoming { source: Source::Answer(answer), rest: Bytes::new(), decoder: Decoder::default() };
         let tunnel_stream = Self { out, incoming };
-        tunnel_stream.say(first);
+        tunnel_stream.send_now(first);
         tunnel_stream
     }
 
     /// Accepts a flow that ends at this node.
     pub(super) fn accept(&self, node: String, at: Position) {
-        self.say(&Frame::Holder(node));
-        self.say(&Frame::Accept(at));
+        self.send_now(&Frame::Holder(node));
+        self.send_now(&Frame::Accept(at));
     }
 
     /// Sends one of the first frames, for which the queue has room.
-    pub(super) fn say(&self, frame: &Frame) {
+    pub(super) fn send_now(&self, frame: &Frame) {
         let mut bytes = BytesMut::new();
         frame.encode(&mut bytes);
         // Fails if the other end has already gone, which the next received frame reports.

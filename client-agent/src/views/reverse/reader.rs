@@ -14,16 +14,16 @@ use tokio::sync::Mutex;
 
 use super::{Index, Owners, add, nodes};
 use crate::views::view::NamesView;
-use crate::views::{MAX_MESSAGE, ViewError, ViewValue};
+use crate::views::{MAX_MESSAGE_BYTES, ViewError, ViewValue};
 
 /// How long the addresses of nodes are cached.
-const NODES_KEPT: Duration = Duration::from_secs(1);
+const NODES_TTL: Duration = Duration::from_secs(1);
 /// How long the addresses of services are cached; reading them takes one call for each service.
-const SERVICES_KEPT: Duration = Duration::from_secs(5);
+const SERVICES_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services read.
 const MAX_SERVICES: usize = 4096;
 /// Maximum number of concurrent calls.
-const MAX_CALLS: usize = 16;
+const MAX_CONCURRENT_CALLS: usize = 16;
 
 type CachedIndex = Mutex<Option<(Instant, Arc<Index>)>>;
 
@@ -49,11 +49,11 @@ impl Reverse {
         catalog: &Catalog<'_>,
         names: impl Future<Output = Result<ViewValue<NamesView>, ViewError>>,
     ) -> Result<Owners, ViewError> {
-        let by_node = cached(&self.nodes, NODES_KEPT, read_nodes(catalog)).await?;
+        let by_node = cached(&self.nodes, NODES_TTL, read_nodes(catalog)).await?;
         if let Some(nodes) = by_node.get(&ip) {
             return Ok(Owners { nodes: nodes.clone(), services: Vec::new() });
         }
-        let by_service = cached(&self.services, SERVICES_KEPT, read_services(catalog, names)).await?;
+        let by_service = cached(&self.services, SERVICES_TTL, read_services(catalog, names)).await?;
         Ok(Owners { nodes: Vec::new(), services: by_service.get(&ip).cloned().unwrap_or_default() })
     }
 }
@@ -75,7 +75,7 @@ async fn cached(
 }
 
 async fn read_nodes(catalog: &Catalog<'_>) -> Result<Index, ViewError> {
-    let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
+    let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let reply = client.list_nodes(catalog.meta.request(ListNodesRequest::default())).await;
     Ok(nodes(reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?.into_inner().nodes))
 }
@@ -89,11 +89,11 @@ async fn read_services(
     let names: Vec<String> = names.value.iter().take(MAX_SERVICES).map(ToString::to_string).collect();
     let mut replies = futures::stream::iter(names)
         .map(|service| {
-            let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-            let ask = catalog.meta.request(ServiceNodesRequest { service, ..ServiceNodesRequest::default() });
-            async move { client.service_nodes(ask).await }
+            let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let request = catalog.meta.request(ServiceNodesRequest { service, ..ServiceNodesRequest::default() });
+            async move { client.service_nodes(request).await }
         })
-        .buffer_unordered(MAX_CALLS);
+        .buffer_unordered(MAX_CONCURRENT_CALLS);
     while let Some(reply) = replies.next().await {
         let reply = reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?;
         add(&mut index, &reply.into_inner().instances);

@@ -19,9 +19,9 @@ use crate::acl::TokenState;
 use crate::views::table::Reader;
 
 /// Interval between two saves, which write only if something changed.
-pub(in crate::views) const SAVE_EVERY: Duration = Duration::from_secs(15);
+pub(in crate::views) const SAVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unchanged content is saved again after this time, so that its recorded age stays low.
-const RENEW_EVERY: Duration = Duration::from_secs(600);
+const REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The saved views, and their file if there is one.
 #[derive(Debug, Default)]
@@ -98,10 +98,10 @@ impl SavedFile {
         &self,
         kind: TopicKind,
         key: &str,
-        most: Duration,
+        max_age: Duration,
     ) -> Option<(ViewEvent, Instant, u64)> {
         let state = self.lock();
-        let (event, age) = state.saved.recall(kind, key, unix_ms(), most)?;
+        let (event, age) = state.saved.recall(kind, key, unix_ms(), max_age)?;
         Some((event, boot_clock::now().checked_sub(age)?, state.saved.permissions(kind, key)))
     }
 
@@ -138,7 +138,7 @@ impl SavedFile {
     pub(in crate::views) fn write(&self, now: Instant, last: bool) {
         let (path, bytes) = {
             let mut state = self.lock();
-            let is_old = |at| now.saturating_duration_since(at) >= RENEW_EVERY;
+            let is_old = |at| now.saturating_duration_since(at) >= REWRITE_INTERVAL;
             let old = state.written.is_none_or(is_old) && !state.saved.views.is_empty();
             let due = (state.saved.changed || old) && state.retries.is_due(now);
             let Some(path) = state.path.clone().filter(|_| due || last) else { return };

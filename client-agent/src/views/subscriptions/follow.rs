@@ -17,23 +17,24 @@ use tracing::Instrument;
 
 use super::super::table::Slot;
 use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
-use super::super::{MAX_MESSAGE, ViewError};
-use super::outage::{Outage, PACE};
+use super::super::{MAX_MESSAGE_BYTES, ViewError};
+use super::outage::{MAX_RETRY_INTERVAL, Outage};
 use super::token::recheck;
 use super::{Inner, Topic, copy, fact_key, key};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
-const ABSENCE_KEPT: Duration = Duration::from_secs(1);
+const ABSENCE_TTL: Duration = Duration::from_secs(1);
 /// How long the failure of a datacenter or view is cached, so that a flood of lookups does not become a flood of calls.
-const FAILURE_KEPT: Duration = Duration::from_millis(250);
+const FAILURE_TTL: Duration = Duration::from_millis(250);
 /// Without a path, a datacenter counts as gone after this silence, and its views are dropped.
-const LEFT_AFTER: Duration = Duration::from_secs(60);
+const NO_PATH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for opening a stream.
-const OPEN_TIME: Duration = Duration::from_secs(2);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a view without content retries after transient failures.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 
+// rename: StreamEnd
 enum End {
     /// No service or node has this name.
     Absent,
@@ -52,10 +53,11 @@ pub(super) struct Subject {
 }
 
 /// Runs the stream of one view until it is dropped. `trace`: that of the lookup which opened it.
+// rename: run_view
 pub(super) async fn keep<C: Topic>(
     inner: Arc<Inner>,
     subject: Subject,
-    slot: Arc<Slot<C::Seen>>,
+    slot: Arc<Slot<C::Value>>,
     mut trace: Option<Trace>,
 ) {
     let Subject { dc, key, spelled } = subject;
@@ -67,8 +69,8 @@ pub(super) async fn keep<C: Topic>(
         let resolved = async { drop(token_state.wait_for(|state| *state != TokenState::Pending).await) };
         slot.cancel.run_until_cancelled(resolved).await;
         token = token_state.borrow_and_update().clone();
-        if let Some((event, heard, permissions)) = inner.saved.recall(C::KIND, &key, inner.stale_limit()) {
-            machine = Machine::restored(event, heard);
+        if let Some((event, confirmed_at, permissions)) = inner.saved.recall(C::KIND, &key, inner.stale_limit()) {
+            machine = Machine::restored(event, confirmed_at);
             slot.set_permissions(permissions);
         }
         if !recheck(&token, &dc, &slot, &machine) {
@@ -78,8 +80,8 @@ pub(super) async fn keep<C: Topic>(
     }
 
     let (mut attempt, mut unanswered) = (0_u32, 0_u32);
-    let born = Instant::now();
-    let mut heard = born;
+    let started = Instant::now();
+    let mut last_event_at = started;
     let mut outage: Option<Arc<Outage>> = None;
     loop {
         if is_remote && *token_state.borrow() != token {
@@ -99,7 +101,8 @@ pub(super) async fn keep<C: Topic>(
         let began = boot_clock::now();
         let age_then = |machine: &Machine<C>| machine.replaceable(began).unwrap_or_default();
         let age_before = age_then(&machine);
-        let follow = follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut heard, &mut outage);
+        let follow =
+            follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut last_event_at, &mut outage);
         let end = tokio::select! {
             biased;
             () = slot.cancel.cancelled() => {
@@ -119,7 +122,7 @@ pub(super) async fn keep<C: Topic>(
         };
         let (error, removed) = match end {
             End::Absent => {
-                inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_KEPT);
+                inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
                 inner.saved.forget(C::KIND, &key);
                 C::table(&inner).remove(&key, &slot);
                 // Invalidates responses that were cached from this view.
@@ -145,26 +148,26 @@ pub(super) async fn keep<C: Topic>(
             tracing::debug!(datacenter = dc, topic = spelled, %error, "view stream failed; serving its last content");
             slot.publish(machine.state());
         }
-        let lasting = match &error {
+        let is_permanent = match &error {
             ViewError::Denied => true,
             // Without a valid token, content is served only as long as its stream is up.
             _ if !token.may_read_copies() && machine.is_whole() => true,
-            ViewError::NoPath(_) => removed || !machine.is_whole() || heard.elapsed() > LEFT_AFTER,
+            ViewError::NoPath(_) => removed || !machine.is_whole() || last_event_at.elapsed() > NO_PATH_TIMEOUT,
             ViewError::Unreachable(_) => !machine.is_whole(),
-            _ => !machine.is_whole() && born.elapsed() > PATIENCE,
+            _ => !machine.is_whole() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
         };
-        if lasting {
+        if is_permanent {
             let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
             let name = if whole_dc { dc.clone() } else { fact_key::<C>(&key) };
-            inner.failures.lock().learn(Instant::now(), &name, error.clone(), FAILURE_KEPT);
+            inner.failures.lock().learn(Instant::now(), &name, error.clone(), FAILURE_TTL);
             C::table(&inner).remove(&key, &slot);
             slot.fail(error);
             return;
         }
-        let pause = if outage.is_some() {
+        let delay = if outage.is_some() {
             // The turns limit the cost of these retries: a long pause, now or after the next stream, would only delay the return.
             unanswered = unanswered.saturating_add(1);
-            backoff(unanswered, rand::random()).min(PACE / 2)
+            backoff(unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
         } else {
             (attempt, unanswered) = (attempt.saturating_add(1), 0);
             backoff(attempt, rand::random())
@@ -173,8 +176,8 @@ pub(super) async fn keep<C: Topic>(
         let queue = (is_outage && machine.is_whole()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
         let retry = async {
             match queue {
-                Some(outage) => outage.wait(pause, rand::random()).await,
-                None => sleep(pause).await,
+                Some(outage) => outage.wait(delay, rand::random()).await,
+                None => sleep(delay).await,
             }
         };
         tokio::select! {
@@ -187,15 +190,16 @@ pub(super) async fn keep<C: Topic>(
 
 /// Follows one stream to its end. `outage`: the one that this view waited for, which current content ends.
 #[allow(clippy::too_many_arguments, reason = "the state of one stream, which lives in its task")]
+// rename: follow_stream
 async fn follow<C: Topic>(
     inner: &Inner,
     dc: &str,
     spelled: &str,
     trace: Trace,
-    slot: &Slot<C::Seen>,
+    slot: &Slot<C::Value>,
     machine: &mut Machine<C>,
     attempt: &mut u32,
-    heard: &mut Instant,
+    last_event_at: &mut Instant,
     outage: &mut Option<Arc<Outage>>,
 ) -> End {
     let is_remote = dc != inner.datacenter;
@@ -217,12 +221,12 @@ async fn follow<C: Topic>(
         },
         ..Meta::default()
     };
-    let mut client = ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-    let ask = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
-    let asked = boot_clock::now();
-    let mut stream = match timeout(OPEN_TIME, ask).await {
+    let mut client = ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let subscribe = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
+    let requested_at = boot_clock::now();
+    let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the request.
-        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(asked) >= SILENCE => {
+        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(requested_at) >= SILENCE => {
             return End::Broken(ViewError::Deadline);
         }
         Ok(Ok(response)) => {
@@ -256,13 +260,13 @@ async fn follow<C: Topic>(
             Err(_) => return End::Broken(unusable(Violation::Late)),
         };
         let now = boot_clock::now();
-        *heard = Instant::now();
+        *last_event_at = Instant::now();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
             Err(violation) => return End::Broken(unusable(violation)),
         };
         // A stream that ends soon after its snapshot does not make the next one come sooner.
-        if now.saturating_duration_since(asked) >= 2 * SILENCE {
+        if now.saturating_duration_since(requested_at) >= 2 * SILENCE {
             *attempt = 0;
         }
         // Before the content is published, so that readers take it for current.

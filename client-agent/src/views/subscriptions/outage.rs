@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Time between two retries, of whichever views: at first, and at the longest. Chance shortens it by up to a half.
-const FIRST_PACE: Duration = Duration::from_millis(100);
-pub(in super::super) const PACE: Duration = Duration::from_secs(1);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(in super::super) const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Mean time between the subscriptions of views that waited, once the datacenter answers.
-const SPREAD: Duration = Duration::from_micros(500);
+const RESUBSCRIBE_SPACING: Duration = Duration::from_micros(500);
 
 /// The outages that views wait for, by datacenter.
 #[derive(Default)]
@@ -50,15 +50,15 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Waits for a view's own `pause`, and then for its turn or for another view's answer. `chance` is in 0..=1.
-    pub(super) async fn wait(&self, pause: Duration, chance: f64) {
+    /// Waits for a view's own `delay`, and then for its turn or for another view's answer. `jitter` is in 0..=1.
+    pub(super) async fn wait(&self, delay: Duration, jitter: f64) {
         let mut answered = self.answered.subscribe();
-        sleep(pause).await;
+        sleep(delay).await;
         let turn = async {
             let mut turns = self.turns.lock().await;
             sleep_until(turns.next).await;
             turns.taken = turns.taken.saturating_add(1);
-            turns.next = Instant::now() + backoff::pause(FIRST_PACE, PACE, turns.taken, chance);
+            turns.next = Instant::now() + backoff::pause(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL, turns.taken, jitter);
         };
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ impl Outage {
             () = turn => return,
         }
         let waiting = *answered.borrow();
-        sleep((SPREAD * waiting).mul_f64(chance)).await;
+        sleep((RESUBSCRIBE_SPACING * waiting).mul_f64(jitter)).await;
     }
 
     /// A retry got newer content, or a refusal that is not about the outage: every view that waits has to ask for itself.
@@ -83,12 +83,12 @@ mod tests {
     use super::*;
 
     /// When each of 100 views of these datacenters in turn may retry.
-    async fn retries(outages: &Outages, datacenters: &[&str], pause: Duration, chance: fn(u8) -> f64) -> Vec<Duration> {
+    async fn retries(outages: &Outages, datacenters: &[&str], delay: Duration, jitter: fn(u8) -> f64) -> Vec<Duration> {
         // A view holds its outage while it retries.
         let _held: Vec<_> = datacenters.iter().map(|dc| outages.of(dc)).collect();
         let began = Instant::now();
         let retry = async |(n, dc): (u8, &&str)| {
-            outages.of(dc).wait(pause, chance(n)).await;
+            outages.of(dc).wait(delay, jitter(n)).await;
             began.elapsed()
         };
         let mut times = join_all((0..100).zip(datacenters.iter().cycle()).map(retry)).await;
@@ -108,12 +108,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_spreads_those_who_wait_and_shortens_no_pause() {
-        let (outages, pause) = (Outages::default(), Duration::from_secs(1));
+        let (outages, delay) = (Outages::default(), Duration::from_secs(1));
         let answer = async {
-            sleep(pause / 2).await;
+            sleep(delay / 2).await;
             outages.of("dc2").answered();
         };
-        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], pause, |n| f64::from(n) / 100.0), answer);
-        assert_eq!((times[0], times[50], times[98]), (pause, pause + SPREAD * 50, pause + SPREAD * 98));
+        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], delay, |n| f64::from(n) / 100.0), answer);
+        assert_eq!(
+            (times[0], times[50], times[98]),
+            (delay, delay + RESUBSCRIBE_SPACING * 50, delay + RESUBSCRIBE_SPACING * 98)
+        );
     }
 }

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 use super::{Inner, Views, key};
 
 /// How long a write is remembered. Servers that lag further behind their leader serve no views.
-const WRITTEN_KEPT: Duration = Duration::from_secs(10);
+const WRITE_INDEX_TTL: Duration = Duration::from_secs(10);
 
 /// How long to wait until a name with capitals is in the list of names.
-const SPELLED: Duration = Duration::from_millis(250);
+const SPELLING_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Views {
     /// Records that the catalog took a write about this service at this index. Views opened from now on are at least as new.
     pub fn record_write(&self, service: &str, index: u64) {
         let (inner, now) = (&*self.0, Instant::now());
         let key = key(&inner.datacenter, &service.to_lowercase());
-        inner.written.lock().learn(now, &key, index, WRITTEN_KEPT);
+        inner.written.lock().learn(now, &key, index, WRITE_INDEX_TTL);
         // Ends a cached absence of the service.
         inner.absences.lock().learn(now, &key, index, Duration::ZERO);
     }
@@ -37,7 +37,7 @@ impl Views {
             {
                 // That lookup needs the registered spelling. ACLs may keep the name out of the list for ever, hence the timeout.
                 let spelled = names.reached(|live| live.index >= index || live.value.find(&lower).is_some());
-                let _ = tokio::time::timeout(SPELLED, spelled).await;
+                let _ = tokio::time::timeout(SPELLING_TIMEOUT, spelled).await;
             }
         }
     }
