@@ -2,6 +2,7 @@
 
 pub mod alias;
 mod docker;
+mod error;
 mod grpc;
 mod h2ping;
 pub(crate) mod http;

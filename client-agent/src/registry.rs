@@ -11,7 +11,7 @@ pub use causeway_api::definition::{
     CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Source, Status,
 };
 pub use file::Folder;
-pub use handle::{OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
+pub use handle::{DefinitionError, OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
 pub use policy::Policy;
 pub use state::{ChangeError, Local, LocalCheck, LocalService, RegisterError};
 pub use validate::meta as check_meta;

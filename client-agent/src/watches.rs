@@ -62,6 +62,24 @@ struct WatchTasks {
     plans: Vec<(Plan, AbortHandle)>,
 }
 
+/// Why a handler failed.
+#[derive(Debug, thiserror::Error)]
+enum HandlerError {
+    #[error("it names no program")]
+    NoProgram,
+    #[error("fork/exec {program}: {source}")]
+    Start { program: String, source: std::io::Error },
+    #[error("waiting for {program}: {source}")]
+    Wait { program: String, source: std::io::Error },
+    #[error("{program}: {status}; it said {output:?}")]
+    Exit { program: String, status: std::process::ExitStatus, output: String },
+    #[error("TLS cannot be set up")]
+    Tls,
+    /// The request failed. This is its output, without the path of the URL.
+    #[error("{0}")]
+    Http(String),
+}
+
 /// Dependencies of handlers.
 struct HandlerContext {
     ca_files: Vec<PathBuf>,
@@ -141,20 +159,26 @@ impl HandlerContext {
         let outcome = match &plan.handler {
             Handler::Args(args) => match args.split_first() {
                 Some((program, args)) => script(program, args, index, &input).await,
-                None => Err("it names no program".to_owned()),
+                None => Err(HandlerError::NoProgram),
             },
             Handler::Shell(line) => script("/bin/sh", &["-c".to_owned(), line.clone()], index, &input).await,
             Handler::Http { request, timeout } => self.http(request, *timeout, index, input).await,
         };
         match outcome {
             Ok(output) => tracing::debug!(?kind, output, "watch handler output"),
-            Err(error) => tracing::error!(?kind, error, "failed to run watch handler"),
+            Err(error) => tracing::error!(?kind, error = error.to_string(), "failed to run watch handler"),
         }
     }
 
-    async fn http(&self, request: &HttpCheck, within: Duration, index: u64, body: String) -> Result<String, String> {
+    async fn http(
+        &self,
+        request: &HttpCheck,
+        within: Duration,
+        index: u64,
+        body: String,
+    ) -> Result<String, HandlerError> {
         let made = || Tls::new(&checks::authorities(&self.ca_files)).ok();
-        let Some(tls) = self.tls.get_or_init(made) else { return Err("TLS cannot be set up".to_owned()) };
+        let Some(tls) = self.tls.get_or_init(made) else { return Err(HandlerError::Tls) };
         let mut request = HttpCheck { body, ..request.clone() };
         for (name, value) in [("Content-Type", "application/json".to_owned()), ("X-Consul-Index", index.to_string())] {
             if !request.header.keys().any(|k| k.eq_ignore_ascii_case(name)) {
@@ -168,20 +192,20 @@ impl HandlerContext {
         // The output goes to the log, and the path of a webhook is often its password.
         let without_path = |output: String| output.replace(&redact::url(&request.url), &redact::origin(&request.url));
         match timeout(within, checks::http::run(&request, MAX_OUTPUT_BYTES, tls)).await {
-            Err(_) => Err(without_path(checks::http::timed_out(&request))),
+            Err(_) => Err(HandlerError::Http(without_path(checks::http::timed_out(&request)))),
             Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
-            Ok(outcome) => Err(without_path(outcome.output)),
+            Ok(outcome) => Err(HandlerError::Http(without_path(outcome.output))),
         }
     }
 }
 
 /// Runs a handler until it ends. Its process group is killed if this future is dropped earlier.
-async fn script(program: &str, args: &[String], index: u64, input: &str) -> Result<String, String> {
+async fn script(program: &str, args: &[String], index: u64, input: &str) -> Result<String, HandlerError> {
     let mut command = Command::new(program);
     command.args(args).env("CONSUL_INDEX", index.to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|e| format!("fork/exec {program}: {e}"))?;
+    let mut child = command.spawn().map_err(|source| HandlerError::Start { program: program.to_owned(), source })?;
     let group = Group::of(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let mut tail = Tail::new(MAX_OUTPUT_BYTES);
@@ -192,10 +216,10 @@ async fn script(program: &str, args: &[String], index: u64, input: &str) -> Resu
         }
     };
     tokio::join!(write_input, read_both(stdout, stderr, &mut tail));
-    let status = child.wait().await.map_err(|e| format!("waiting for {program}: {e}"))?;
+    let status = child.wait().await.map_err(|source| HandlerError::Wait { program: program.to_owned(), source })?;
     group.release();
     let output = tail.captured();
-    if status.success() { Ok(output) } else { Err(format!("{program}: {status}; it said {output:?}")) }
+    if status.success() { Ok(output) } else { Err(HandlerError::Exit { program: program.to_owned(), status, output }) }
 }
 
 #[cfg(test)]

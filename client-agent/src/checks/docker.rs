@@ -1,6 +1,6 @@
 //! Checks inside a container, through Docker's API on its Unix socket. The driver enforces the timeout.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use causeway_api::docker;
@@ -9,7 +9,7 @@ use http_body_util::Full;
 use tokio::net::UnixStream;
 
 use super::Outcome;
-use super::http::send_over;
+use super::http::{HttpError, send_over};
 use crate::process::Tail;
 use crate::registry::{ScriptCheck, Status};
 
@@ -17,6 +17,32 @@ use crate::registry::{ScriptCheck, Status};
 const MAX_API_RESPONSE_BYTES: usize = 64 << 10;
 /// Default shell.
 const DEFAULT_SHELL: &str = "/bin/sh";
+
+/// Why a command did not run in its container, or its result is unknown.
+#[derive(Debug, thiserror::Error)]
+enum DockerError {
+    #[error("Cannot connect to the Docker daemon at unix://{}: {source}; is it running?", .socket.display())]
+    Connect { socket: PathBuf, source: std::io::Error },
+    #[error("{0:?} is no container id")]
+    InvalidId(String),
+    #[error("create exec failed for unknown container {0:?}")]
+    UnknownContainer(String),
+    #[error("create exec failed since container {0:?} is paused or stopped")]
+    NotRunning(String),
+    #[error("create exec failed for container {container:?} with status {status}: {text}")]
+    Create { container: String, status: u16, text: String },
+    #[error("start exec failed for container {container:?} with status {status}")]
+    Start { container: String, status: u16 },
+    #[error("inspect exec failed for container {container:?} with status {status}")]
+    Inspect { container: String, status: u16 },
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    /// The daemon's response cannot be decoded.
+    #[error("{0}")]
+    Response(Box<dyn std::error::Error + Send + Sync>),
+}
 
 /// Runs the check. Exit status 0 is passing, 1 a warning, anything else critical.
 pub(super) async fn run(socket: &Path, container: &str, shell: &str, script: &ScriptCheck, limit: usize) -> Outcome {
@@ -29,7 +55,7 @@ pub(super) async fn run(socket: &Path, container: &str, shell: &str, script: &Sc
             };
             Outcome::new(status, output)
         }
-        Err(error) => Outcome::critical(error),
+        Err(error) => Outcome::critical(error.to_string()),
     }
 }
 
@@ -39,7 +65,7 @@ async fn exec(
     shell: &str,
     script: &ScriptCheck,
     limit: usize,
-) -> Result<(i64, String), String> {
+) -> Result<(i64, String), DockerError> {
     let shell = if shell.is_empty() { DEFAULT_SHELL } else { shell };
     let command = match script {
         ScriptCheck::Args(args) => args.clone(),
@@ -51,40 +77,40 @@ async fn exec(
             .await?;
     match code {
         StatusCode::CREATED => {}
-        StatusCode::NOT_FOUND => return Err(format!("create exec failed for unknown container {container:?}")),
+        StatusCode::NOT_FOUND => return Err(DockerError::UnknownContainer(container.to_owned())),
         StatusCode::CONFLICT => {
-            return Err(format!("create exec failed since container {container:?} is paused or stopped"));
+            return Err(DockerError::NotRunning(container.to_owned()));
         }
         _ => {
-            return Err(format!(
-                "create exec failed for container {container:?} with status {}: {}",
-                code.as_u16(),
-                text.text().trim()
-            ));
+            return Err(DockerError::Create {
+                container: container.to_owned(),
+                status: code.as_u16(),
+                text: text.text().trim().to_owned(),
+            });
         }
     }
-    let id = docker::id(&text.text())?;
+    let id = docker::id(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
     let (code, output) =
         call(socket, Method::POST, &format!("/exec/{}/start", name(&id)?), docker::START.to_owned(), limit).await?;
     if code != StatusCode::OK {
-        return Err(format!("start exec failed for container {container:?} with status {}", code.as_u16()));
+        return Err(DockerError::Start { container: container.to_owned(), status: code.as_u16() });
     }
     let (code, text) =
         call(socket, Method::GET, &format!("/exec/{}/json", name(&id)?), String::new(), MAX_API_RESPONSE_BYTES).await?;
     if code != StatusCode::OK {
-        return Err(format!("inspect exec failed for container {container:?} with status {}", code.as_u16()));
+        return Err(DockerError::Inspect { container: container.to_owned(), status: code.as_u16() });
     }
-    let exit = docker::exit_code(&text.text())?;
+    let exit = docker::exit_code(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
     Ok((exit, output.captured()))
 }
 
 /// IDs and names become part of a path, so no other characters are allowed.
-fn name(id: &str) -> Result<&str, String> {
+fn name(id: &str) -> Result<&str, DockerError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-');
     if !id.is_empty() && !id.starts_with('.') && id.bytes().all(plain) {
         Ok(id)
     } else {
-        Err(format!("{id:?} is no container id"))
+        Err(DockerError::InvalidId(id.to_owned()))
     }
 }
 
@@ -94,18 +120,17 @@ async fn call(
     path: &str,
     body: String,
     limit: usize,
-) -> Result<(StatusCode, Tail), String> {
-    let io = UnixStream::connect(socket).await.map_err(|e| {
-        format!("Cannot connect to the Docker daemon at unix://{}: {e}; is it running?", socket.display())
-    })?;
+) -> Result<(StatusCode, Tail), DockerError> {
+    let io = UnixStream::connect(socket)
+        .await
+        .map_err(|source| DockerError::Connect { socket: socket.to_owned(), source })?;
     let request = Request::builder()
         .method(method)
         .uri(path)
         .header(header::HOST, "docker")
         .header(header::CONNECTION, "close")
         .header(header::CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::from(body)))
-        .map_err(|e| e.to_string())?;
+        .body(Full::new(Bytes::from(body)))?;
     let answer = send_over(io, request, limit).await?;
     Ok((answer.status, answer.output))
 }

@@ -6,6 +6,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::Outcome;
+use super::error::ServerNameError;
 use super::tls::Tls;
 use crate::registry::{CheckTls, Status};
 
@@ -23,6 +24,19 @@ struct HealthCheckResponse {
 
 /// `SERVING` in the schema of the health service.
 const SERVING: i32 = 1;
+
+/// Why the health service reported no status.
+#[derive(Debug, thiserror::Error)]
+enum GrpcError {
+    #[error("{address:?}: {source}")]
+    Address { address: String, source: tonic::transport::Error },
+    #[error(transparent)]
+    ServerName(#[from] ServerNameError),
+    #[error("{}", with_causes(.0))]
+    Transport(tonic::transport::Error),
+    #[error("{:?}: {}", .0.code(), .0.message())]
+    Status(tonic::Status),
+}
 
 /// Checks `host:port` or `host:port/service`. Passing if the status is `SERVING`.
 pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
@@ -42,10 +56,11 @@ pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     }
 }
 
-async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Result<i32, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| format!("{address:?}: {e}"))?;
+async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Result<i32, GrpcError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|source| GrpcError::Address { address: address.to_owned(), source })?;
     let channel: Channel = match tls {
-        None => endpoint.connect().await.map_err(with_causes)?,
+        None => endpoint.connect().await.map_err(GrpcError::Transport)?,
         Some((tls, with)) => {
             let connector = tls.connector(with.skip_verify, true);
             let (to, name) = (address.to_owned(), tls.name(&with.server_name, address)?);
@@ -56,17 +71,17 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
                     connector.connect(name, tcp).await.map(TokioIo::new)
                 }
             });
-            endpoint.connect_with_connector(connect).await.map_err(with_causes)?
+            endpoint.connect_with_connector(connect).await.map_err(GrpcError::Transport)?
         }
     };
     let mut client = tonic::client::Grpc::new(channel);
-    client.ready().await.map_err(with_causes)?;
+    client.ready().await.map_err(GrpcError::Transport)?;
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
     let request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
     match client.unary(request, path, codec).await {
         Ok(response) => Ok(response.into_inner().status),
-        Err(status) => Err(format!("{:?}: {}", status.code(), status.message())),
+        Err(status) => Err(GrpcError::Status(status)),
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::Outcome;
-use super::tcp::dial_error;
+use super::error::ConnectError;
 use super::tls::Tls;
 use crate::registry::Status;
 
@@ -21,6 +21,15 @@ const MAX_FRAMES: usize = 32;
 /// Maximum frame size, the default of HTTP/2.
 const MAX_FRAME_BYTES: usize = 16_384;
 
+/// Why a ping was not answered.
+#[derive(Debug, thiserror::Error)]
+enum PingError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Io(io::Error),
+}
+
 /// Passing if the ping is answered.
 pub(super) async fn run(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Outcome {
     match connect_and_ping(address, tls, name).await {
@@ -29,14 +38,14 @@ pub(super) async fn run(address: &str, tls: Option<(&Tls, bool)>, name: &str) ->
     }
 }
 
-async fn connect_and_ping(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Result<(), String> {
-    let tcp = TcpStream::connect(address).await.map_err(|e| dial_error(address, &e))?;
+async fn connect_and_ping(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Result<(), PingError> {
+    let tcp = TcpStream::connect(address).await.map_err(|e| ConnectError::dial(address, e))?;
     match tls {
-        None => ping(tcp).await.map_err(|e| e.to_string()),
+        None => ping(tcp).await.map_err(PingError::Io),
         Some((tls, skip_verify)) => {
-            let name = tls.name(name, address)?;
-            let io = tls.connector(skip_verify, true).connect(name, tcp).await.map_err(|e| format!("tls: {e}"))?;
-            ping(io).await.map_err(|e| e.to_string())
+            let name = tls.name(name, address).map_err(ConnectError::from)?;
+            let io = tls.connector(skip_verify, true).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
+            ping(io).await.map_err(PingError::Io)
         }
     }
 }

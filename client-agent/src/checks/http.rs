@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::Outcome;
-use super::tcp::dial_error;
+use super::error::ConnectError;
 use super::tls::Tls;
 use crate::process::Tail;
 use crate::registry::{HttpCheck, Status};
@@ -19,6 +19,34 @@ use crate::registry::{HttpCheck, Status};
 const MAX_REDIRECTS: usize = 10;
 /// Maximum number of bytes read from a response.
 const MAX_BODY_BYTES: u64 = 16 << 20;
+
+/// Why a request got no response. URLs in it are redacted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HttpError {
+    #[error("parse {url:?}: {source}")]
+    Url { url: String, source: http::uri::InvalidUri },
+    #[error("unsupported protocol scheme {0:?}")]
+    Scheme(String),
+    #[error("no Host in request URL")]
+    NoHost,
+    #[error("invalid method {0:?}")]
+    Method(String),
+    #[error("path {path:?}: {source}")]
+    Path { path: String, source: http::uri::InvalidUri },
+    #[error("host {host:?}: {source}")]
+    Host { host: String, source: header::InvalidHeaderValue },
+    #[error("invalid header field name {0:?}")]
+    HeaderName(String),
+    /// Holds the name of the header, since its value may be a secret.
+    #[error("invalid header field value for {0:?}")]
+    HeaderValue(String),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("{0}")]
+    Exchange(hyper::Error),
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
+    TooManyRedirects,
+}
 
 /// A parsed URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +61,12 @@ struct Target {
     path: String,
 }
 
-fn target(url: &str) -> Result<Target, String> {
-    let uri: Uri = url.parse().map_err(|e| format!("parse {:?}: {e}", redact::url(url)))?;
+fn target(url: &str) -> Result<Target, HttpError> {
+    let uri: Uri = url.parse().map_err(|source| HttpError::Url { url: redact::url(url), source })?;
     let https = match uri.scheme_str() {
         Some("http") => false,
         Some("https") => true,
-        other => return Err(format!("unsupported protocol scheme {:?}", other.unwrap_or_default())),
+        other => return Err(HttpError::Scheme(other.unwrap_or_default().to_owned())),
     };
     let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
     let (user, authority) = match authority.rsplit_once('@') {
@@ -47,7 +75,7 @@ fn target(url: &str) -> Result<Target, String> {
     };
     let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
     if host.is_empty() {
-        return Err("no Host in request URL".to_owned());
+        return Err(HttpError::NoHost);
     }
     let port = uri.port_u16().unwrap_or(if https { 443 } else { 80 });
     let path = uri.path_and_query().map_or("/", |p| p.as_str()).to_owned();
@@ -109,8 +137,8 @@ pub(crate) fn timed_out(check: &HttpCheck) -> String {
     )
 }
 
-async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result<Answer, String> {
-    let mut method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("invalid method {method:?}"))?;
+async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result<Answer, HttpError> {
+    let mut method = Method::from_bytes(method.as_bytes()).map_err(|_| HttpError::Method(method.to_owned()))?;
     let mut body = Bytes::from(check.body.clone());
     let mut to = target(&check.url)?;
     let first = (to.host.clone(), to.port);
@@ -134,7 +162,7 @@ async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Resu
         }
         to = target(&follow(&to, location))?;
     }
-    Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    Err(HttpError::TooManyRedirects)
 }
 
 fn request(
@@ -143,22 +171,23 @@ fn request(
     body: Bytes,
     to: &Target,
     trusted: bool,
-) -> Result<Request<Full<Bytes>>, String> {
+) -> Result<Request<Full<Bytes>>, HttpError> {
     let mut request = Request::new(Full::new(body));
     *request.method_mut() = method.clone();
-    *request.uri_mut() = to.path.parse().map_err(|e| format!("path {:?}: {e}", redact::url(&to.path)))?;
+    *request.uri_mut() = to.path.parse().map_err(|source| HttpError::Path { path: redact::url(&to.path), source })?;
     let headers = request.headers_mut();
     headers.insert(header::USER_AGENT, HeaderValue::from_static("Consul Health Check"));
     headers.insert(header::ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));
     headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-    let host = HeaderValue::try_from(to.authority.as_str()).map_err(|e| format!("host {:?}: {e}", to.authority))?;
+    let host = HeaderValue::try_from(to.authority.as_str())
+        .map_err(|source| HttpError::Host { host: to.authority.clone(), source })?;
     headers.insert(header::HOST, host);
     if let Some(user) = &to.user {
         let value = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(user));
         headers.extend(HeaderValue::try_from(value).ok().map(|v| (header::AUTHORIZATION, v)));
     }
     for (name, values) in &check.header {
-        let name = HeaderName::try_from(name.as_str()).map_err(|_| format!("invalid header field name {name:?}"))?;
+        let name = HeaderName::try_from(name.as_str()).map_err(|_| HttpError::HeaderName(name.clone()))?;
         let secret = [header::AUTHORIZATION, header::COOKIE, header::HOST].contains(&name);
         if secret && !trusted {
             continue;
@@ -166,8 +195,7 @@ fn request(
         headers.remove(&name);
         for value in values {
             let value = HeaderValue::try_from(value.as_str());
-            // The value may be a secret, so the error does not contain it.
-            headers.append(&name, value.map_err(|_| format!("invalid header field value for {:?}", name.as_str()))?);
+            headers.append(&name, value.map_err(|_| HttpError::HeaderValue(name.to_string()))?);
         }
     }
     Ok(request)
@@ -179,14 +207,14 @@ async fn exchange(
     limit: usize,
     tls: &Tls,
     check: &HttpCheck,
-) -> Result<Answer, String> {
+) -> Result<Answer, HttpError> {
     let shown = format!("{}:{}", to.host, to.port);
-    let tcp = TcpStream::connect((to.host.as_str(), to.port)).await.map_err(|e| dial_error(&shown, &e))?;
+    let tcp = TcpStream::connect((to.host.as_str(), to.port)).await.map_err(|e| ConnectError::dial(&shown, e))?;
     if !to.https {
         return send_over(tcp, request, limit).await;
     }
-    let name = tls.name(&check.tls_server_name, &to.host)?;
-    let tls = tls.connector(check.tls_skip_verify, false).connect(name, tcp).await.map_err(|e| format!("tls: {e}"))?;
+    let name = tls.name(&check.tls_server_name, &to.host).map_err(ConnectError::from)?;
+    let tls = tls.connector(check.tls_skip_verify, false).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
     send_over(tls, request, limit).await
 }
 
@@ -195,8 +223,8 @@ pub(super) async fn send_over(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
     limit: usize,
-) -> Result<Answer, String> {
-    let mut response = http1::request(io, request).await.map_err(|e| e.to_string())?;
+) -> Result<Answer, HttpError> {
+    let mut response = http1::request(io, request).await.map_err(HttpError::Exchange)?;
     let mut output = Tail::new(limit);
     while output.total() < MAX_BODY_BYTES
         && let Some(frame) = response.body_mut().frame().await

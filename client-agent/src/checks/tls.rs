@@ -10,6 +10,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig};
 
+use super::error::ServerNameError;
+
 /// The TLS configurations of checks.
 #[derive(Clone)]
 pub(crate) struct Tls {
@@ -53,13 +55,13 @@ impl Tls {
 
     /// The name to verify for `host` or `host:port`.
     // rename: server_name
-    pub(super) fn name(&self, configured: &str, address: &str) -> Result<ServerName<'static>, String> {
+    pub(super) fn name(&self, configured: &str, address: &str) -> Result<ServerName<'static>, ServerNameError> {
         let with_port = address
             .rsplit_once(':')
             .filter(|(host, port)| port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')));
         let host = with_port.map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let name = [configured, &self.name, host].into_iter().find(|n| !n.is_empty()).unwrap_or_default();
-        ServerName::try_from(name.to_owned()).map_err(|e| format!("{name:?}: {e}"))
+        ServerName::try_from(name.to_owned()).map_err(|source| ServerNameError { name: name.to_owned(), source })
     }
 
     pub(super) fn connector(&self, skip_verify: bool, h2: bool) -> TlsConnector {

@@ -42,16 +42,33 @@ pub enum OpenError {
     Thread(io::Error),
 }
 
-fn dry_run(mut state: State, services: &[ServiceDefinition], checks: &[CheckDefinition]) -> Result<(), String> {
+/// A service or check of the configuration files that the registry would refuse.
+#[derive(Debug, thiserror::Error)]
+#[error("{kind} {id:?}: {source}")]
+pub struct DefinitionError {
+    kind: &'static str,
+    id: String,
+    source: RegisterError,
+}
+
+fn dry_run(
+    mut state: State,
+    services: &[ServiceDefinition],
+    checks: &[CheckDefinition],
+) -> Result<(), DefinitionError> {
     let now = now();
     for service in services {
         let id = if service.id.is_empty() { &service.name } else { &service.id };
         let taken = state.add_service(service.clone(), Source::Config, true, now);
-        taken.map_err(|e| format!("service {id:?}: {e}"))?;
+        taken.map_err(|source| DefinitionError { kind: "service", id: id.clone(), source })?;
     }
     for check in checks {
         let id = if check.id.is_empty() { &check.name } else { &check.id };
-        state.add_check(check.clone(), Source::Config, now).map_err(|e| format!("check {id:?}: {e}"))?;
+        state.add_check(check.clone(), Source::Config, now).map_err(|source| DefinitionError {
+            kind: "check",
+            id: id.clone(),
+            source,
+        })?;
     }
     Ok(())
 }
@@ -65,7 +82,7 @@ pub fn check_definitions(
     policy: Policy,
     services: &[ServiceDefinition],
     checks: &[CheckDefinition],
-) -> Result<(), String> {
+) -> Result<(), DefinitionError> {
     dry_run(State::new(node.to_owned(), policy), services, checks)
 }
 
@@ -217,7 +234,7 @@ impl Registry {
 
     /// Checks whether these services and checks from configuration files would be accepted, one after another, without a change.
     /// The error names the first that would be refused.
-    pub fn dry_run(&self, services: &[ServiceDefinition], checks: &[CheckDefinition]) -> Result<(), String> {
+    pub fn dry_run(&self, services: &[ServiceDefinition], checks: &[CheckDefinition]) -> Result<(), DefinitionError> {
         let state = self.lock().clone();
         dry_run(state, services, checks)
     }

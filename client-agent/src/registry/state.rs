@@ -196,7 +196,7 @@ impl State {
         replace_existing_checks: bool,
         now: Instant,
     ) -> Result<Vec<Effect>, RegisterError> {
-        validate::service(&definition).map_err(RegisterError::Invalid)?;
+        validate::service(&definition).map_err(|error| RegisterError::Invalid(error.to_string()))?;
         definition.complete();
         let checks = std::mem::take(&mut definition.checks);
         for check in &checks {
@@ -272,7 +272,7 @@ impl State {
         if definition.name.is_empty() {
             return Err(RegisterError::Invalid("Missing check name".into()));
         }
-        validate::check(&definition).map_err(RegisterError::Invalid)?;
+        validate::check(&definition).map_err(|error| RegisterError::Invalid(error.to_string()))?;
         if let Some(text) = self.policy.refuses(&definition, source) {
             return Err(RegisterError::Refused(text.to_owned()));
         }
@@ -296,7 +296,7 @@ impl State {
     /// Restores a saved check. As [`State::add_check`], but accepts maintenance, and a service that a configuration file has yet
     /// to define.
     pub fn restore_check(&mut self, definition: CheckDefinition, now: Instant) -> Result<(), RegisterError> {
-        validate::check(&definition).map_err(RegisterError::Invalid)?;
+        validate::check(&definition).map_err(|error| RegisterError::Invalid(error.to_string()))?;
         if let Some(text) = self.policy.refuses(&definition, Source::Api) {
             return Err(RegisterError::Refused(text.to_owned()));
         }

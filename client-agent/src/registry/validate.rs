@@ -14,30 +14,121 @@ const MAX_META_KEY_BYTES: usize = 128;
 /// Maximum length of a metadata value in bytes.
 const MAX_META_VALUE_BYTES: usize = 512;
 
+/// Why a service definition is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceError {
+    /// It has no name.
+    #[error("Missing service name")]
+    NoName,
+    /// Its address is the unspecified one.
+    #[error("Invalid service address")]
+    Address,
+    /// Its metadata is invalid.
+    #[error("Invalid Service Meta: {0}")]
+    Meta(#[from] MetaError),
+    /// Its ports are invalid, for this reason.
+    #[error("{0}")]
+    Ports(String),
+    /// One of its checks is invalid.
+    #[error(transparent)]
+    Check(#[from] CheckError),
+    /// The weight of a passing instance is below 1.
+    #[error("Invalid Weights: Passing must be greater than 0")]
+    PassingWeight,
+    /// The weight of an instance with a warning is negative.
+    #[error("Invalid Weights: Warning must be greater or equal than 0")]
+    WarningWeight,
+    /// A weight does not fit into an SRV record.
+    #[error("Invalid Weights: DNS Weight must be between 0 and 65535")]
+    WeightRange,
+}
+
+/// Why the metadata of a node or service is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MetaError {
+    /// It has too many pairs.
+    #[error("Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs")]
+    TooManyPairs,
+    /// One pair is invalid.
+    #[error("Couldn't load metadata pair ('{key}', '{value}'): {reason}")]
+    Pair {
+        /// Its key.
+        key: String,
+        /// Its value.
+        value: String,
+        /// What is wrong with it.
+        reason: PairError,
+    },
+}
+
+/// Why a pair of metadata is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PairError {
+    /// The key is empty.
+    #[error("Key cannot be blank")]
+    BlankKey,
+    /// The key has other characters than letters, digits, `-` and `_`.
+    #[error("Key contains invalid characters")]
+    KeyCharacters,
+    /// The key is too long.
+    #[error("Key is too long (limit: {MAX_META_KEY_BYTES} characters)")]
+    LongKey,
+    /// The key has the prefix that Consul reserves.
+    #[error("Key prefix 'consul-' is reserved for internal use")]
+    ReservedKey,
+    /// The value is too long.
+    #[error("Value is too long (limit: {MAX_META_VALUE_BYTES} characters)")]
+    LongValue,
+}
+
+/// Why a check definition is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CheckError {
+    /// It has both an interval and a TTL.
+    #[error("Invalid check: Interval and TTL cannot both be specified")]
+    IntervalAndTtl,
+    /// The agent would run it, but it has no interval.
+    #[error("Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks")]
+    NoInterval,
+    /// It is an alias with a TTL.
+    #[error("Invalid check: TTL must be not be set for Alias checks")]
+    AliasWithTtl,
+    /// It is a TTL check without a TTL.
+    #[error("Invalid check: TTL must be > 0 for TTL checks")]
+    NoTtl,
+    /// It is a script without a program.
+    #[error("Invalid check: Script arguments must name a program")]
+    NoProgram,
+    /// It would become critical before it warns.
+    #[error("Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical")]
+    Thresholds,
+}
+
 /// Validates a service definition and its checks.
-pub fn service(definition: &ServiceDefinition) -> Result<(), String> {
+pub fn service(definition: &ServiceDefinition) -> Result<(), ServiceError> {
     if definition.name.is_empty() {
-        return Err("Missing service name".into());
+        return Err(ServiceError::NoName);
     }
     if definition.address.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err("Invalid service address".into());
+        return Err(ServiceError::Address);
     }
-    meta(&definition.meta).map_err(|e| format!("Invalid Service Meta: {e}"))?;
-    service_ports::default_port(definition.port, &definition.ports)?;
+    meta(&definition.meta)?;
+    service_ports::default_port(definition.port, &definition.ports)
+        .map_err(|error| ServiceError::Ports(error.to_string()))?;
     for check_type in definition.checks.iter().filter(|c| !c.is_empty()) {
         check(check_type)?;
     }
     if let Some(weights) = definition.weights {
-        let bad = if weights.passing < 1 {
-            "Passing must be greater than 0"
+        let reason = if weights.passing < 1 {
+            ServiceError::PassingWeight
         } else if weights.warning < 0 {
-            "Warning must be greater or equal than 0"
+            ServiceError::WarningWeight
         } else if weights.passing > 65535 || weights.warning > 65535 {
-            "DNS Weight must be between 0 and 65535"
+            ServiceError::WeightRange
         } else {
             return Ok(());
         };
-        return Err(format!("Invalid Weights: {bad}"));
+        return Err(reason);
     }
     Ok(())
 }
@@ -46,49 +137,49 @@ pub fn service(definition: &ServiceDefinition) -> Result<(), String> {
 ///
 /// # Errors
 /// The first invalid pair with the reason, or too many pairs.
-pub fn meta(pairs: &BTreeMap<String, String>) -> Result<(), String> {
+pub fn meta(pairs: &BTreeMap<String, String>) -> Result<(), MetaError> {
     if pairs.len() > MAX_META_PAIRS {
-        return Err(format!("Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs"));
+        return Err(MetaError::TooManyPairs);
     }
     for (key, value) in pairs {
-        let bad = if key.is_empty() {
-            "Key cannot be blank".to_owned()
+        let reason = if key.is_empty() {
+            PairError::BlankKey
         } else if !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_') {
-            "Key contains invalid characters".to_owned()
+            PairError::KeyCharacters
         } else if key.len() > MAX_META_KEY_BYTES {
-            format!("Key is too long (limit: {MAX_META_KEY_BYTES} characters)")
+            PairError::LongKey
         } else if key.starts_with("consul-") {
-            "Key prefix 'consul-' is reserved for internal use".to_owned()
+            PairError::ReservedKey
         } else if value.len() > MAX_META_VALUE_BYTES {
-            format!("Value is too long (limit: {MAX_META_VALUE_BYTES} characters)")
+            PairError::LongValue
         } else {
             continue;
         };
-        return Err(format!("Couldn't load metadata pair ('{key}', '{value}'): {bad}"));
+        return Err(MetaError::Pair { key: key.clone(), value: value.clone(), reason });
     }
     Ok(())
 }
 
 /// Validates the kind of a check and its times.
-pub fn check(definition: &CheckDefinition) -> Result<(), String> {
+pub fn check(definition: &CheckDefinition) -> Result<(), CheckError> {
     let runs = !matches!(definition.kind, CheckKind::Ttl | CheckKind::Alias { .. } | CheckKind::Maintenance);
     let alias = matches!(definition.kind, CheckKind::Alias { .. });
-    let bad = if definition.interval > Duration::ZERO && definition.ttl > Duration::ZERO {
-        "Interval and TTL cannot both be specified"
+    let reason = if definition.interval > Duration::ZERO && definition.ttl > Duration::ZERO {
+        CheckError::IntervalAndTtl
     } else if runs && definition.interval.is_zero() {
-        "Interval must be > 0 for Script, HTTP, or TCP checks"
+        CheckError::NoInterval
     } else if alias && !definition.ttl.is_zero() {
-        "TTL must be not be set for Alias checks"
+        CheckError::AliasWithTtl
     } else if matches!(definition.kind, CheckKind::Ttl) && definition.ttl.is_zero() {
-        "TTL must be > 0 for TTL checks"
+        CheckError::NoTtl
     } else if matches!(&definition.kind, CheckKind::Script(ScriptCheck::Args(args)) if args.is_empty()) {
-        "Script arguments must name a program"
+        CheckError::NoProgram
     } else if definition.failures_before_warning > definition.failures_before_critical {
-        "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
+        CheckError::Thresholds
     } else {
         return Ok(());
     };
-    Err(format!("Invalid check: {bad}"))
+    Err(reason)
 }
 
 #[cfg(test)]
@@ -135,15 +226,19 @@ mod tests {
             ),
         ];
         for (definition, text) in table {
-            assert_eq!(service(&definition), Err(text.to_owned()));
+            assert_eq!(service(&definition).unwrap_err().to_string(), text);
         }
         assert_eq!(service(&web()), Ok(()));
         assert!(
-            service(&with_meta(&"k".repeat(129), "")).unwrap_err().ends_with("Key is too long (limit: 128 characters)")
+            service(&with_meta(&"k".repeat(129), ""))
+                .unwrap_err()
+                .to_string()
+                .ends_with("Key is too long (limit: 128 characters)")
         );
         assert!(
             service(&with_meta("k", &"v".repeat(513)))
                 .unwrap_err()
+                .to_string()
                 .ends_with("Value is too long (limit: 512 characters)")
         );
         assert_eq!(service(&with_meta(&"k".repeat(128), &"v".repeat(512))), Ok(()));
@@ -164,7 +259,7 @@ mod tests {
             (CheckDefinition { name: "x".into(), ..CheckDefinition::default() }, "TTL must be > 0 for TTL checks"),
         ];
         for (definition, text) in table {
-            assert_eq!(check(&definition), Err(format!("Invalid check: {text}")));
+            assert_eq!(check(&definition).unwrap_err().to_string(), format!("Invalid check: {text}"));
         }
         assert_eq!(check(&ttl()), Ok(()));
         assert_eq!(check(&alias()), Ok(()));

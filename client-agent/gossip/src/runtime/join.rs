@@ -37,6 +37,19 @@ pub(super) struct JoinOutcome {
     pub(super) failures: Vec<(String, String)>,
 }
 
+/// Why an address to join leads to no IP address.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error("not an address; write host, host:port, ip, ip:port or [ipv6]:port")]
+    Syntax,
+    #[error("lookup {0}: i/o timeout")]
+    Timeout(String),
+    #[error("lookup {host}: no such host ({source})")]
+    Lookup { host: String, source: std::io::Error },
+    #[error("lookup {0}: no such host")]
+    NoAddress(String),
+}
+
 /// Splits an address as users write it: `host`, `host:port`, `ip`, `[v6]`, `[v6]:port`.
 fn split(addr: &str, default_port: u16) -> Option<(String, u16)> {
     let addr = addr.trim();
@@ -59,20 +72,19 @@ fn split(addr: &str, default_port: u16) -> Option<(String, u16)> {
     }
 }
 
-async fn resolve(addr: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
-    let (host, port) = split(addr, default_port)
-        .ok_or_else(|| "not an address; write host, host:port, ip, ip:port or [ipv6]:port".to_owned())?;
+async fn resolve(addr: &str, default_port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
+    let (host, port) = split(addr, default_port).ok_or(ResolveError::Syntax)?;
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
     let found = found
-        .map_err(|_| format!("lookup {host}: i/o timeout"))?
-        .map_err(|e| format!("lookup {host}: no such host ({e})"))?;
+        .map_err(|_| ResolveError::Timeout(host.clone()))?
+        .map_err(|source| ResolveError::Lookup { host: host.clone(), source })?;
     let mut addrs: Vec<SocketAddr> = found.take(MAX_ADDRS).collect();
     addrs.sort_unstable();
     addrs.dedup();
-    if addrs.is_empty() { Err(format!("lookup {host}: no such host")) } else { Ok(addrs) }
+    if addrs.is_empty() { Err(ResolveError::NoAddress(host.clone())) } else { Ok(addrs) }
 }
 
 /// Tries all addresses, and for a name all that it resolves to, until the deadline.
@@ -83,7 +95,7 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
         let targets = match timeout_at(until, resolve(&addr, link.port)).await {
             Ok(Ok(targets)) => targets,
             Ok(Err(reason)) => {
-                joined.failures.push((addr, reason));
+                joined.failures.push((addr, reason.to_string()));
                 return joined;
             }
             Err(_) => {

@@ -160,7 +160,7 @@ impl Gossip {
             let gateways = settings.gateways().into_iter().map(|node| (node, MetadataMap::new(), &sealed));
             let all = servers.chain(gateways).map(|((name, channel), metadata, secrets)| {
                 let call = replace_there(channel, metadata, secrets.clone());
-                async move { (name, call.await) }
+                async move { (name, call.await.map_err(|error| error.to_string())) }
             });
             done.extend(join_all(all).await);
         }
@@ -191,17 +191,31 @@ async fn readable(all: &[Replacement], settings: &dyn SettingsBackend) -> Vec<(S
     pairs.collect()
 }
 
+/// Why another node did not replace its secrets.
+#[derive(Debug, thiserror::Error)]
+enum ReplaceError {
+    /// The node tried, and reported this failure.
+    #[error("{0}")]
+    Reported(String),
+    #[error("{}", KeyringError::Earlier)]
+    Unsupported,
+    #[error("{}", .0.message())]
+    Call(Status),
+    #[error("no answer within {} s", NODE_TIMEOUT.as_secs())]
+    Timeout,
+}
+
 /// Asks another node to replace secrets in its settings.
-async fn replace_there(channel: Channel, metadata: MetadataMap, secrets: Vec<Replacement>) -> Result<(), String> {
+async fn replace_there(channel: Channel, metadata: MetadataMap, secrets: Vec<Replacement>) -> Result<(), ReplaceError> {
     let request = Request::from_parts(metadata, Default::default(), ReplaceRequest { here: true, secrets });
     match timeout(NODE_TIMEOUT, KeyringsClient::new(channel).replace(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             reply if reply.error.is_empty() => Ok(()),
-            reply => Err(reply.messages.into_values().next().unwrap_or(reply.error)),
+            reply => Err(ReplaceError::Reported(reply.messages.into_values().next().unwrap_or(reply.error))),
         },
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(KeyringError::Earlier.to_string()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(ReplaceError::Unsupported),
+        Ok(Err(status)) => Err(ReplaceError::Call(status)),
+        Err(_) => Err(ReplaceError::Timeout),
     }
 }
 

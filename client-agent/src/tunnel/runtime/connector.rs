@@ -170,7 +170,8 @@ impl Connector {
     /// Connects to an instance of the service if that is allowed.
     pub(super) async fn connect(&self, from: &str, target: &Target) -> Result<InstanceConnection, ConnectError> {
         let name = target.service.to_lowercase();
-        let grants = self.exports.grants(from, EXPORTS_MAX_AGE).await.map_err(|reason| (Refusal::Other, reason))?;
+        let grants =
+            self.exports.grants(from, EXPORTS_MAX_AGE).await.map_err(|error| (Refusal::Other, error.to_string()))?;
         let port = PortRule::of(&grants, &name, target).filter(|_| grants.allow(&name)).ok_or_else(|| {
             let kind = if target.udp { "UDP port" } else { "port" };
             let text = format!(

@@ -20,6 +20,15 @@ const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a request to the servers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Why the exports are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ExportsError {
+    #[error("cannot read the exports from the servers")]
+    Timeout,
+    #[error("cannot read the exports from the servers: {}", .0.message())]
+    Failed(tonic::Status),
+}
+
 /// Rights of a datacenter as reported by the servers.
 struct CachedGrants {
     at: Instant,
@@ -43,7 +52,7 @@ impl Exports {
     }
 
     /// The services that another datacenter may connect to. `age`: maximum age of a cached entry.
-    pub(super) async fn grants(&self, from: &str, age: Duration) -> Result<Arc<Grants>, String> {
+    pub(super) async fn grants(&self, from: &str, age: Duration) -> Result<Arc<Grants>, ExportsError> {
         if let Some(cached) = self.cached().get(from).filter(|cached| cached.at.elapsed() < age) {
             return Ok(cached.grants.clone());
         }
@@ -51,9 +60,7 @@ impl Exports {
         let meta = Meta { from: Some(from.to_owned()).filter(|from| !from.is_empty()), ..Meta::default() };
         let mut client = StatusClient::new(self.servers.clone());
         let response = timeout(REQUEST_TIMEOUT, client.exports(meta.request(ExportsRequest::default()))).await;
-        let reply = response.map_err(|_| "cannot read the exports from the servers".to_owned())?;
-        let reply =
-            reply.map_err(|status| format!("cannot read the exports from the servers: {}", status.message()))?;
+        let reply = response.map_err(|_| ExportsError::Timeout)?.map_err(ExportsError::Failed)?;
         let grants = Arc::new(Grants::of(reply.get_ref()));
         self.cached().insert(from.to_owned(), CachedGrants { at, grants: grants.clone() });
         Ok(grants)
