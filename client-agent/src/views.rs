@@ -1,7 +1,57 @@
-//! Views: live copies of catalog topics in the agent's memory, so that repeated lookups cost no network.
+//! Views: live copies of catalog topics in the agent's memory, so that repeated lookups cost no
+//! network, and still have an answer while a datacenter cannot be reached.
 //!
-//! A view is subscribed at its first use, kept current by deltas that a server pushes, and dropped when it is idle. While its
-//! stream is down, readers get its last content with its age.
+//! A view holds one topic of one datacenter: the instances of a service, one node, or the names of all
+//! services. A server sends it a snapshot, and then deltas and heartbeats on the same stream.
+//!
+//! ```text
+//! server --events--> task of the view --publishes--> Slot in a Table <--reads-- Views <-- DNS, HTTP
+//!                    with a view::Machine
+//! ```
+//!
+//! | module | what it holds |
+//! |---|---|
+//! | [`view`] | the sans-I/O state machine of one view: its content, and how old that is |
+//! | [`table`] | the published states, and the versions by which caches notice a change |
+//! | [`subscriptions`] | [`Views`], and the task that drives the machine of each view |
+//! | [`saved`] | copies of other datacenters' views in a file, for a restart during an outage |
+//!
+//! # The life of a view
+//!
+//! 1. **Opened.** The first lookup inserts a slot, starts the view's task, and waits for the snapshot.
+//!    Concurrent lookups wait for the same slot. The first lookup of a service opens the list of names
+//!    as well, which from then on answers for services that do not exist, without a stream for each.
+//! 2. **Current.** Lookups read the slot, and never wait for the network.
+//! 3. **Stale.** The stream is silent or down, or its server lags behind its leader. Readers get the
+//!    last content with its age, while the task subscribes again if the stream is down.
+//! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its subject
+//!    does not exist, it failed for good, or the agent got another token. Stale views are not dropped
+//!    as idle while they may be served, since they could not be fetched again.
+//!
+//! # Guarantees
+//!
+//! - Content that is not known to be current comes with its age, which goes on counting while the
+//!   process is paused or the machine is suspended.
+//! - Content of another datacenter is never served beyond the stale limit ([`ViewError::TooOld`]).
+//!   That of the agent's own datacenter has no such limit.
+//! - A view that is opened after a write of this agent includes that write ([`Views::record_write`]).
+//!
+//! # Failures and timeouts
+//!
+//! A view with content retries with a backoff from 50 ms to 5 s. While a datacenter is unreachable its
+//! views take turns, so that an outage costs the same for one view as for thousands. A view fails for
+//! good, and its readers get the [`ViewError`], in these cases:
+//!
+//! | case | reason |
+//! |---|---|
+//! | the token is denied, or no longer valid | old content must not outlive the permission |
+//! | the datacenter was removed | it will not answer again |
+//! | no path to it, and no event for 60 s | it has probably left the federation |
+//! | no content, and no path or unreachable | a lookup is waiting |
+//! | no content after 2 s of other errors | the same, but a server may have been restarting |
+//!
+//! Such a failure is cached for 250 ms, and an absence for 1 s, so that a flood of lookups does not
+//! become a flood of calls.
 
 pub mod expiring_cache;
 mod node_services;

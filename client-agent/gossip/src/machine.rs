@@ -18,6 +18,16 @@
 //!   unproven `down` from the other side does not count; the member in doubt is asked to renew its identity.
 //!
 //! The cost of a packet, or of a change of one member, does not depend on the number of members.
+//!
+//! # Invariants
+//!
+//! [`Machine::check_invariants`] asserts them.
+//!
+//! - The table is sorted, counts its active members correctly, and does not contain this node.
+//! - Our record belongs to our current generation.
+//! - Every suspicion is about the generation that the table has as suspect.
+//! - Exactly the members that are down have a time at which they went down.
+//! - A node that takes part in gossip has a probe scheduled if, and only if, it knows an active member.
 
 mod apply;
 mod exchange;
@@ -516,6 +526,23 @@ impl Machine {
             self.gossip();
         }
         Ok(())
+    }
+
+    /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it. Its cost grows
+    /// with the number of members.
+    pub fn check_invariants(&self) {
+        self.table.check_invariants();
+        assert!(self.table.get(&self.id.name).is_none(), "this node is in its own table");
+        assert_eq!(self.record.generation, self.id.generation, "our record is of another generation");
+        assert!(self.health <= MAX_HEALTH, "the health score {} is out of range", self.health);
+
+        self.check_suspects();
+        self.check_down_times();
+
+        if !self.is_silent() {
+            let active = self.active();
+            assert_eq!(self.probe_at != Duration::MAX, active > 0, "the probe timer is wrong for {active} members");
+        }
     }
 
     fn tick(&mut self, now: Duration) {

@@ -171,7 +171,12 @@ impl World {
         self.events.insert((self.now + after, self.counter), event);
     }
 
+    /// Completes a step of the machine at this address: checks its invariants and executes its effects.
     fn effects(&mut self, at: SocketAddr) {
+        if let Some(machine) = self.nodes.get(&at) {
+            machine.check_invariants();
+        }
+
         while let Some(effect) = self.nodes.get_mut(&at).and_then(Machine::poll_effect) {
             let delay = Duration::from_micros(self.rng.random_range(100..2000));
             match effect {
@@ -255,8 +260,10 @@ impl World {
                 {
                     // The kernel accepts connections for a paused process.
                     self.nodes.get_mut(&from).unwrap().listening(now, to);
+                    self.nodes[&from].check_invariants();
                 } else if self.hosts_live && !self.nodes.contains_key(&to) && self.up(from) {
                     self.nodes.get_mut(&from).unwrap().refused(now, to);
+                    self.nodes[&from].check_invariants();
                 }
             }
             Event::Exchange(from, to, expect) => {

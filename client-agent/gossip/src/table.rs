@@ -224,6 +224,16 @@ impl Table {
         }
         chosen
     }
+
+    /// Panics unless the entries are sorted, bounded and counted correctly.
+    pub(crate) fn check_invariants(&self) {
+        let is_sorted = self.all.is_sorted_by(|a, b| a.hash < b.hash || a.hash == b.hash && a.id.name < b.id.name);
+        assert!(is_sorted, "the table is not sorted, or has a name twice");
+        assert!(self.all.len() <= MAX_MEMBERS as usize, "the table has too many members");
+
+        let active = self.all.iter().filter(|entry| entry.answers()).count();
+        assert_eq!(self.answering, active, "the table miscounts its active members");
+    }
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ impl Stage {
             let now = Instant::now();
             self.failover.look_around(now);
             let selection = self.decide(query).await;
+            self.failover.check_invariants();
             if at(&selection) == datacenter {
                 return;
             }

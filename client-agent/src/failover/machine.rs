@@ -1,4 +1,50 @@
-//! State machine that decides which datacenter serves a service. No clock, no tasks.
+//! State machine that decides which datacenter serves a service: it leaves a failed datacenter at
+//! once, and returns to a preferred one only when that has been stable for a while.
+//!
+//! [`Machine`] is sans-I/O. [`super::tracker`] has one for each kind of lookup of a service. It calls
+//! [`Machine::step`] with the time and all [`Candidate`]s whenever one of them may have changed, and
+//! again at the time that `step` returned.
+//!
+//! # The order of candidates
+//!
+//! [`Availability`] counts first: a datacenter that has a suitable instance now goes before one that
+//! had one when it was last reachable. Then comes the agent's own datacenter, and then the lowest
+//! cost, which is the place in a configured list or the round-trip time. Round-trip times fluctuate,
+//! so one counts as better only if it wins by a tenth and a millisecond. Within that margin, the
+//! datacenter that serves the other lookups of the service wins ([`Machine::share`]).
+//!
+//! # States and transitions
+//!
+//! The state is the current datacenter, and a timer for each available datacenter that is preferred
+//! to it.
+//!
+//! | event | result |
+//! |---|---|
+//! | the first step | the best candidate serves |
+//! | the current one has no instance, or is no longer a candidate | the best one takes over at once |
+//! | the current one is `Old`, and another is `Yes` | the best one takes over at once |
+//! | no candidate has an instance | the own datacenter serves, and reports that |
+//! | a preferred one is `Yes` | its timer starts |
+//! | it is no longer `Yes`, or no longer preferred | its timer is discarded |
+//! | a timer reaches the hysteresis | the best of those that are due takes over |
+//!
+//! The last transition keeps the timers of datacenters that are better still, so that a move between
+//! two other datacenters does not delay the return to the own one.
+//!
+//! # Invariants
+//!
+//! [`Machine::check_invariants`] asserts them after a step.
+//!
+//! - The current datacenter is a candidate, and none is more available. If none has an instance, the
+//!   own one serves.
+//! - Only candidates that are `Yes` have a timer, and no timer starts in the future.
+//! - The current datacenter has no timer, and nobody has one while the own datacenter serves.
+//!
+//! # Timeouts and failures
+//!
+//! The only timeout is the hysteresis of the service's rule, 10 s by default. It keeps a flapping
+//! service from moving its clients back and forth, and never delays the move away from a failure.
+//! The machine itself cannot fail: a datacenter of which nothing is known counts as `No`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -145,6 +191,28 @@ impl Machine {
             self.better_since.entry(datacenter.clone()).or_insert(now);
         }
         self.better_since.values().min().map(|since| *since + hysteresis)
+    }
+
+    /// Panics if an invariant of this module does not hold after a step with these arguments. For simulations and tests; the
+    /// product never calls it.
+    pub fn check_invariants(&self, now: Instant, candidates: &[Candidate]) {
+        let availability_of = |datacenter: &Option<Arc<str>>| {
+            candidates.iter().find(|candidate| candidate.site == *datacenter).map(|candidate| candidate.fit)
+        };
+
+        match candidates.iter().map(|candidate| candidate.fit).max() {
+            None | Some(Availability::No) => {
+                assert_eq!(self.current, None, "another datacenter serves, though none has an instance");
+            }
+            best => assert_eq!(availability_of(&self.current), best, "{:?} is not the most available", self.current),
+        }
+
+        for (datacenter, since) in &self.better_since {
+            assert!(self.current.is_some(), "{datacenter:?} is preferred to the own datacenter");
+            assert_ne!(*datacenter, self.current, "the current datacenter waits to take over");
+            assert_eq!(availability_of(datacenter), Some(Availability::Yes), "{datacenter:?} has a timer");
+            assert!(*since <= now, "the timer of {datacenter:?} starts in the future");
+        }
     }
 }
 
@@ -302,6 +370,7 @@ mod tests {
                 let view = candidates(own, &others);
                 let before = m.current().cloned();
                 let wakeup = m.step(now, HYSTERESIS, measured, &view);
+                m.check_invariants(now, &view);
                 let chosen = view.iter().find(|s| s.site.as_ref() == m.current()).unwrap();
                 let best = view.iter().map(|s| s.fit).max().unwrap();
                 assert!(
@@ -322,7 +391,9 @@ mod tests {
             }
             let all = candidates(Availability::Yes, &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)]);
             m.step(now, HYSTERESIS, measured, &all);
+            m.check_invariants(now, &all);
             m.step(now + HYSTERESIS, HYSTERESIS, measured, &all);
+            m.check_invariants(now + HYSTERESIS, &all);
             assert_eq!(at(&m), "own", "seed {seed}");
         }
     }

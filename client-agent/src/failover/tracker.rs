@@ -1,4 +1,53 @@
-//! Keeps failover decisions current, and tells which datacenter a service is served from.
+//! The failover tracker: keeps the decisions of [`super::machine`] current, and tells DNS and HTTP
+//! which datacenter a service is served from.
+//!
+//! This is the side of failover that has the clock, the tasks and the calls. It has three inputs: the
+//! rules and imports, which it follows at the servers ([`rules`]); the datacenters with their
+//! round-trip times, which it follows at a gateway once a rule or a lookup needs them; and the views
+//! of the service in the candidate datacenters.
+//!
+//! # The life of a choice
+//!
+//! A [`Choice`] is a machine with its last [`Decision`], for one service with one set of tags and one
+//! notion of health. The choices of a service prefer the same datacenter, so that DNS and HTTP agree.
+//! Clients whose token reads other instances than the agent's have choices of their own ([`clients`]).
+//!
+//! 1. **Made** by the first lookup to which a rule applies. If the needed views are not open,
+//!    [`Failover::cached_selection`] has no answer, and [`Failover::decide`] opens them and waits. No
+//!    choice is kept for a service that exists nowhere, so made-up names take no memory here.
+//! 2. **Evaluated** by every lookup and every tick. A decision records the versions of its inputs, and
+//!    the machine runs only if one has changed, a timer is due, or a view had no content.
+//! 3. **Moved** when the machine picks another datacenter. That invalidates the [`Guard`]s of cached
+//!    answers, and wakes the blocking queries in [`Failover::wait_for_change`].
+//! 4. **Dropped**, with the same effects, when the rules change or nobody has used it for a while.
+//!
+//! While the own datacenter serves, the views of the next three stay open, so that failing over to
+//! them costs no network. Otherwise those of all candidates do.
+//!
+//! # Invariants
+//!
+//! - The published decision of a choice names the current datacenter of its machine, and waiters have
+//!   been sent its number of changes. `Failover::check_invariants` asserts this in tests.
+//! - There are at most [`MAX_CHOICES`] choices. Further lookups are decided each time.
+//! - A guard's version is read before the datacenter, so a later move always invalidates it.
+//!
+//! # Timeouts
+//!
+//! | constant | value | reason |
+//! |---|---|---|
+//! | [`REEVALUATE_INTERVAL`] | 100 ms | bounds the time until cached answers and waiters see a move |
+//! | [`FIRST_LOOKUP_TIMEOUT`] | 1 s | a silent datacenter must not hold up the first lookup |
+//! | [`MIN_PREFETCH_INTERVAL`] | 1 s | views that cannot be opened are not tried at every tick |
+//! | [`DATACENTERS_QUERY_WAIT`] | 5 s | bounds the age of round-trip times |
+//! | [`CHOICE_IDLE_TIMEOUT`] | 10 min | a choice keeps views of other datacenters open |
+//!
+//! # Failures
+//!
+//! Without servers the last rules stay valid, and without a gateway the last datacenters do. Until the
+//! servers have sent the imports once, no other datacenter is a candidate. A view that cannot be read
+//! counts as a datacenter without instances, and is opened again. A view may lag behind a server's
+//! response; [`Failover::settle`] waits for it, so that a client does not get an empty answer while
+//! another datacenter is about to take over.
 #![allow(clippy::disallowed_methods, reason = "reads the clock, draws jitter and owns the tasks")]
 
 mod clients;
@@ -29,14 +78,14 @@ use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
 const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a gateway holds a request for datacenters, and so roughly the maximum age of round trip times. Changes of
+/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round trip times. Changes of
 /// reachability are reported at once.
 const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// Minimum delay between requests for datacenters, if the gateway blocks them.
 const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
 /// The same delay if the gateway answers at once, or not at all.
 const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a call, on top of the time for which it is held.
+/// Timeout of a call, on top of the time for which it blocks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first lookup waits for other datacenters.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -412,7 +461,7 @@ impl Failover {
         RemoteServices { found, unasked }
     }
 
-    /// Returns when another datacenter than the selected one answers; never without a definition.
+    /// Completes when failover selects another datacenter. Stays pending if the service has no failover rule.
     // rename-later: wait_for_change
     pub async fn moved(&self, query: FailoverQuery<'_>, selection: &Selection) {
         if let (Some(changes), Some(turn)) = (&selection.changes, selection.turn) {
@@ -563,6 +612,22 @@ impl Failover {
                 view_version.touch(now);
             }
             self.0.prefetch_views(&choice, now);
+        }
+    }
+
+    /// Panics if an invariant of this module does not hold.
+    #[cfg(any(test, fuzzing, feature = "testing"))]
+    pub(super) fn check_invariants(&self) {
+        let choices = self.0.choices.read();
+        assert!(choices.len() <= MAX_CHOICES, "{} choices exceed the limit", choices.len());
+
+        for choice in choices.values() {
+            // Decisions are published under this lock.
+            let machine = choice.machine.lock();
+            let decision = choice.decided.load();
+            let name = &choice.name;
+            assert_eq!(decision.site.as_ref(), machine.current(), "the decision for {name} is not its machine's");
+            assert_eq!(decision.turn, *choice.changes.borrow(), "waiters for {name} missed a change");
         }
     }
 

@@ -1,7 +1,75 @@
-//! One end of a flow: a TCP connection that survives the loss of the connection between the ends.
+//! One end of a flow: a reliable byte stream that survives the loss of the channel between its ends.
 //!
-//! Each end keeps unacknowledged bytes, and sends them again from the other end's position. Each direction has its own window, so
-//! that a slow reader blocks only its writer. There are no timers: a flow may be idle for any time.
+//! A channel delivers frames in order, but may break at any byte, and whatever was in flight is then
+//! lost. So each end keeps the bytes of its program until the other end acknowledges them, and sends
+//! them again on the next channel. Neither program notices the change.
+//!
+//! [`Flow`] is a sans-I/O state machine. The task in [`super::runtime`] (`flow_task`) gives it the
+//! program's bytes and the received frames, and takes frames and bytes out of it. That task also
+//! handles the frames that open, accept and refuse a channel. The simulation beside this module drives
+//! two ends with channels that break at random.
+//!
+//! # Offsets and windows
+//!
+//! Each direction numbers its bytes from 0. The end of the stream (`Fin`) counts as one more byte, so
+//! it is acknowledged and repeated like data. An end reports its [`Position`] in every
+//! acknowledgement and at the start of every channel: how much it has received, and up to which
+//! offset the other may send.
+//!
+//! ```text
+//! 0             acked               next                   end               limit
+//! | acknowledged | sent, still kept  | from the program,    | what the other  |
+//! | and released | for a new channel | not sent yet         | end would take  |
+//! ```
+//!
+//! Each direction has its own window, which advances when the *program* consumes bytes. So a slow
+//! reader blocks only its own writer, and never the channel. The window and the send buffer grow up
+//! to [`MAX_WINDOW`] while the path can use more ([`super::window`]) and the caller has memory.
+//!
+//! # States
+//!
+//! A flow has a channel or has none. [`Flow::open`] and [`Flow::connected`] give it one, and the
+//! latter moves `next` back to what the other end has received. After [`Flow::disconnected`] it sends
+//! nothing, while its program goes on reading and writing as far as the buffers allow.
+//!
+//! Independently of that, each direction ends with its own `Fin`, and the flow is over when both are
+//! acknowledged and the program has read everything. Or one end aborts it ([`Reset`]):
+//!
+//! | from | event | to |
+//! |---|---|---|
+//! | `No` | [`Flow::abort`] | `Ours`, which sends `Reset` once on every channel |
+//! | `No` | `Reset` arrives | `Theirs` |
+//! | `Ours` | `Reset` arrives | `Over` |
+//! | `Theirs` | the confirming `Reset` is sent | `Over` |
+//! | `Ours`, `Theirs` | the other end has forgotten the flow | `Over` |
+//!
+//! # Invariants
+//!
+//! [`Flow::check_invariants`] asserts them.
+//!
+//! - Nothing is acknowledged that was not sent, and no data is sent beyond the other end's limit.
+//! - The send buffer holds exactly the unacknowledged data, and stays within its limit.
+//! - The inbox holds exactly the data that was received and not consumed.
+//! - No data is accepted beyond the announced limit, which is at most a window ahead of the program.
+//! - An aborted flow holds no bytes.
+//!
+//! # Timeouts
+//!
+//! The machine has none, so a flow may be idle for any time. Its task has these:
+//!
+//! | constant | value | reason |
+//! |---|---|---|
+//! | `ACK_DELAY` | 40 ms | an acknowledgement can usually travel with the reply |
+//! | `OPEN_TIMEOUT` | 10 s | the program has to learn that nobody accepts its flow |
+//! | `RESUME_TIMEOUT` | 15 min | without a channel, a flow lasts about as long as TCP retransmits |
+//! | `LINGER_TIMEOUT` | 5 s | the last frames, or an abort, need time to reach the other end |
+//!
+//! # Failures
+//!
+//! A frame that breaks the rules is a [`Violation`]; the task then resets its program's connection.
+//! If a new channel finds that the other end no longer knows the flow, [`Flow::peer_forgot`] tells a
+//! lost last acknowledgement, after which the program still gets its data, from a restart of the
+//! other end.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -113,7 +181,7 @@ impl SendHalf {
         Some(taken)
     }
 
-    /// Whether the limit is used up, and the other end has to be told.
+    /// Whether the limit is used up, and the other end does not know that yet.
     fn is_blocked(&self) -> bool {
         !self.finished && self.next == self.limit && self.blocked < self.limit
     }
@@ -156,6 +224,29 @@ impl SendHalf {
 
     fn is_over(&self) -> bool {
         self.finished && self.acked > self.end
+    }
+
+    fn check_offsets(&self) {
+        let Self { acked, next, sent, end, limit, .. } = *self;
+        assert!(acked <= sent, "{acked} bytes are acknowledged, but only {sent} were sent");
+        assert!(next <= sent, "sending continues at {next}, but only {sent} bytes were sent");
+        assert!(acked <= next || self.is_over(), "sending continues at {next}, before the acknowledged {acked}");
+        assert!(sent <= end + u64::from(self.finished), "{sent} bytes were sent, but the program wrote {end}");
+        assert!(sent.min(end) <= limit, "{sent} bytes were sent, beyond the other end's limit of {limit}");
+    }
+
+    fn check_buffer(&self) {
+        // The end of the stream has an offset, but no place in the buffer.
+        let first = self.acked.min(self.end);
+        let buffered = total_len(self.unacked.iter());
+        assert_eq!(buffered, self.end - first, "the send buffer does not hold the unacknowledged data");
+        assert!(buffered <= self.buffer_limit(), "{buffered} bytes exceed the limit of the send buffer");
+        assert!(self.buffer_limit() <= MAX_WINDOW, "the limit of the send buffer grew beyond the maximum");
+
+        if !self.is_over() {
+            let cursor = total_len(self.unacked.iter().take(self.chunk_index)) + self.chunk_offset as u64;
+            assert_eq!(first + cursor, self.next.min(self.end), "the buffer's cursor is not at the next byte to send");
+        }
     }
 }
 
@@ -220,6 +311,28 @@ impl ReceiveHalf {
     fn has_unacknowledged(&self) -> bool {
         self.received > self.announced.received
     }
+
+    /// Number of bytes of data received, without the end of the stream.
+    fn data_received(&self) -> u64 {
+        self.received - u64::from(self.finished)
+    }
+
+    fn check_offsets(&self) {
+        let Position { received: acknowledged, limit } = self.announced;
+        assert!(acknowledged <= self.received, "bytes were acknowledged that did not arrive");
+        assert!(self.data_received() <= limit, "data was accepted beyond the announced limit of {limit}");
+        assert!(limit <= self.consumed + self.window, "the limit {limit} is more than a window ahead of the program");
+        assert!((FIRST_WINDOW..=MAX_WINDOW).contains(&self.window), "the window {} is out of range", self.window);
+    }
+
+    fn check_inbox(&self) {
+        let waiting = total_len(self.inbox.iter());
+        assert_eq!(self.consumed + waiting, self.data_received(), "the inbox does not hold the unconsumed data");
+    }
+}
+
+fn total_len<'a>(chunks: impl Iterator<Item = &'a Bytes>) -> u64 {
+    chunks.map(|chunk| chunk.len() as u64).sum()
 }
 
 /// One end of a flow.
@@ -470,175 +583,20 @@ impl Flow {
     pub fn held(&self) -> usize {
         self.send.unacked.iter().chain(&self.receive.inbox).map(Bytes::len).sum()
     }
+
+    /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it.
+    pub fn check_invariants(&self) {
+        self.send.check_offsets();
+        self.receive.check_offsets();
+
+        if self.reset == Reset::No {
+            self.send.check_buffer();
+            self.receive.check_inbox();
+        } else {
+            assert_eq!(self.held(), 0, "an aborted flow holds bytes");
+        }
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use rand::rngs::StdRng;
-    use rand::{RngExt, SeedableRng};
-
-    use super::super::frame::Decoder;
-    use super::*;
-
-    fn joined() -> (Flow, Flow) {
-        let (mut a, mut b) = (Flow::new(1 << 20), Flow::new(1 << 20));
-        let at = a.open();
-        b.connected(at).unwrap();
-        let at = b.position();
-        a.receive(Frame::Ack(at)).unwrap();
-        (a, b)
-    }
-
-    /// Passes everything that one end can send now to the other.
-    fn pass(from: &mut Flow, to: &mut Flow) {
-        let mut bytes = BytesMut::new();
-        from.fill(&mut bytes, 1 << 20, true);
-        let (mut decoder, mut bytes) = (Decoder::default(), bytes.freeze());
-        while let Some(frame) = decoder.next(&mut bytes).unwrap() {
-            to.receive(frame).unwrap();
-        }
-    }
-
-    #[test]
-    fn each_direction_ends_by_itself() {
-        let (mut a, mut b) = joined();
-        a.push(Bytes::from_static(b"query"));
-        a.finish();
-        pass(&mut a, &mut b);
-        assert_eq!(b.inbox().next().map(|b| &b[..]), Some(&b"query"[..]));
-        b.consume(5);
-        assert!(b.is_received() && !b.is_over() && b.room() > 0, "the other half is open");
-        b.push(Bytes::from_static(b"answer"));
-        pass(&mut b, &mut a);
-        a.consume(6);
-        assert!(!a.is_received() && !a.is_over());
-        b.finish();
-        pass(&mut b, &mut a);
-        assert!(!b.is_over(), "nobody has acknowledged its end");
-        pass(&mut a, &mut b);
-        assert!(a.is_over() && b.is_over());
-        assert_eq!((a.held(), b.held()), (0, 0));
-    }
-
-    /// Bytes of data in one network packet.
-    const PACKET_BYTES: usize = 1200;
-
-    /// Simulates a transfer of some seconds. Returns the final window, and the share of the path's capacity used in the second
-    /// half.
-    fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
-        let (mut a, mut b) = (Flow::new(0), Flow::new(2 * FIRST_WINDOW));
-        let mut rng = StdRng::seed_from_u64(1);
-        b.connected(a.open()).unwrap();
-        a.receive(Frame::Ack(b.position())).unwrap();
-        let (mut there, mut back) = (VecDeque::new(), VecDeque::new());
-        let (mut free_at, mut arrives, mut decoders) = (0, 0, [Decoder::default(), Decoder::default()]);
-        let (end, mut half) = (6000, 0);
-        for now in 0..end {
-            a.widen(Duration::from_millis(now as u64), |_| true);
-            while a.room() > 0 {
-                a.push(Bytes::from(vec![0; a.room().min(MAX_DATA_BYTES)]));
-            }
-            while a.has_frames() {
-                let mut out = BytesMut::new();
-                a.fill(&mut out, PACKET_BYTES, false);
-                free_at = free_at.max(now * path) + out.len();
-                // A lost packet arrives one round trip later, and delays those behind it.
-                let again = if rng.random_bool(loss) { 85 } else { 0 };
-                arrives = arrives.max(free_at / path + 40 + again);
-                there.push_back((arrives, out.freeze()));
-            }
-            let mut out = BytesMut::new();
-            b.fill(&mut out, MAX_DATA_BYTES, false);
-            back.push_back((now + 40, out.freeze()));
-            for (flow, wire, decoder) in [(&mut b, &mut there, 0), (&mut a, &mut back, 1)] {
-                while let Some((_, mut bytes)) = wire.front().filter(|(at, _)| *at <= now).cloned() {
-                    wire.pop_front();
-                    while let Some(frame) = decoders[decoder].next(&mut bytes).unwrap() {
-                        flow.receive(frame).unwrap();
-                    }
-                }
-            }
-            if reads {
-                b.consume(b.inbox().map(Bytes::len).sum());
-            }
-            b.widen(Duration::from_millis(now as u64), |_| true);
-            if now == end / 2 {
-                half = b.receive.received;
-            }
-        }
-        (b.receive.window, (b.receive.received - half) as f64 / (path * end / 2) as f64)
-    }
-
-    #[test]
-    fn the_window_is_what_the_path_carries_and_not_much_more() {
-        // The path's capacity is in bytes per millisecond, with a round trip of 80 ms.
-        for (path, min, max) in [(1250, 1, 512 << 10), (12_500, 2_000_000, 3_000_000), (25_000, 4_000_000, MAX_WINDOW)]
-        {
-            let (window, share) = transfer(path, 0.0, true);
-            assert!((min..=max).contains(&window) && share > 0.9, "{path}: {window}, {share}");
-        }
-        assert_eq!(transfer(12_500, 0.0, false).0, 2 * FIRST_WINDOW, "the program is what is slow");
-    }
-
-    #[test]
-    fn a_path_that_loses_packets_is_used() {
-        for loss in [0.001, 0.01] {
-            let (window, share) = transfer(12_500, loss, true);
-            assert!(share > 0.85, "loss {loss}: {share} with a window of {window}");
-        }
-    }
-
-    #[test]
-    fn without_memory_a_flow_goes_on_with_its_first_windows() {
-        let (mut a, mut b) = joined();
-        a.receive(Frame::Ack(Position { received: 0, limit: MAX_WINDOW })).unwrap();
-        a.push(Bytes::from(vec![0; a.room()]));
-        a.widen(Duration::ZERO, |_| false);
-        assert_eq!((a.held() as u64, a.room()), (INITIAL_SEND_BUFFER_BYTES, 0));
-        a.widen(Duration::ZERO, |_| true);
-        assert_eq!(a.room() as u64, INITIAL_SEND_BUFFER_BYTES);
-        pass(&mut a, &mut b);
-        b.consume(1000);
-        pass(&mut b, &mut a);
-        assert!(a.room() as u64 > INITIAL_SEND_BUFFER_BYTES);
-    }
-
-    #[test]
-    fn an_abort_reaches_the_other_end_on_the_next_connection_too() {
-        let (mut a, mut b) = joined();
-        a.push(Bytes::from_static(b"never read"));
-        a.abort();
-        a.fill(&mut BytesMut::new(), 1 << 20, true);
-        assert!(!a.is_over());
-        // The frames were lost with the connection.
-        for flow in [&mut a, &mut b] {
-            flow.disconnected();
-        }
-        let at = (a.position(), b.position());
-        b.connected(at.0).unwrap();
-        a.connected(at.1).unwrap();
-        pass(&mut a, &mut b);
-        assert!(b.is_aborted_by_peer() && !b.has_inbox());
-        pass(&mut b, &mut a);
-        assert!(a.is_over() && b.is_over());
-    }
-
-    #[test]
-    fn a_peer_that_breaks_the_rules_is_found_out() {
-        let (mut a, _) = joined();
-        let much = Bytes::from(vec![0; (1 << 20) + 1]);
-        assert_eq!(a.receive(Frame::Data(much)), Err(Violation::Window));
-        let never_sent = Position { received: 1, limit: 0 };
-        assert_eq!(a.receive(Frame::Ack(never_sent)), Err(Violation::Acknowledgement));
-        assert_eq!(a.receive(Frame::Accept(never_sent)), Err(Violation::Frame));
-        a.receive(Frame::Fin).unwrap();
-        assert_eq!(a.receive(Frame::Fin), Err(Violation::Window));
-        assert_eq!(a.receive(Frame::Data(Bytes::from_static(b"more"))), Err(Violation::Window));
-        a.push(Bytes::from_static(b"12345"));
-        a.fill(&mut BytesMut::new(), 1 << 20, true);
-        a.receive(Frame::Ack(Position { received: 5, limit: 1 << 20 })).unwrap();
-        a.disconnected();
-        let forgot = Position { received: 2, limit: 0 };
-        assert_eq!(a.connected(forgot), Err(Violation::Acknowledgement), "it had more before");
-    }
-}
+mod tests;

@@ -1,5 +1,14 @@
+//! The tunnel's sockets, tasks and timers. [`Tunnel`], in this file, follows the exports of other
+//! datacenters and decides which of their services and nodes get a virtual address.
+//!
+//! | role | modules |
+//! |---|---|
+//! | calling agent | [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
+//! | calling gateway | [`admission`], [`permits`] |
+//! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
+//! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`exports`] |
+//! | both ends | [`flow_task`], [`datagrams`], [`tunnel_stream`], [`memory_budget`] |
 #![allow(clippy::disallowed_methods, reason = "listens, connects, reads the clock and draws chances")]
-//! Follows the exports of other datacenters, listens for their services and nodes, and carries connections to them.
 
 mod accept_loop;
 mod admission;

@@ -1,4 +1,9 @@
-//! Simulation of a flow whose connections break at random.
+//! Simulation of a flow whose channels break at random.
+//!
+//! Two programs write and read known bytes in chunks of random size. Frames are cut anywhere, and
+//! those in flight are lost when the channel breaks. Every byte has to arrive once and in order, the
+//! flow has to end, and [`Flow::check_invariants`] has to hold after every step. A failure prints its
+//! seed.
 
 use std::collections::VecDeque;
 
@@ -79,12 +84,15 @@ fn run(seed: u64) {
         for i in 0..2 {
             let peer = ends[1 - i].salt;
             ends[i].run(rng, peer);
+            ends[i].flow.check_invariants();
+
             let mut out = BytesMut::new();
             let (max_bytes, all) = (rng.random_range(1..100_000), rng.random_bool(0.2));
             ends[i].flow.fill(&mut out, max_bytes, all);
             if !out.is_empty() {
                 wires[1 - i].push_back(out.freeze());
             }
+            ends[i].flow.check_invariants();
             assert!(ends[i].flow.held() as u64 <= 2 * MAX_WINDOW, "seed {seed}");
         }
         for i in 0..2 {
@@ -97,6 +105,7 @@ fn run(seed: u64) {
                 }
                 while let Some(frame) = ends[i].decoder.next(&mut bytes).unwrap() {
                     ends[i].flow.receive(frame).unwrap_or_else(|e| panic!("seed {seed}, end {i}: {e}"));
+                    ends[i].flow.check_invariants();
                 }
             }
         }
@@ -117,12 +126,14 @@ fn run(seed: u64) {
                 if ends.iter().any(|end| end.flow.is_over()) {
                     for end in ends.iter_mut().filter(|end| !end.flow.is_over()) {
                         assert!(end.flow.forgotten(), "seed {seed}: cut short");
+                        end.flow.check_invariants();
                     }
                     continue;
                 }
                 let positions: Vec<Position> = ends.iter_mut().map(|end| end.flow.position()).collect();
                 ends[0].flow.connected(positions[1]).unwrap();
                 ends[1].flow.connected(positions[0]).unwrap();
+                ends.iter().for_each(|end| end.flow.check_invariants());
             }
         }
     }
@@ -135,6 +146,8 @@ fn run(seed: u64) {
 #[test]
 fn every_byte_arrives_once_and_in_order_whatever_breaks() {
     for seed in 0..40 {
+        // Shown only if the test fails; an invariant does not know the seed.
+        println!("seed {seed}");
         run(seed);
     }
 }

@@ -1,4 +1,35 @@
-//! Table of views: read by lookups, written by streams.
+//! Table of views: where the task of each view publishes its state, and where lookups read it.
+//!
+//! A [`Table`] maps the key `datacenter/name` to a [`Slot`]. It starts no tasks and reads no clock;
+//! [`super::subscriptions`] does both. A lookup takes the read lock of one shard to find its slot, and
+//! then reads an immutable state, which the view's task replaces as a whole.
+//!
+//! # States of a slot
+//!
+//! | [`Progress`] | entered by | a lookup that waits for the slot |
+//! |---|---|---|
+//! | `Waiting` | [`Slot::new`] | goes on waiting, until its own deadline |
+//! | `Ready` | [`Slot::publish`] with content | gets the content |
+//! | `Failed` | [`Slot::fail`], when the view ends | gets the error |
+//!
+//! # Versions
+//!
+//! Caches of encoded responses keep a [`ViewVersion`] with the number that it had, and so notice a
+//! change by reading an atomic. The writer stores the state and then increases the version; the reader
+//! takes the version and then the state. So content is at least as new as its version, and a race can
+//! only invalidate a response too early. Heartbeats publish nothing. They only store their time, from
+//! which a reader sees by itself that a stream is silent, even before the task's timer has run.
+//!
+//! # Invariants
+//!
+//! `Table::check_invariants` asserts them.
+//!
+//! - Every key is in the shard that its hash selects.
+//! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view.
+//! - A slot that is `Ready` has content.
+//!
+//! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it never
+//! takes away a newer view with the same key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -249,6 +280,7 @@ type Shard<T> = RwLock<HashMap<Box<str>, Arc<Slot<T>>>>;
 pub(super) struct Table<T> {
     shards: Vec<Shard<T>>,
     hasher: RandomState,
+    /// Maximum number of views in each shard.
     capacity: usize,
 }
 
@@ -318,12 +350,30 @@ impl<T> Table<T> {
     pub(super) fn len(&self) -> usize {
         self.shards.iter().map(|s| s.read().len()).sum()
     }
+
+    /// Panics if an invariant of this module does not hold.
+    #[cfg(test)]
+    fn check_invariants(&self) {
+        for shard in &self.shards {
+            let slots = shard.read();
+            assert!(slots.len() <= self.capacity, "a shard holds {} views, more than {}", slots.len(), self.capacity);
+
+            for (key, slot) in slots.iter() {
+                assert!(self.shard(key).is_some_and(|own| std::ptr::eq(own, shard)), "{key} is in the wrong shard");
+                let is_ready = matches!(*slot.progress.borrow(), Progress::Ready);
+                assert!(!is_ready || slot.live().is_some(), "{key} is ready without content");
+            }
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test's clock")]
     use std::sync::LazyLock;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -361,5 +411,51 @@ mod tests {
         assert_eq!(age(at(65)), Some(Duration::from_secs(60)));
         slot.publish(view(false));
         assert_eq!(age(at(5)), Some(Duration::from_secs(4)));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 32,
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        /// No task is left running for a view that lookups cannot find, and no view is left without its task.
+        #[test]
+        fn a_view_is_in_the_table_until_it_is_cancelled(
+            steps in prop::collection::vec((0..40_usize, 0..8_u8), 0..100),
+        ) {
+            let table = Table::new(SHARD_COUNT);
+            let mut opened: Vec<(String, Arc<Slot<u8>>)> = Vec::new();
+
+            for (number, action) in steps {
+                match (action, opened.get(number)) {
+                    // A task ends, possibly long after its key got a newer slot.
+                    (0, Some((key, slot))) => {
+                        table.remove(key, slot);
+                        slot.cancel.cancel();
+                    }
+                    (1, _) => table.drop_where(|slot| slot.live().is_some()),
+                    (2, Some((_, slot))) => {
+                        let value = (number % 2 == 0).then(|| Arc::new(1));
+                        slot.publish(State { value, ..State::clone(&slot.state.load()) });
+                    }
+                    _ => {
+                        let key = format!("dc1/s{number}");
+                        let new = || Slot::new(*START, || Duration::ZERO, CancellationToken::new(), 0);
+                        if let Some((slot, true)) = table.get_or_new(&key, new) {
+                            opened.push((key, slot));
+                        }
+                    }
+                }
+
+                table.check_invariants();
+                for (key, slot) in &opened {
+                    let is_found = table.get(key).is_some_and(|found| Arc::ptr_eq(&found, slot));
+                    prop_assert_eq!(is_found, !slot.cancel.is_cancelled(), "{}", key);
+                }
+            }
+        }
     }
 }

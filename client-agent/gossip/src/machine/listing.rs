@@ -62,6 +62,17 @@ impl Machine {
         since.and_then(|since| since.down).map_or(Duration::ZERO, |at| now.saturating_sub(at))
     }
 
+    /// See [`Machine::check_invariants`].
+    pub(super) fn check_down_times(&self) {
+        let mut down = 0;
+        for (name, times) in &self.since {
+            let is_down = self.table.get(name).map(|entry| !entry.answers());
+            assert_eq!(is_down, Some(times.down.is_some()), "the times of {name} do not fit its entry");
+            down += usize::from(times.down.is_some());
+        }
+        assert_eq!(down + self.active(), self.table.iter().len(), "a member is down without a time");
+    }
+
     /// How long a member with this status is listed.
     fn limit(&self, status: MemberStatus) -> Duration {
         match status {

@@ -218,6 +218,14 @@ impl Machine {
         [header.encode(), 1_u16.to_be_bytes().to_vec(), update.encode()].concat()
     }
 
+    /// See [`Machine::check_invariants`].
+    pub(super) fn check_suspects(&self) {
+        for (name, suspicion) in &self.suspects {
+            let known = self.table.get(name).map(|entry| (&entry.id, entry.state));
+            assert_eq!(known, Some((&suspicion.id, State::Suspect)), "the suspicion of {name} is outdated");
+        }
+    }
+
     /// Notifies the members that we suspect.
     pub(super) fn notify_suspects(&mut self) {
         let suspicions: Vec<Update> = self.suspects.values().take(MAX_NOTIFIED).map(Suspicion::update).collect();

@@ -1,5 +1,8 @@
-//! Runs one end of a flow: moves bytes between a program's TCP connection and the channel to the other end, which is replaced
-//! when it breaks.
+//! The task of one end of a flow: moves bytes between a program's TCP connection and the channel to
+//! the other end, and replaces that channel when it breaks.
+//!
+//! [`crate::tunnel::flow`] describes the protocol and the timeouts. Both ends run the same task, and
+//! differ in their [`Channels`]: the caller's end dials them, and the service's end waits for them.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
