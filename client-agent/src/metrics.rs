@@ -161,7 +161,8 @@ impl MetricsSnapshot {
         if dns.count > 0 {
             // The duration is measured once for a batch of queries, but the count has to be that of queries.
             let queries = self.counters.iter().filter(|((name, _), _)| name == "consul_dns_queries").map(|(_, n)| n);
-            let (measured, queries) = (float(dns.count), queries.sum::<f64>());
+            let measured = float(dns.count);
+            let queries = queries.sum::<f64>();
             dns.sum = dns.sum / measured * queries;
             dns.count = whole(queries);
             http.insert("consul.dns.domain_query".into(), dns);
@@ -289,7 +290,8 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
         (sum > 0.0).then(|| figure(Kind::Counter, &key.0, &key.1, whole(sum), sum, (1.0, 1.0))).flatten()
     });
     let sampled = |name: &str, labels: &BTreeMap<String, String>, now: SummaryMetric, before: SummaryMetric| {
-        let (count, sum) = (now.count.saturating_sub(before.count), now.sum - before.sum);
+        let count = now.count.saturating_sub(before.count);
+        let sum = now.sum - before.sum;
         (count > 0).then(|| figure(Kind::Sample, name, labels, count, sum, (now.min, now.max))).flatten()
     };
     let own = now.samples.iter().filter_map(|(key, sample)| {
@@ -415,7 +417,9 @@ impl Metrics {
         let text = (self.render)();
         let mut out = String::with_capacity(text.len() * 2);
         // The exporter's help text for the next family, the current family, and the name to show it by, if any.
-        let (mut help, mut family, mut shown) = (None, "", None);
+        let mut help = None;
+        let mut family = "";
+        let mut shown = None;
         for row in text.lines() {
             if let Some(rest) = row.strip_prefix("# HELP ") {
                 help = rest.split_once(' ').map(|(_, words)| words);

@@ -126,7 +126,8 @@ impl Watches {
 async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerContext>) {
     let mut progress = Progress::default();
     loop {
-        let (began, before) = (Instant::now(), progress.index());
+        let began = Instant::now();
+        let before = progress.index();
         let question = send_request(plan.watch.path(before, BLOCKING_QUERY_WAIT), plan.watch.token.clone());
         let answer = match timeout(QUERY_TIMEOUT, question).await {
             Ok(answer) => answer,
@@ -207,7 +208,9 @@ async fn script(program: &str, args: &[String], index: u64, input: &str) -> Resu
     command.process_group(0).kill_on_drop(true);
     let mut child = command.spawn().map_err(|source| HandlerError::Start { program: program.to_owned(), source })?;
     let group = Group::of(&child);
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let mut tail = Tail::new(MAX_OUTPUT_BYTES);
     let write_input = async {
         if let Some(mut stdin) = stdin {
@@ -263,7 +266,8 @@ mod tests {
     #[tokio::test]
     async fn handlers_get_each_new_answer_and_end_with_the_watch() {
         let dir = tempfile::tempdir().unwrap();
-        let (out, pid) = (dir.path().join("out"), dir.path().join("pid"));
+        let out = dir.path().join("out");
+        let pid = dir.path().join("pid");
         let (send_request, mut paths) = fake(&[(3, "[1]"), (4, "[1]"), (5, "[2]")]);
         let watches = Watches::new(send_request, Vec::new());
         let first = plan(&format!("(echo $CONSUL_INDEX; cat) >> {}", out.display()));

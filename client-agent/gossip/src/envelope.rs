@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_key_is_proven_and_not_told() {
-        let (ours, other) = (key(7, 32), key(8, 32));
+        let ours = key(7, 32);
+        let other = key(8, 32);
         let proof = ours.sign(b"about this");
         assert!(ours.signed(b"about this", &proof));
         assert!(!ours.signed(b"about that", &proof) && !other.signed(b"about this", &proof));

@@ -245,7 +245,9 @@ mod tests {
         assert_eq!(e.check_size(), Ok(()));
         e.name.push('n');
         assert_eq!(e.check_size(), Err(FireError::EncodedTooLarge));
-        (e.name, e.service_filter, e.tag_filter) = ("a".into(), "web".into(), "v".into());
+        e.name = "a".into();
+        e.service_filter = "web".into();
+        e.tag_filter = "v".into();
         e.ltime = 100;
         e.payload = vec![0; 402];
         assert_eq!(e.check_size(), Ok(()));

@@ -36,7 +36,8 @@ fn chunks(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 pub fn packets(data: &[u8]) {
     let sealed = Envelope::new(&Key::new(&KEY).into_iter().collect::<Vec<_>>(), true, true);
     let plain = Envelope::new(&[], true, true);
-    let (mut machine, mut now) = (member("a", 1), START);
+    let mut machine = member("a", 1);
+    let mut now = START;
     for (host, name) in [(2, "b"), (3, "c")] {
         machine.merge(now, &member(name, host).snapshot(now));
     }

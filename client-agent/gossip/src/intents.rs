@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn only_news_spreads() {
-        let (mut intents, a) = (Intents::default(), Arc::from("a"));
+        let mut intents = Intents::default();
+        let a = Arc::from("a");
         assert!(intents.keep_record(&record("a", 2)));
         assert!(!intents.keep_record(&record("a", 2)) && !intents.keep_record(&record("a", 1)));
         assert!(intents.keep_record(&record("a", 3)));

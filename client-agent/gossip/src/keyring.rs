@@ -252,7 +252,9 @@ impl Report {
     /// Summarises the replies. As in Consul, failures take precedence over missing answers.
     pub fn of(operation: &KeyringOperation, replies: Vec<(String, MemberReply)>) -> Self {
         let mut report = Self { nodes: u32::try_from(replies.len()).unwrap_or(u32::MAX), ..Self::default() };
-        let (mut failed, mut silent, mut by_hand) = (0, 0, 0);
+        let mut failed = 0;
+        let mut silent = 0;
+        let mut by_hand = 0;
         for (name, reply) in replies {
             match reply {
                 Ok(Ok(ring)) if *operation == KeyringOperation::List => {

@@ -425,7 +425,9 @@ impl Machine {
             self.tick_at = now + TICK_INTERVAL;
             self.exchange_at = now + EXCHANGE_INTERVAL;
             self.reconnect_at = now + RECONNECT_INTERVAL;
-            (self.probe_at, self.gossip_at, self.probe) = (Duration::MAX, Duration::MAX, None);
+            self.probe_at = Duration::MAX;
+            self.gossip_at = Duration::MAX;
+            self.probe = None;
             self.suspects.clear();
             return;
         }
@@ -521,7 +523,8 @@ impl Machine {
         }
         let known = self.table.get(name).ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
         if !known.answers() {
-            let (name, generation) = (Arc::clone(&known.id.name), known.id.generation);
+            let name = Arc::clone(&known.id.name);
+            let generation = known.id.generation;
             self.apply_item(now, Item::Forced { name, generation, prune });
             self.gossip();
         }

@@ -63,13 +63,15 @@ impl JoinSchedule {
     // rename: next_delay
     pub fn pause(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {
         if has_joined && !self.has_joined {
-            (self.has_joined, self.attempts) = (true, 0);
+            self.has_joined = true;
+            self.attempts = 0;
         }
         self.attempts = self.attempts.saturating_add(1);
         if !self.has_joined && self.max != 0 && self.attempts >= self.max {
             return None;
         }
-        let (mut first, mut longest) = (MIN_RETRY_DELAY, self.interval);
+        let mut first = MIN_RETRY_DELAY;
+        let mut longest = self.interval;
         if self.has_joined {
             // Many nodes may have started at once.
             let alive = members.iter().filter(|member| member.is_alive()).count();
@@ -114,7 +116,8 @@ mod tests {
 
     #[test]
     fn members_are_known_by_other_addresses_too() {
-        let (own, far) = (member(1, MemberStatus::Alive), member(2, MemberStatus::Alive));
+        let own = member(1, MemberStatus::Alive);
+        let far = member(2, MemberStatus::Alive);
         let mut schedule = schedule(0);
         // A load balancer, and another address of this node.
         let all = [8, 9].map(addr);

@@ -57,7 +57,8 @@ mod tests {
         let key = |kind: &str| format!("-----BEGIN {kind}-----\nMC4C\n-----END {kind}-----");
         let found = |text: String| find(&text).into_iter().map(|secret| secret.0).collect::<Vec<_>>();
         assert_eq!(found(format!(r#"{{"agent":"{token}","id":"{}"}}"#, &token[1..])), [token]);
-        let (private, ec) = (key("PRIVATE KEY"), key("EC PRIVATE KEY"));
+        let private = key("PRIVATE KEY");
+        let ec = key("EC PRIVATE KEY");
         let text = format!("{}\n{private}\n{}\n{ec}\n", key("CERTIFICATE"), key("EC PARAMETERS"));
         assert_eq!(found(text), [private, ec]);
         assert!(found("-----BEGIN PRIVATE KEY-----\n".to_owned()).is_empty());

@@ -60,7 +60,8 @@ impl Entry {
             if self.id != update.id {
                 self.id = Arc::clone(&update.id);
             }
-            (self.state, self.incarnation) = (update.state, update.incarnation);
+            self.state = update.state;
+            self.incarnation = update.incarnation;
         }
         is_newer
     }
@@ -287,7 +288,8 @@ mod tests {
 
     #[test]
     fn each_has_its_turn_and_the_down_have_none() {
-        let (mut table, mut rng) = (Table::default(), SmallRng::seed_from_u64(1));
+        let mut table = Table::default();
+        let mut rng = SmallRng::seed_from_u64(1);
         assert!(table.next(&mut rng).is_none() && table.sample(&mut rng, 3, None).is_empty());
         for i in 0..100 {
             let state = if i % 4 == 0 { State::Down } else { State::Alive };
@@ -329,7 +331,8 @@ mod tests {
 
     #[test]
     fn names_with_one_hash_are_two_members() {
-        let (one, other) = ("costarring", "liquid");
+        let one = "costarring";
+        let other = "liquid";
         assert_eq!(hash(one), hash(other));
         let mut table = Table::default();
         for (name, generation) in [(one, 1), (other, 2), ("a", 3), (other, 4)] {

@@ -206,13 +206,17 @@ impl<'a> Reader<'a> {
     }
 
     fn event(&mut self) -> Result<Event, WireError> {
-        let (version, id, ltime) = (self.u8()?, self.u128()?, self.u64()?);
+        let version = self.u8()?;
+        let id = self.u128()?;
+        let ltime = self.u64()?;
         let text = |r: &mut Self| {
             let bytes = r.block()?;
             std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| WireError::Bad("text"))
         };
-        let (name, node_filter) = (text(self)?, text(self)?);
-        let (service_filter, tag_filter) = (text(self)?, text(self)?);
+        let name = text(self)?;
+        let node_filter = text(self)?;
+        let service_filter = text(self)?;
+        let tag_filter = text(self)?;
         let payload = self.block()?.to_vec();
         Ok(Event { id, name, payload, node_filter, service_filter, tag_filter, version, ltime })
     }
@@ -231,7 +235,10 @@ impl<'a> Reader<'a> {
     }
 
     fn record(&mut self) -> Result<Record, WireError> {
-        let (name, generation, version, leaving) = (self.name()?, self.u64()?, self.u64()?, self.flag()?);
+        let name = self.name()?;
+        let generation = self.u64()?;
+        let version = self.u64()?;
+        let leaving = self.flag()?;
         let len = usize::from(self.u16()?);
         if len > MAX_TAGS_BYTES {
             return Err(WireError::Bad("length of tags"));
@@ -404,7 +411,9 @@ impl Update {
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, WireError> {
-        let (id, incarnation, code) = (Arc::new(r.id()?), r.u16()?, r.u8()?);
+        let id = Arc::new(r.id()?);
+        let incarnation = r.u16()?;
+        let code = r.u8()?;
         let left = code == LEFT;
         let state = if left { State::Down } else { state_of(code)? };
         Ok(Self { id, incarnation, state, left })

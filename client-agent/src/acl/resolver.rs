@@ -108,7 +108,8 @@ impl Acls {
     }
 
     async fn lookup(&self, secret: Option<&str>, max_age: Duration) -> Result<Known, AclError> {
-        let (settings, key) = (&self.0.settings, key(secret));
+        let settings = &self.0.settings;
+        let key = key(secret);
         let mut before = None;
         if let Some(entry) = self.cache().get(&key) {
             if entry.until.is_some_and(|until| until <= Instant::now()) {

@@ -63,9 +63,12 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
         None => endpoint.connect().await.map_err(GrpcError::Transport)?,
         Some((tls, with)) => {
             let connector = tls.connector(with.skip_verify, true);
-            let (to, name) = (address.to_owned(), tls.name(&with.server_name, address)?);
+            let to = address.to_owned();
+            let name = tls.name(&with.server_name, address)?;
             let connect = tower::service_fn(move |_: Uri| {
-                let (connector, to, name) = (connector.clone(), to.clone(), name.clone());
+                let connector = connector.clone();
+                let to = to.clone();
+                let name = name.clone();
                 async move {
                     let tcp = TcpStream::connect(&to).await?;
                     connector.connect(name, tcp).await.map(TokioIo::new)

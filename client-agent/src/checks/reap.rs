@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn a_service_with_several_critical_checks_goes_once() {
-        let (t0, second) = (Instant::now(), Duration::from_secs(1));
+        let t0 = Instant::now();
+        let second = Duration::from_secs(1);
         let mut state = State::new("n".into(), Policy::default());
         for (name, ids) in [("a", vec!["1", "3"]), ("b", vec!["2"])] {
             let check = |id: &str| CheckDefinition {

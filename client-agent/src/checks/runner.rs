@@ -121,7 +121,8 @@ impl TlsInUse {
                 let read = |path: &PathBuf| {
                     std::fs::read(path).map_err(|e| StartError(format!("{} cannot be read: {e}", path.display())))
                 };
-                let (cert, key) = (read(&own.cert)?, read(&own.key)?);
+                let cert = read(&own.cert)?;
+                let key = read(&own.key)?;
                 Tls::showing(&authorities, Some((&cert, &key)), own.server_name.clone())
             }
         };
@@ -297,7 +298,8 @@ impl Runner {
                 self.schedule.again(run, at.unwrap_or(now + definition.ttl.max(Duration::from_millis(1))));
                 continue;
             }
-            let (slots, context) = (self.slots.clone(), self.context.clone());
+            let slots = self.slots.clone();
+            let context = self.context.clone();
             let handle = self.running.spawn(async move {
                 // The semaphore is never closed.
                 let _slot = slots.acquire_owned().await.ok();

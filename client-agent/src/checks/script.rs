@@ -34,7 +34,8 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
         Err(error) => return Outcome::critical(format!("fork/exec {program}: {error}")),
     };
     let group = Group::of(&child);
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let mut tail = Tail::new(limit);
     let finished = timeout(within, async {
         // Child processes may still write, so the output ends when both pipes are closed.

@@ -153,7 +153,8 @@ impl Dependencies {
 
     /// Writes the output as it arrives, and a heartbeat if there is none, until both pipes are closed.
     async fn upload_output(&self, call: &Call, child: &mut Child, heartbeat: Duration) -> Result<(), JobError> {
-        let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
+        let mut out = child.stdout.take();
+        let mut err = child.stderr.take();
         let (mut from_out, mut from_err) = (vec![0; 4096], vec![0; 4096]);
         let mut buffer = OutputBuffer::default();
         let mut number = 0_u32;

@@ -242,7 +242,8 @@ mod tests {
 
     #[test]
     fn falls_over_at_once_and_comes_back_after_a_while() {
-        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut m = Machine::default();
+        let t = Instant::now();
         let others = [("dc2", Availability::Yes, 2_000), ("dc3", Availability::Yes, 80_000)];
         let mut step = |after: u64, own| {
             let wakeup = m.step(t + s(after), HYSTERESIS, true, &candidates(own, &others));
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn the_nearest_of_three_by_round_trip() {
-        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut m = Machine::default();
+        let t = Instant::now();
         let step = |m: &mut Machine, after: u64, dc2: (Availability, u64), dc3: (Availability, u64)| {
             m.step(
                 t + s(after),
@@ -304,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_list_is_in_its_order() {
-        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut m = Machine::default();
+        let t = Instant::now();
         m.step(
             t,
             HYSTERESIS,
@@ -331,7 +334,8 @@ mod tests {
     #[test]
     fn a_move_between_others_does_not_delay_the_return() {
         use Availability::{No, Yes};
-        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut m = Machine::default();
+        let t = Instant::now();
         let mut step = |after: u64, own, first| {
             m.step(t + s(after), HYSTERESIS, false, &candidates(own, &[("a", first, 0), ("b", Yes, 1)]));
             at(&m).to_owned()
@@ -342,7 +346,8 @@ mod tests {
 
     #[test]
     fn without_hysteresis_the_best_always() {
-        let (mut m, t) = (Machine::default(), Instant::now());
+        let mut m = Machine::default();
+        let t = Instant::now();
         m.step(t, s(0), true, &candidates(Availability::No, &[("dc2", Availability::Yes, 5)]));
         assert_eq!(at(&m), "dc2");
         m.step(t, s(0), true, &candidates(Availability::Yes, &[("dc2", Availability::Yes, 5)]));

@@ -338,8 +338,8 @@ impl Failover {
         let inner = &*self.0;
         let Some(definition) = inner.definition(query) else { return Selection::own(None) };
         if query.any {
-            let (mut has_definitions, first) =
-                (inner.has_definitions.subscribe(), deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT));
+            let mut has_definitions = inner.has_definitions.subscribe();
+            let first = deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT);
             let _ = timeout_at(first.into(), has_definitions.wait_for(|has_definitions| *has_definitions)).await;
         }
         let _ = inner.views.live_service(&inner.own, query.name, deadline).await;
@@ -427,7 +427,8 @@ impl Failover {
     // rename-later: remote_services
     pub async fn elsewhere(&self, deadline: Instant) -> RemoteServices {
         let inner = &*self.0;
-        let (mut known, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut known = BTreeSet::new();
+        let mut names = BTreeSet::new();
         for choice in inner.choices.read().values() {
             known.insert(choice.name.to_string());
             if choice.decided.load().site.is_some() {
@@ -778,7 +779,8 @@ impl Inner {
             .filter(|dc| !matches!(self.views.look_service(dc, &choice.name), Lookup::Warm(_)))
             .cloned()
             .collect();
-        let (inner, name) = (self.clone(), choice.name.clone());
+        let inner = self.clone();
+        let name = choice.name.clone();
         self.tasks.spawn(async move {
             let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT * 2;
             let lookups = cold.iter().map(|dc| inner.views.live_service(dc, &name, deadline));

@@ -422,7 +422,8 @@ mod tests {
 
     #[test]
     fn states_end() {
-        let (unix, left) = (Duration::from_secs(1000), Duration::from_secs(10));
+        let unix = Duration::from_secs(1000);
+        let left = Duration::from_secs(10);
         let bytes = encode_state(&local(CheckDefinition { id: "i".into(), ..CheckDefinition::default() }), left, unix);
         let after = |s| decode_state(&bytes, unix + Duration::from_secs(s)).map(|s| (s.status, s.left)).unwrap();
         assert_eq!(after(0), (Status::Warning, left));

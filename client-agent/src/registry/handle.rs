@@ -100,7 +100,8 @@ pub enum Registration {
 pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io::Result<()> {
     // The agent's policy for scripts applies when the files are loaded.
     let mut state = State::new(node.to_owned(), Policy { enable_script_checks: true, ..Policy::default() });
-    let (now, mut writes) = (now(), Vec::new());
+    let now = now();
+    let mut writes = Vec::new();
     for registration in registrations {
         let (id, added) = match registration {
             Registration::Service(it) => (it.id.clone(), state.add_service(*it, Source::Api, false, now).map(drop)),

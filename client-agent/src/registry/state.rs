@@ -236,7 +236,8 @@ impl State {
 
     /// Copies the service's name and tags to its checks, including those registered separately or earlier.
     fn label_checks(&mut self, of: &LocalService) {
-        let (name, tags) = (&of.service.name, &of.service.tags);
+        let name = &of.service.name;
+        let tags = &of.service.tags;
         let other = |c: &&Arc<LocalCheck>| c.check.service_name != *name || c.check.service_tags != *tags;
         let stale: Vec<_> = self.local.checks_of(&of.service.id).filter(other).cloned().collect();
         for check in stale {

@@ -46,7 +46,8 @@ impl AnswerBytes {
         let bytes = Arc::clone(&self.0);
         answer.map(|body| {
             let counted = futures::stream::unfold(Some((body, 0, None)), move |state| {
-                let (bytes, datacenter) = (Arc::clone(&bytes), datacenter.clone());
+                let bytes = Arc::clone(&bytes);
+                let datacenter = datacenter.clone();
                 async move {
                     let (mut body, size, mut quota) = state?;
                     let frame = match body.frame().await? {

@@ -226,7 +226,8 @@ impl Inner {
     /// moment. A server that is gone refuses the connection at once, and the call fails. The silence is limited for blocking
     /// reads as well: a client that watches a lock must learn that its state is unknown.
     async fn persist(&self, template: &Template, plan: Plan) -> Result<Response, TransportError> {
-        let (mut doubt, mut silent_since) = (None, None);
+        let mut doubt = None;
+        let mut silent_since = None;
         loop {
             let began = Instant::now();
             let answer = self.try_all(self.candidates(), template, plan, &mut doubt).await;
@@ -255,7 +256,8 @@ impl Inner {
         quota: &mut Option<QuotaGuard<String>>,
     ) -> Result<Result<Bytes, Status>, TransportError> {
         let mut body = Limited::new(body, MAX_REQUEST_BYTES);
-        let (mut chunks, mut size) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut size = 0;
         while let Some(frame) = body.frame().await {
             let frame = match frame {
                 Ok(frame) => frame,

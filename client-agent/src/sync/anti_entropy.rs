@@ -287,7 +287,8 @@ impl Task {
                     }
                     let alone = members.is_some() && self.servers().is_empty();
                     self.shared.progress.send_modify(|p| {
-                        (p.failing_since, p.alone) = (p.failing_since.or(Some(began)), alone);
+                        p.failing_since = p.failing_since.or(Some(began));
+                        p.alone = alone;
                     });
                     let mut until = Instant::now() + delay;
                     loop {
@@ -403,7 +404,8 @@ impl Task {
     async fn read(&self) -> Result<Remote, Status> {
         let meta = self.meta_of_node();
         let name = self.node.name.clone();
-        let (mut catalog, mut health) = (self.catalog.clone(), self.health.clone());
+        let mut catalog = self.catalog.clone();
+        let mut health = self.health.clone();
         let services =
             catalog.node_services(with_timeout(meta.request(catalog::NodeServicesRequest { node: name.clone() })));
         let checks = health.node_checks(with_timeout(meta.request(health::NodeChecksRequest { node: name })));

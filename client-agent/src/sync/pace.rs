@@ -68,7 +68,8 @@ pub struct Retry {
 impl Retry {
     /// The catalog is in sync.
     pub fn succeeded(&mut self) {
-        (self.failures, self.joined) = (0, true);
+        self.failures = 0;
+        self.joined = true;
     }
 
     /// An attempt failed. Returns the pause before the next one: exponential, with jitter.

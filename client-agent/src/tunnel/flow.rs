@@ -175,7 +175,8 @@ impl SendHalf {
         let taken = chunk.slice(self.chunk_offset..end);
         self.chunk_offset = end;
         if end == chunk.len() {
-            (self.chunk_index, self.chunk_offset) = (self.chunk_index + 1, 0);
+            self.chunk_index = self.chunk_index + 1;
+            self.chunk_offset = 0;
         }
         self.advance(taken.len() as u64);
         Some(taken)
@@ -300,7 +301,8 @@ impl ReceiveHalf {
 
     /// Whether to send an update at once: the other end may run out of window, or waits for the end.
     fn is_urgent(&self) -> bool {
-        let (now, step) = (self.position(), self.window / 8);
+        let now = self.position();
+        let step = self.window / 8;
         let owes_ack = self.has_unacknowledged();
         owes_ack && self.finished
             || now.received >= self.announced.received + step

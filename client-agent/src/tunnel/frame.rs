@@ -296,7 +296,8 @@ impl Decoder {
                 if self.partial.len() < HEADER_BYTES {
                     return Ok(None);
                 }
-                let (kind, len) = (self.partial.get_u8(), self.partial.get_u32() as usize);
+                let kind = self.partial.get_u8();
+                let len = self.partial.get_u32() as usize;
                 self.partial.clear();
                 let max_len = if kind == DATAGRAM { MAX_DATAGRAM_BYTES } else { MAX_CONTROL_BYTES };
                 if kind != DATA && len > max_len {
@@ -338,7 +339,8 @@ mod tests {
     use super::*;
 
     fn decoded(bytes: &[u8], cut: usize) -> Result<Vec<Frame>, FrameError> {
-        let (mut decoder, mut out) = (Decoder::default(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut out = Vec::new();
         for chunk in bytes.chunks(cut) {
             let mut chunk = Bytes::copy_from_slice(chunk);
             while let Some(frame) = decoder.next(&mut chunk)? {
@@ -354,7 +356,9 @@ mod tests {
     #[test]
     fn frames_survive_any_cut() {
         let (id, at) = (FlowId([7; 16]), Position { received: 1 << 40, limit: u64::MAX });
-        let (service, from_node, node) = ("db".into(), "app-1".into(), "db-1".into());
+        let service = "db".into();
+        let from_node = "app-1".into();
+        let node = "db-1".into();
         let target = Target { service, port: 5432, from_node, node, from_port: 50_000, udp: true };
         let frames = vec![
             Frame::Open(id, target, Position { received: 0, limit: 9 }),

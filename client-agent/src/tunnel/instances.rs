@@ -51,7 +51,8 @@ pub fn ports(view: &ServiceView) -> BTreeSet<u16> {
 
 /// Where the instance listens; `None`: it has no address or port.
 pub fn endpoint(instance: &ServiceHealth) -> Option<Endpoint> {
-    let (service, on) = (instance.service.as_ref()?, instance.node.as_ref()?);
+    let service = instance.service.as_ref()?;
+    let on = instance.node.as_ref()?;
     let host = if service.address.is_empty() { &on.address } else { &service.address };
     Some(Endpoint { host: host.clone(), port: port(instance)? }).filter(|endpoint| !endpoint.host.is_empty())
 }

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn listeners_follow_exports_and_health() {
-        let (now, healthy) = (BTreeSet::from([80, 81]), BTreeSet::from([80, 443]));
+        let now = BTreeSet::from([80, 81]);
+        let healthy = BTreeSet::from([80, 443]);
         assert_eq!(change(&now, true, Some(&healthy)), Change { open: vec![443], close: vec![81] });
         assert_eq!(change(&now, false, Some(&healthy)), Change { open: vec![], close: vec![80, 81] });
         assert_eq!(change(&now, true, Some(&BTreeSet::new())), Change { open: vec![], close: vec![80, 81] });

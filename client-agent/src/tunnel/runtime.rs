@@ -501,7 +501,8 @@ impl Inner {
                 let hosts = state.hosts.iter().filter(|(host, _)| host.datacenter == *name && host.kind == kind);
                 hosts.filter_map(|(host, of)| Some((host.name.clone(), of.addressing?))).collect()
             };
-            let (services, nodes) = (addressings(Kind::Service), addressings(Kind::Node));
+            let services = addressings(Kind::Service);
+            let nodes = addressings(Kind::Node);
             let names = DatacenterNames { grants, was_queried: AtomicBool::new(true), services, nodes };
             published.insert(name.clone(), Arc::new(names));
         }

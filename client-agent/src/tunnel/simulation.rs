@@ -87,7 +87,8 @@ fn run(seed: u64) {
             ends[i].flow.check_invariants();
 
             let mut out = BytesMut::new();
-            let (max_bytes, all) = (rng.random_range(1..100_000), rng.random_bool(0.2));
+            let max_bytes = rng.random_range(1..100_000);
+            let all = rng.random_bool(0.2);
             ends[i].flow.fill(&mut out, max_bytes, all);
             if !out.is_empty() {
                 wires[1 - i].push_back(out.freeze());

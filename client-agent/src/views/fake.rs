@@ -147,7 +147,8 @@ impl ViewsService for Fake {
             answer.metadata_mut().insert("causeway-last-known-ms", age.into());
             return Ok(answer);
         }
-        let (fake, kind) = (self.clone(), request.kind());
+        let fake = self.clone();
+        let kind = request.kind();
         let (sender, receiver) = tokio::sync::mpsc::channel(16);
         let mut version = self.version.subscribe();
         let mut breaks = self.breaks.subscribe();

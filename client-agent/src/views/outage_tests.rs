@@ -47,7 +47,8 @@ async fn cut_off() -> Stage {
 /// Waits for more retries than may be made in this time, and asserts that they took longer.
 async fn assert_paced(s: &Stage, time: Duration) {
     let before = s.fake.streams.load(Ordering::SeqCst);
-    let (began, retries) = (Instant::now(), || s.fake.streams.load(Ordering::SeqCst) - before);
+    let began = Instant::now();
+    let retries = || s.fake.streams.load(Ordering::SeqCst) - before;
     until("they retry", || retries() > turns_in(time)).await;
     assert!(retries() <= turns_in(began.elapsed()), "{} retries in {:?}", retries(), began.elapsed());
 }

@@ -542,7 +542,8 @@ async fn sweep(inner: Arc<Inner>) {
         let idle = inner.limits.idle.as_secs();
         let unused = |touched: u32| u64::from(touched) + idle < second;
         // Views of unreachable datacenters cannot be fetched again, so they stay for as long as they may be served, idle or not.
-        let (now, limit) = (Instant::now(), inner.stale_limit());
+        let now = Instant::now();
+        let limit = inner.stale_limit();
         inner
             .services
             .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));

@@ -223,7 +223,8 @@ impl<T> Slot<T> {
         let version = self.view_version.version();
         let state = self.state.load();
         let State { index, up, behind, heard, down, .. } = **state;
-        let (value, view_version) = (state.value.clone()?, self.view_version.clone());
+        let value = state.value.clone()?;
+        let view_version = self.view_version.clone();
         Some(LiveValue { value, index, up, behind, heard, down, view_version, version })
     }
 

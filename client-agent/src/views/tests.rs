@@ -22,7 +22,8 @@ pub(super) struct Stage {
 }
 
 pub(super) fn stage() -> Stage {
-    let (fake, stop) = (Fake::new(), CancellationToken::new());
+    let fake = Fake::new();
+    let stop = CancellationToken::new();
     fake.put("dc1", instance("n1", "10.0.0.1", "w1", "web", 80));
     fake.put("dc2", instance("n2", "10.2.0.1", "w1", "Web", 80));
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
@@ -182,7 +183,8 @@ async fn a_token_taken_away_closes_the_view() {
 
 #[tokio::test]
 async fn views_are_bounded_and_dropped_when_idle() {
-    let (fake, stop) = (Fake::new(), CancellationToken::new());
+    let fake = Fake::new();
+    let stop = CancellationToken::new();
     for i in 0..60 {
         fake.put("dc1", instance("n1", "10.0.0.1", &format!("s{i}"), &format!("s{i}"), 1));
     }

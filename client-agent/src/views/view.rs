@@ -352,7 +352,9 @@ impl<C: Content> Machine<C> {
     /// A stream was opened. It starts with a snapshot of this age, from a server that reported a staleness of `contact` then.
     pub fn opened(&mut self, now: Instant, age: Duration, contact: Duration) {
         let then = now.checked_sub(age).unwrap_or(now);
-        (self.age, self.last_event, self.lags_since) = (age, Some(now), lags_since(then, contact, then));
+        self.age = age;
+        self.last_event = Some(now);
+        self.lags_since = lags_since(then, contact, then);
     }
 
     /// Handles one event of the stream.
@@ -432,13 +434,15 @@ impl<C: Content> Machine<C> {
         if self.behind && is_known {
             return false;
         }
-        (self.behind, self.heard) = (true, Some(then));
+        self.behind = true;
+        self.heard = Some(then);
         true
     }
 
     /// The stream ended, was silent for [`SILENCE`], or could not be opened.
     pub fn broken(&mut self, reason: Reason) -> Effect {
-        (self.partial_snapshot, self.last_event) = (None, None);
+        self.partial_snapshot = None;
+        self.last_event = None;
         let was_up = std::mem::take(&mut self.up);
         self.behind = false;
         let before = self.down.replace(reason);

@@ -67,7 +67,9 @@ impl Machine {
     /// No other member is left. Drops the queued updates: they say that all are down, and would do harm at the first member that
     /// returns.
     fn become_alone(&mut self) {
-        (self.probe_at, self.gossip_at, self.probe) = (Duration::MAX, Duration::MAX, None);
+        self.probe_at = Duration::MAX;
+        self.gossip_at = Duration::MAX;
+        self.probe = None;
         self.suspects.clear();
         self.liveness_updates.clear();
         self.items.clear();
@@ -141,7 +143,8 @@ impl Machine {
 
     /// Queues an update about a member.
     pub(super) fn broadcast_update(&mut self, update: &Update) {
-        let (name, generation) = (&update.id.name, update.id.generation);
+        let name = &update.id.name;
+        let generation = update.id.generation;
         let left = update.state == State::Down
             && (update.left
                 || self.intents.forced(name, generation).is_some()

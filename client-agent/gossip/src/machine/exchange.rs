@@ -24,7 +24,8 @@ impl Machine {
             record: Some(Arc::clone(&self.record)),
         };
         let others = self.table.iter().filter_map(|entry| {
-            let (id, down) = (&entry.id, !entry.answers());
+            let id = &entry.id;
+            let down = !entry.answers();
             let forced = if down { self.intents.forced(&id.name, id.generation) } else { None };
             let age = if down { self.down_for(entry, now) } else { Duration::ZERO };
             if forced == Some(true) || age > self.timing.reconnect_timeout {
@@ -143,7 +144,8 @@ impl Machine {
         let mut renew = None;
         for known in &snapshot.members {
             if known.id.name == self.id.name {
-                let (theirs, own) = (&known.id, &self.id);
+                let theirs = &known.id;
+                let own = &self.id;
                 if theirs.generation > own.generation
                     || (theirs.generation == own.generation && (known.state == State::Down || theirs.addr != own.addr))
                 {
@@ -153,7 +155,8 @@ impl Machine {
                     self.apply_record(now, record, forward);
                 }
                 if renew.is_none() {
-                    let (id, incarnation) = (Arc::clone(&known.id), known.incarnation);
+                    let id = Arc::clone(&known.id);
+                    let incarnation = known.incarnation;
                     self.apply(
                         now,
                         &Update { id, incarnation, state: known.state, left: false },

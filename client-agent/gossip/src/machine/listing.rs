@@ -106,12 +106,15 @@ impl Machine {
     /// whether its address or tags may have changed.
     pub(super) fn list(&mut self, now: Duration, place: usize, age: Duration, altered: bool) {
         let Some(entry) = self.table.at(place) else { return };
-        let (name, generation, down) = (Arc::clone(&entry.id.name), entry.id.generation, !entry.answers());
+        let name = Arc::clone(&entry.id.name);
+        let generation = entry.id.generation;
+        let down = !entry.answers();
         if down || entry.record.is_none() {
             let fresh = MemberTimes { generation, seen: now, down: None, record_requested: false };
             let since = self.since.entry(Arc::clone(&name)).or_insert(fresh);
             if since.generation != generation {
-                (since.generation, since.down) = (generation, None);
+                since.generation = generation;
+                since.down = None;
             }
             since.down = down.then(|| since.down.unwrap_or(now.saturating_sub(age)));
             // Schedules the changes that come with time alone.

@@ -112,7 +112,9 @@ impl Machine {
         if probe.answered {
             return;
         }
-        let (id, number, packet) = (Arc::clone(&probe.id), probe.number, std::mem::take(&mut probe.packet));
+        let id = Arc::clone(&probe.id);
+        let number = probe.number;
+        let packet = std::mem::take(&mut probe.packet);
         for helper in self.table.sample(&mut self.rng, INDIRECT_PROBES, Some(&id)) {
             self.send(&helper, Message::PingFor((*id).clone(), number));
         }
@@ -191,7 +193,8 @@ impl Machine {
         let until = now + self.suspicion().mul_f64(PAUSED_SUSPECT_FACTOR);
         for suspicion in self.suspects.values_mut().filter(|s| s.id.addr == addr && s.until < until && !s.was_extended)
         {
-            (suspicion.until, suspicion.was_extended) = (until, true);
+            suspicion.until = until;
+            suspicion.was_extended = true;
         }
     }
 
@@ -213,7 +216,8 @@ impl Machine {
 
     /// A probe that tells a suspect about the suspicion. Its answer refutes it at once.
     fn challenge(&self, update: &Update) -> Vec<u8> {
-        let (from, to) = (self.id().clone(), (*update.id).clone());
+        let from = self.id().clone();
+        let to = (*update.id).clone();
         let header = Header { message: Message::Ping(0), from, incarnation: self.incarnation, to };
         [header.encode(), 1_u16.to_be_bytes().to_vec(), update.encode()].concat()
     }

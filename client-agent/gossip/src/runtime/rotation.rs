@@ -122,7 +122,8 @@ impl Gossip {
             if !pair.sealed.is_empty() {
                 return Some(pair.clone());
             }
-            let (old, new) = (Secret(pair.old.clone()), Secret(pair.new.clone()));
+            let old = Secret(pair.old.clone());
+            let new = Secret(pair.new.clone());
             let mut nonce = [0; 12];
             self.link().random.fill(&mut nonce).ok()?;
             Some(Replacement { sealed: successor::seal(&old, &new, nonce)?, ..Replacement::default() })

@@ -138,7 +138,8 @@ pub(super) async fn exchange(link: &Link, to: SocketAddr, deadline: Duration) ->
                 }
             }
             Frame::Taken(claim) => {
-                let (name, addr) = (claim.id.name.to_string(), claim.id.addr);
+                let name = claim.id.name.to_string();
+                let addr = claim.id.addr;
                 link.send(Command::Dispute(claim)).await;
                 return Err(ExchangeError::Taken(name, addr));
             }

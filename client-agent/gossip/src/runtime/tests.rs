@@ -282,7 +282,8 @@ async fn retry_join_waits_for_the_other() {
 /// Two new nodes find only each other, since the members of the real pool are unreachable just then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pools_that_formed_apart_find_each_other() {
-    let (a, b) = (Node::start(config("a")).await, Node::start(config("b")).await);
+    let a = Node::start(config("a")).await;
+    let b = Node::start(config("b")).await;
     let refuses = refusing();
     let free = refuses.local_addr().unwrap();
     let addrs = vec![b.addr(), free.to_string()];
@@ -293,7 +294,8 @@ async fn pools_that_formed_apart_find_each_other() {
     drop(refuses);
     let mut back = config("back");
     back.bind = free;
-    let (back, far) = (Node::start(back).await, Node::start(config("far")).await);
+    let back = Node::start(back).await;
+    let far = Node::start(config("far")).await;
     assert_eq!(far.join(&back).await, Ok(1));
     b.sees("far", MemberStatus::Alive).await;
     far.sees("b", MemberStatus::Alive).await;
@@ -331,7 +333,8 @@ async fn another_datacenter_is_refused() {
         config.tags.insert("dc".to_owned(), dc.to_owned());
         config
     };
-    let (a, b) = (Node::start(of("a", "dc1")).await, Node::start(of("b", "dc2")).await);
+    let a = Node::start(of("a", "dc1")).await;
+    let b = Node::start(of("b", "dc2")).await;
     let text = b.join(&a).await.unwrap_err().to_string();
     assert!(text.contains("Member 'b' part of wrong datacenter 'dc2'"), "{text}");
     assert_eq!(a.gossip.members().borrow().len(), 1);

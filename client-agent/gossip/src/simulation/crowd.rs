@@ -568,7 +568,9 @@ fn range(times: &[Duration]) -> String {
 
 #[test]
 fn a_crowd_holds() {
-    let (nodes, seconds, seed) = (setting("NODES", 60), setting("SECONDS", 30), setting("SEED", 1));
+    let nodes = setting("NODES", 60);
+    let seconds = setting("SECONDS", 30);
+    let seed = setting("SEED", 1);
     let selected: String = setting("ROWS", String::new());
     println!("{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures per node-hour");
     println!(

@@ -67,7 +67,9 @@ fn loss_makes_no_false_failure() {
 fn who_missed_a_new_life_hears_of_it_by_asking_the_old_one() {
     let mut world = World::cluster(1, 0.0, 40);
     let id = |world: &World, n| world.nodes[&addr(n)].id().clone();
-    let (old, by, misses) = (id(&world, 1), id(&world, 0), id(&world, 2));
+    let old = id(&world, 1);
+    let by = id(&world, 0);
+    let misses = id(&world, 2);
     let header = |message, from| Header { message, from, incarnation: 0, to: old.clone() }.encode();
     let renew = Item::Renew { name: Arc::clone(&old.name), generation: old.generation }.encode();
     let renew = [header(Message::Gossip, by), vec![0, 0], (renew.len() as u16).to_be_bytes().to_vec(), renew].concat();
@@ -275,7 +277,9 @@ fn alone_with_a_mute(jump_at: Duration, jump: Duration) -> (Duration, Vec<Effect
     let mut world = World::cluster(8, 0.0, 2);
     let start = world.now;
     let mut machine = world.nodes.remove(&addr(0)).unwrap();
-    let (mut now, mut effects, mut health) = (start, Vec::new(), 0);
+    let mut now = start;
+    let mut effects = Vec::new();
+    let mut health = 0;
     let mut jumped = Duration::ZERO;
     while machine.members().iter().all(|m| m.status == Alive) {
         assert!(now < start + s(60));
@@ -379,7 +383,8 @@ fn respite(accused: bool) -> Duration {
 #[test]
 fn suspicion_shrinks_where_others_confirm_it() {
     // One second until the next probe, then more than the shortest time for many members, or just the shortest.
-    let (alone, confirmed) = (respite(false), respite(true));
+    let alone = respite(false);
+    let confirmed = respite(true);
     assert!(alone > Duration::from_millis(3900), "{alone:?}");
     assert!(confirmed > Duration::from_millis(2900) && confirmed < Duration::from_millis(3100), "{confirmed:?}");
 }

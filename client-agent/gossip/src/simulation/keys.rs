@@ -29,7 +29,10 @@ fn watch(timing: Timing) -> Activity {
     }
     one.set_tags([("new".to_owned(), "tag".to_owned())].into());
     let (mut probed, mut gossip) = (HashMap::new(), BTreeMap::<Duration, usize>::new());
-    let (mut otherwise, mut failed, mut sent, mut pings) = (None, None, 0, 0);
+    let mut otherwise = None;
+    let mut failed = None;
+    let mut sent = 0;
+    let mut pings = 0;
     let mut now = Duration::ZERO;
     while now < s(10) {
         now += Duration::from_millis(5);
@@ -59,7 +62,8 @@ fn watch(timing: Timing) -> Activity {
         }
     }
     let recipients = *gossip.values().next().unwrap();
-    let (otherwise, failed) = (otherwise.unwrap(), failed.unwrap());
+    let otherwise = otherwise.unwrap();
+    let failed = failed.unwrap();
     Activity { pings, rounds: gossip.len(), recipients, otherwise, failed, sent }
 }
 

@@ -42,7 +42,8 @@ fn one_of_many() {
         one.merge(s(1), &snapshot);
         std::iter::from_fn(|| one.poll_effect()).count()
     };
-    let (snapshot, again) = (read(), read());
+    let snapshot = read();
+    let again = read();
     let (changes, joined) = timed(|| merge(snapshot));
     assert!(changes >= usize::from(many), "each is shown");
     let (changes, exchanged) = timed(|| merge(again));
@@ -53,7 +54,8 @@ fn one_of_many() {
     let packets = (1..many).map(|n| {
         let update =
             Update { id: Arc::new(member(n + 1).id().clone()), incarnation: 0, state: State::Suspect, left: false };
-        let (from, to) = (member(n).id().clone(), one.id().clone());
+        let from = member(n).id().clone();
+        let to = one.id().clone();
         let header = Header { message: Message::Gossip, from, incarnation: 0, to };
         [header.encode(), 1_u16.to_be_bytes().to_vec(), update.encode()].concat()
     });

@@ -19,7 +19,8 @@ fn tapped(world: &mut World, time: Duration, received: &mut Vec<Vec<u8>>) {
 #[test]
 fn what_was_heard_once_and_is_sent_again_to_all_changes_nothing() {
     for seed in 0..4 {
-        let (mut world, mut tape) = (World::cluster(seed, 0.0, 5), Vec::new());
+        let mut world = World::cluster(seed, 0.0, 5);
+        let mut tape = Vec::new();
         // The recording includes events, a member that dies and one that leaves, and both returning at another address.
         world.fire(addr(1), 1, "once");
         tapped(&mut world, s(1), &mut tape);
@@ -31,7 +32,8 @@ fn what_was_heard_once_and_is_sent_again_to_all_changes_nothing() {
         world.fire(addr(2), 2, "twice");
         tapped(&mut world, s(10), &mut tape);
         world.assert_all_alive();
-        let (failures, received) = (world.failures.len(), world.received.clone());
+        let failures = world.failures.len();
+        let received = world.received.clone();
         let tags = |world: &World| world.nodes[&addr(0)].members();
         let before = tags(&world);
         tape.sort_unstable();

@@ -242,8 +242,11 @@ impl Frame {
                 }
                 let mut members = Vec::new();
                 for _ in 0..count {
-                    let (id, incarnation, state) = (Arc::new(r.id()?), r.u16()?, state_of(r.u8()?)?);
-                    let (forced, age) = (r.flag()?, r.u32()?);
+                    let id = Arc::new(r.id()?);
+                    let incarnation = r.u16()?;
+                    let state = state_of(r.u8()?)?;
+                    let forced = r.flag()?;
+                    let age = r.u32()?;
                     let record = if r.flag()? { Some(Arc::new(r.record()?)) } else { None };
                     members.push(MemberSnapshot { id, incarnation, state, forced, age, record });
                 }

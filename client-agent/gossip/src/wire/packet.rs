@@ -84,14 +84,18 @@ impl Header {
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, WireError> {
-        let (kind, from, incarnation, to) = (r.u8()?, r.id()?, r.u16()?, r.id()?);
+        let kind = r.u8()?;
+        let from = r.id()?;
+        let incarnation = r.u16()?;
+        let to = r.id()?;
         let message = match kind {
             1 | 2 => {
                 let number = r.u8()?;
                 if kind == 1 { Message::Ping(number) } else { Message::Ack(number) }
             }
             3..=6 => {
-                let (number, other) = (r.u8()?, r.id()?);
+                let number = r.u8()?;
+                let other = r.id()?;
                 match kind {
                     3 => Message::PingFor(other, number),
                     4 => Message::PingOf(other, number),
@@ -112,7 +116,8 @@ impl Packet {
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut r = Reader(bytes);
         let header = Header::read(&mut r)?;
-        let (mut updates, mut items) = (Vec::new(), Vec::new());
+        let mut updates = Vec::new();
+        let mut items = Vec::new();
         if !r.0.is_empty() {
             for _ in 0..r.u16()? {
                 updates.push(Update::read(&mut r)?);
@@ -143,7 +148,9 @@ mod tests {
     }
 
     fn packets() -> Vec<(Packet, Vec<u8>)> {
-        let (a, b, c) = (id("a", "1.2.3.4:5"), id("b", "[::1]:6"), id("c", "1.2.3.4:7"));
+        let a = id("a", "1.2.3.4:5");
+        let b = id("b", "[::1]:6");
+        let c = id("c", "1.2.3.4:7");
         let update_in = |state, left| Update { id: Arc::new(c.clone()), incarnation: 3, state, left };
         let updates = vec![
             update_in(State::Alive, false),

@@ -36,7 +36,8 @@ impl Acls {
     pub async fn watch(&self, secret: Option<&str>, state: &watch::Sender<TokenState>) {
         let settings = &self.0.settings;
         let publish = |new: TokenState| state.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
-        let (mut is_first, mut began) = (true, Instant::now());
+        let mut is_first = true;
+        let mut began = Instant::now();
         loop {
             let mut answer = std::pin::pin!(self.ask_until_answered(secret));
             let limit = if is_first { START_TIMEOUT } else { settings.ttl.max(START_TIMEOUT) };
@@ -61,7 +62,8 @@ impl Acls {
                 );
             }
 
-            (is_first, began) = (false, Instant::now());
+            is_first = false;
+            began = Instant::now();
             if !watched.is_empty() {
                 futures::future::select_all(watched.iter().map(|watched| Box::pin(self.changed(watched)))).await;
             }

@@ -57,7 +57,8 @@ impl Failover {
 
     /// The decisions for a client with this token.
     pub fn for_token(&self, token: Option<String>) -> Arc<ClientFailover> {
-        let (inner, now) = (&*self.0, Instant::now());
+        let inner = &*self.0;
+        let now = Instant::now();
         let mut clients = inner.clients.0.lock();
         if clients.len() >= MAX_TOKENS
             && !clients.contains_key(&token)

@@ -26,8 +26,11 @@ impl Inner {
     }
 
     async fn read_definitions(&self) {
-        let (mut last, mut known) = (AnswerMeta::default(), KnownImports::default());
-        let (mut failures, mut failing_since, mut is_logged) = (0_u32, None, false);
+        let mut last = AnswerMeta::default();
+        let mut known = KnownImports::default();
+        let mut failures = 0_u32;
+        let mut failing_since = None;
+        let mut is_logged = false;
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };
@@ -42,7 +45,9 @@ impl Inner {
                             "a server of an earlier release hides config entries from the token for DNS, and failover rules among them do not apply; upgrade the servers, or let that token read all services"
                         );
                     }
-                    (last, failures, failing_since) = (answer, 0, None);
+                    last = answer;
+                    failures = 0;
+                    failing_since = None;
                     known.imports.clone_from(&reply.imports);
                     self.define(&reply.entries, reply.imports);
                 }
@@ -62,7 +67,8 @@ impl Inner {
             }
 
             // Limits the request rate to a server that answers at once.
-            let (first, longest) = (Duration::from_millis(50), Duration::from_secs(5));
+            let first = Duration::from_millis(50);
+            let longest = Duration::from_secs(5);
             sleep(backoff::pause(first, longest, failures.saturating_add(1), rand::random())).await;
         }
     }

@@ -24,7 +24,8 @@ fn ids(state: &State) -> Vec<String> {
 
 #[test]
 fn ids_default_as_in_consul() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_service(web(vec![ttl("")]), Source::Api, false, now).unwrap();
     assert_eq!(ids(&s), ["service:web"]);
     let two = ServiceDefinition { id: "w2".into(), ..web(vec![ttl(""), ttl("own"), ttl("")]) };
@@ -39,7 +40,8 @@ fn ids_default_as_in_consul() {
 
 #[test]
 fn a_service_registered_again_keeps_its_status_and_its_other_checks() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_service(web(vec![ttl("a"), ttl("b")]), Source::Api, false, now).unwrap();
     s.update_ttl("a", Status::Passing, "fine", now).unwrap();
     s.add_service(web(vec![ttl("a")]), Source::Api, false, now).unwrap();
@@ -53,7 +55,8 @@ fn a_service_registered_again_keeps_its_status_and_its_other_checks() {
 
 #[test]
 fn tags_of_a_service_reach_its_checks() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_service(web(vec![ttl("a")]), Source::Api, false, now).unwrap();
     let tagged = ServiceDefinition { tags: vec!["t".into()], ..web(vec![]) };
     s.add_service(tagged, Source::Api, false, now).unwrap();
@@ -62,7 +65,8 @@ fn tags_of_a_service_reach_its_checks() {
 
 #[test]
 fn refusals_change_nothing() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     let script = CheckDefinition {
         interval: SECOND,
         kind: CheckKind::Script(ScriptCheck::Shell("true".into())),
@@ -80,7 +84,8 @@ fn refusals_change_nothing() {
 
 #[test]
 fn a_ttl_check_lives_on_what_it_is_told() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(ttl("c"), Source::Api, t0).unwrap();
     assert_eq!(s.local.checks["c"].status, Status::Critical);
     let (changed, effect) = s.update_ttl("c", Status::Passing, "ok", t0 + 5 * SECOND).unwrap();
@@ -102,7 +107,8 @@ fn a_ttl_check_lives_on_what_it_is_told() {
 
 #[test]
 fn a_ttl_check_nobody_tells_anything_expires_too() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(CheckDefinition { status: Some(Status::Passing), ..ttl("c") }, Source::Api, t0).unwrap();
     assert_eq!(s.local.checks["c"].status, Status::Passing);
     assert_eq!(s.expire_ttl("c", t0 + 10 * SECOND), None);
@@ -111,7 +117,8 @@ fn a_ttl_check_nobody_tells_anything_expires_too() {
 
 #[test]
 fn a_saved_ttl_state_is_good_for_its_ttl_at_most() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(ttl("c"), Source::Api, t0).unwrap();
     let saved = SavedState {
         check_id: "c".into(),
@@ -133,7 +140,8 @@ fn a_saved_ttl_state_is_good_for_its_ttl_at_most() {
 
 #[test]
 fn a_ttl_that_ended_meanwhile_has_expired() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(CheckDefinition { status: Some(Status::Passing), ..ttl("c") }, Source::Api, t0).unwrap();
     let ended = "TTL expired (last output before timeout follows): TTL expired";
     for (output, status, is_expired, expected) in [
@@ -151,7 +159,8 @@ fn a_ttl_that_ended_meanwhile_has_expired() {
 
 #[test]
 fn a_check_that_is_registered_again_expires_in_the_same_words() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(ttl("c"), Source::Config, t0).unwrap();
     s.update_ttl("c", Status::Passing, "fine", t0).unwrap();
     for after in [10, 20] {
@@ -167,7 +176,8 @@ fn a_check_that_is_registered_again_expires_in_the_same_words() {
 
 #[test]
 fn maintenance_comes_and_goes() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     assert_eq!(
         s.set_maintenance(Some("web"), true, "", Secret::default(), now).unwrap_err().to_string(),
         "No service registered with ID \"web\""
@@ -188,7 +198,8 @@ fn maintenance_comes_and_goes() {
 
 #[test]
 fn configuration_wins_over_what_was_saved() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_service(web(vec![ttl("a")]), Source::Api, false, now).unwrap();
     let effects = s.add_service(web(vec![ttl("a")]), Source::Config, false, now).unwrap();
     assert_eq!(effects, [Effect::RemoveService("web".into()), Effect::RemoveCheck("a".into())]);
@@ -200,9 +211,11 @@ fn configuration_wins_over_what_was_saved() {
 
 #[test]
 fn definitions_count_only_when_a_check_is_another() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_check(ttl("c"), Source::Api, now).unwrap();
-    let (definitions, version) = (s.local.definitions, s.local.version);
+    let definitions = s.local.definitions;
+    let version = s.local.version;
     s.add_check(ttl("c"), Source::Api, now).unwrap();
     s.update_ttl("c", Status::Passing, "", now).unwrap();
     assert_eq!(s.local.definitions, definitions);
@@ -213,7 +226,8 @@ fn definitions_count_only_when_a_check_is_another() {
 
 #[test]
 fn addresses_are_tagged_by_family() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     for (address, expected) in [
         ("10.0.0.1", vec!["lan_ipv4", "wan_ipv4"]),
         ("::1", vec!["lan_ipv6", "wan_ipv6"]),
@@ -230,7 +244,8 @@ fn addresses_are_tagged_by_family() {
 
 #[test]
 fn tags_are_adopted_only_where_allowed() {
-    let (mut s, now) = (state(), Instant::now());
+    let mut s = state();
+    let now = Instant::now();
     s.add_service(web(vec![]), Source::Api, false, now).unwrap();
     assert_eq!(s.adopt_tags("web", vec!["t".into()]), None);
     let free = ServiceDefinition { enable_tag_override: true, ..web(vec![ttl("t")]) };
@@ -249,7 +264,8 @@ fn long_output_is_cut_from_its_front() {
 
 #[test]
 fn status_is_critical_since_it_first_was() {
-    let (mut s, t0) = (state(), Instant::now());
+    let mut s = state();
+    let t0 = Instant::now();
     s.add_check(ttl("c"), Source::Api, t0).unwrap();
     s.set_status("c", Status::Critical, "a", t0 + SECOND).unwrap();
     assert_eq!(s.local.checks["c"].critical_since, Some(t0));

@@ -60,9 +60,11 @@ impl Fakes {
 
     fn servers(&self, n: u8, local: Option<Channel>) -> (Servers, watch::Sender<Members>) {
         let (sender, receiver) = watch::channel(members(n));
-        let (answer, calls) = (self.answers[0].clone(), self.calls.clone());
+        let answer = self.answers[0].clone();
+        let calls = self.calls.clone();
         let dial = move |_| {
-            let (answer, calls) = (answer.clone(), calls.clone());
+            let answer = answer.clone();
+            let calls = calls.clone();
             Channel::from_fn(move |_| answer(calls.fetch_add(1, Ordering::SeqCst)))
         };
         (Servers::with_dial(receiver, dial, "dc1".into(), local, CancellationToken::new()), sender)
@@ -156,7 +158,8 @@ async fn writes_are_repeated_by_their_name() {
         (Ok(Reason::Draining), 2),
         (Ok(Reason::Unreachable), 1),
     ] {
-        let (first_reply, shown) = (first.clone(), format!("{first:?}"));
+        let first_reply = first.clone();
+        let shown = format!("{first:?}");
         let fakes = Fakes::all(move |n| match (n, &first_reply) {
             (0, Err(broken)) => Err(broken.clone()),
             (0, Ok(reason)) => refusal(*reason),
@@ -220,7 +223,8 @@ async fn the_only_server_may_be_silent_for_a_while() {
     let (servers, _keep) = fakes.servers(1, None);
     assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::Deadline));
     // A blocking read may watch a lock.
-    let (mut blocking, start) = (request(READ), Instant::now());
+    let mut blocking = request(READ);
+    let start = Instant::now();
     meta::Meta { min_index: 7, ..meta::Meta::default() }.write(blocking.headers_mut());
     assert!(servers.channel().call(blocking).await.is_err());
     assert!(start.elapsed() < 2 * choose::DEFAULT_DEADLINE, "{:?}", start.elapsed());
@@ -326,7 +330,8 @@ async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
             futures::stream::iter([Ok::<_, tonic::Status>(hyper::body::Frame::data(Bytes::from(vec![0; 6 << 20])))]);
         let rest = futures::stream::once(async move { if ends { None } else { std::future::pending().await } });
         let body = http_body_util::StreamBody::new(first.chain(rest.filter_map(|end| async move { end })));
-        let (mut request, channel) = (request(READ), channel.clone());
+        let mut request = request(READ);
+        let channel = channel.clone();
         *request.body_mut() = Body::new(body);
         request.headers_mut().insert(meta::FROM, from.parse().unwrap());
         async move { reason(channel.call(request).await) }

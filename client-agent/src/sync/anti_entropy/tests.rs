@@ -365,7 +365,8 @@ async fn a_writer_waits_for_an_election_and_not_for_an_outage() {
     fake.inner().broken = true;
     let bench = bench(fake);
     let write = async |id: &str| {
-        let (writer, start) = (bench.sync.writer(&bench.registry), Instant::now());
+        let writer = bench.sync.writer(&bench.registry);
+        let start = Instant::now();
         bench.registry.add_service(web(id), Source::Api, false).await.unwrap();
         writer.synced().await;
         start.elapsed()

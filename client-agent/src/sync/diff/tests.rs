@@ -152,11 +152,13 @@ fn a_node_with_another_address_is_registered_again() {
 fn a_change_alone_gives_what_a_whole_comparison_does() {
     for seed in 0..300 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut s, now) = (state(), Instant::now());
+        let mut s = state();
+        let now = Instant::now();
         for i in 0..50 {
             add(&mut s, service(&format!("s{i}"), vec![ttl(&format!("c{i}"), "")]));
         }
-        let (remote, before) = (synced(&s), s.local().clone());
+        let remote = synced(&s);
+        let before = s.local().clone();
         for _ in 0..rng.random_range(1..5) {
             let i = rng.random_range(0..60);
             match rng.random_range(0..4) {
@@ -178,7 +180,8 @@ fn a_change_alone_gives_what_a_whole_comparison_does() {
 fn one_round_brings_agreement() {
     for seed in 0..300 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut s, mut remote) = (state(), Remote::default());
+        let mut s = state();
+        let mut remote = Remote::default();
         let now = Instant::now();
         let ids = ["a", "b", "c", "consul2"];
         for _ in 0..20 {

@@ -7,7 +7,8 @@ use super::super::frame::Decoder;
 use super::*;
 
 fn joined() -> (Flow, Flow) {
-    let (mut a, mut b) = (Flow::new(1 << 20), Flow::new(1 << 20));
+    let mut a = Flow::new(1 << 20);
+    let mut b = Flow::new(1 << 20);
     let at = a.open();
     b.connected(at).unwrap();
     let at = b.position();
@@ -19,7 +20,8 @@ fn joined() -> (Flow, Flow) {
 fn pass(from: &mut Flow, to: &mut Flow) {
     let mut bytes = BytesMut::new();
     from.fill(&mut bytes, 1 << 20, true);
-    let (mut decoder, mut bytes) = (Decoder::default(), bytes.freeze());
+    let mut decoder = Decoder::default();
+    let mut bytes = bytes.freeze();
     while let Some(frame) = decoder.next(&mut bytes).unwrap() {
         to.receive(frame).unwrap();
         to.check_invariants();
@@ -54,13 +56,18 @@ const PACKET_BYTES: usize = 1200;
 /// Simulates a transfer of some seconds. Returns the final window, and the share of the path's capacity used in the second
 /// half.
 fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
-    let (mut a, mut b) = (Flow::new(0), Flow::new(2 * FIRST_WINDOW));
+    let mut a = Flow::new(0);
+    let mut b = Flow::new(2 * FIRST_WINDOW);
     let mut rng = StdRng::seed_from_u64(1);
     b.connected(a.open()).unwrap();
     a.receive(Frame::Ack(b.position())).unwrap();
-    let (mut there, mut back) = (VecDeque::new(), VecDeque::new());
-    let (mut free_at, mut arrives, mut decoders) = (0, 0, [Decoder::default(), Decoder::default()]);
-    let (end, mut half) = (6000, 0);
+    let mut there = VecDeque::new();
+    let mut back = VecDeque::new();
+    let mut free_at = 0;
+    let mut arrives = 0;
+    let mut decoders = [Decoder::default(), Decoder::default()];
+    let end = 6000;
+    let mut half = 0;
     for now in 0..end {
         a.widen(Duration::from_millis(now as u64), |_| true);
         while a.room() > 0 {

@@ -56,7 +56,8 @@ impl AcceptLoop {
 
     /// The target of a new flow, and the gateway for it. `None`: refused and counted.
     pub(super) fn target(&self, program: Option<SocketAddr>, udp: bool) -> Option<(Channel, Target)> {
-        let (parts, host) = (&self.inner.parts, &self.host);
+        let parts = &self.inner.parts;
+        let host = &self.host;
         let Some(service) = self.inner.service_at_port(host, self.port, udp) else {
             self.metrics.refuse("not-exported", format!("port {} is not exported any more", self.port));
             return None;
@@ -78,13 +79,17 @@ impl AcceptLoop {
 
     // rename: run_flow
     async fn carry(&self, socket: TcpStream) {
-        let (parts, host, program) = (&self.inner.parts, &self.host, socket.peer_addr().ok());
+        let parts = &self.inner.parts;
+        let host = &self.host;
+        let program = socket.peer_addr().ok();
         let Some((channel, target)) = self.target(program, false) else { return reset(socket) };
         set_socket_options(&socket);
-        let (mut flow, id) = (Flow::new(INITIAL_RECEIVE_WINDOW), FlowId(rand::random()));
+        let mut flow = Flow::new(INITIAL_RECEIVE_WINDOW);
+        let id = FlowId(rand::random());
         let first = Frame::Open(id, target.clone(), flow.open());
         let tunnel_stream = TunnelStream::open(&channel, &host.datacenter, &target.service, &first);
-        let (datacenter, path) = (host.datacenter.as_str().into(), self.path.clone());
+        let datacenter = host.datacenter.as_str().into();
+        let path = self.path.clone();
         let gateways = parts.gateways.clone();
         let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };
         self.metrics.begin();

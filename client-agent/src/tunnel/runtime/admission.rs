@@ -130,7 +130,8 @@ impl Admission {
             Frame::Open(_, target, _) => Some(target),
             _ => None,
         };
-        let (address, members) = (self.address_of(&head.extensions), self.parts.members.borrow().clone());
+        let address = self.address_of(&head.extensions);
+        let members = self.parts.members.borrow().clone();
         let node = target.map(|target| target.from_node.as_str());
         self.parts.rules.check(address, node, &members).map_err(|error| AdmissionError::Denied(error.to_string()))?;
 

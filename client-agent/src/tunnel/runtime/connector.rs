@@ -152,7 +152,8 @@ impl Connector {
         members: watch::Receiver<Members>,
         registered: RegisteredService,
     ) -> Self {
-        let (quotas, rates) = (Arc::default(), Mutex::default());
+        let quotas = Arc::default();
+        let rates = Mutex::default();
         let warnings = Mutex::new(Bucket::new(WARNING_RATE));
         Self {
             node,
@@ -188,7 +189,8 @@ impl Connector {
             node => format!("{name} is not registered on {node} with port {}", target.port),
         };
         let wants_header = port == PortRule::Registered && grants.proxy_protocol(&name);
-        let (networks, mut tries) = (grants.networks(&name), 0);
+        let networks = grants.networks(&name);
+        let mut tries = 0;
         for (instance, endpoint) in found {
             let tried = async {
                 let (at, basis) = self.resolve(&instance, &endpoint, &networks).await?;
@@ -277,7 +279,8 @@ impl Connector {
 
         if self.warnings.lock().take(Instant::now().into_std()) {
             let service = instance.service.as_ref().map(|service| service.name.as_str());
-            let (address, port) = (endpoint.host.as_str(), endpoint.port);
+            let address = endpoint.host.as_str();
+            let port = endpoint.port;
             tracing::warn!(service, address, port, why = %refusal, "refused to connect another datacenter to an instance");
         }
         Err(refusal.into())

@@ -111,7 +111,8 @@ pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, 
 impl AcceptLoop {
     /// Serves the programs that send to a virtual address.
     pub(super) async fn run_udp(self, socket: UdpSocket) {
-        let (this, socket) = (Arc::new(self), Arc::new(socket));
+        let this = Arc::new(self);
+        let socket = Arc::new(socket);
         let mut sessions: HashMap<SocketAddr, mpsc::Sender<Bytes>> = HashMap::new();
         let (mut buffer, mut sweep_at) = (vec![0; MAX_DATAGRAM_BYTES], MIN_SWEEP_SESSIONS);
         loop {

@@ -82,7 +82,8 @@ impl Dial {
             true => Frame::Resume(self.id, at, holder),
             false => Frame::Open(self.id, self.target.clone(), at),
         };
-        let (mut refused_since, mut failures) = (None, 0_u32);
+        let mut refused_since = None;
+        let mut failures = 0_u32;
         loop {
             let mut restored = self.path.restored.subscribe();
             let mut probe = None;
@@ -96,7 +97,8 @@ impl Dial {
             // One failure is excused: the path may have come back during that attempt.
             let dial_permit = self.path.dial_queue.take(failures.saturating_sub(1), &mut used).await;
             restored.mark_unchanged();
-            let (mut refusal, mut last_error) = (None, ChannelError::NoGateway("none is a live member".to_owned()));
+            let mut refusal = None;
+            let mut last_error = ChannelError::NoGateway("none is a live member".to_owned());
             for channel in (self.gateways)() {
                 let attempt = self.attempt(&channel, &first).await;
                 match &attempt {

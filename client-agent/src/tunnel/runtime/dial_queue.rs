@@ -29,7 +29,8 @@ impl LastUse {
     pub(super) fn update(&mut self, now: Instant, bytes: u64) {
         self.watched.take_if(|watched| watched.is_closed());
         if bytes != self.bytes {
-            (self.at, self.bytes) = (now, bytes);
+            self.at = now;
+            self.bytes = bytes;
             if let Some(watched) = &self.watched {
                 watched.send_replace(now);
             }
@@ -118,7 +119,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_most_recently_used_flow_goes_first() {
-        let (queue, began) = (DialQueue::new(1), Instant::now());
+        let queue = DialQueue::new(1);
+        let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
         let mut flows = [0, 1, 2, 3].map(|seconds| LastUse::new(at(seconds)));
         let [mut first, mut woken, mut idle, mut busy] = flows.each_mut().map(LastUse::watch);
@@ -138,10 +140,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_flow_that_keeps_failing_goes_last() {
-        let (queue, now) = (DialQueue::new(1), Instant::now());
+        let queue = DialQueue::new(1);
+        let now = Instant::now();
         let [mut idle, mut busy] = [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
         let permit = queue.take(0, &mut idle).await;
-        let (mut failing, mut idle) = (queue.take(1, &mut busy).boxed(), queue.take(0, &mut idle).boxed());
+        let mut failing = queue.take(1, &mut busy).boxed();
+        let mut idle = queue.take(0, &mut idle).boxed();
         assert!((&mut failing).now_or_never().is_none() && (&mut idle).now_or_never().is_none());
         drop(permit);
         assert!((&mut failing).now_or_never().is_none() && idle.now_or_never().is_some());
@@ -152,7 +156,8 @@ mod tests {
         let (queue, (_, used)) = (DialQueue::new(1), watch::channel(Instant::now()));
         let take = || async { queue.take(0, &mut used.clone()).await }.boxed();
         let permit = take().await;
-        let (mut before, mut after) = (take(), take());
+        let mut before = take();
+        let mut after = take();
         assert!((&mut before).now_or_never().is_none() && (&mut after).now_or_never().is_none());
         drop(before);
         drop(permit);

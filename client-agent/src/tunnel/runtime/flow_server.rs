@@ -170,7 +170,8 @@ impl FlowServer {
         }
         let (out, body) = outgoing();
         let tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(request.into_body()) };
-        let (inner, stop) = (self.clone(), self.stop.clone());
+        let inner = self.clone();
+        let stop = self.stop.clone();
         self.tasks.spawn(async move { stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream))).await });
         Response::new(body)
     }
@@ -249,7 +250,8 @@ impl FlowServer {
         if !target.node.is_empty() {
             return vec![target.node.clone()];
         }
-        let (here, name) = (self.views.datacenter(), target.service.to_lowercase());
+        let here = self.views.datacenter();
+        let name = target.service.to_lowercase();
         let is_cold = self.views.peek_service(here, &name).is_none();
         if is_cold && self.exports.grants(from, EXPORTS_MAX_AGE).await.is_ok_and(|grants| grants.allow(&name)) {
             // If this fails, the attempt to connect reports why.
@@ -273,7 +275,8 @@ impl FlowServer {
     // rename: start_flow
     async fn begin(self: Arc<Self>, from: String, id: FlowId, target: Target, joined: ReplacementChannel) {
         let (arrivals, arriving) = mpsc::channel(2);
-        let (withdrawn, is_connected) = (self.stop.child_token(), Arc::new(AtomicBool::new(true)));
+        let withdrawn = self.stop.child_token();
+        let is_connected = Arc::new(AtomicBool::new(true));
         // Registered before anything is awaited, so that a retry finds the flow.
         let is_at_limit = {
             let mut flows = self.flows.lock();
@@ -285,7 +288,8 @@ impl FlowServer {
             }
             let is_at_limit = flows.len() >= MAX_FLOWS_PER_DATACENTER;
             if !is_at_limit {
-                let (service, withdrawn) = (target.service.clone(), withdrawn.clone());
+                let service = target.service.clone();
+                let withdrawn = withdrawn.clone();
                 let is_connected = is_connected.clone();
                 let served =
                     ServedFlow { service, port: PortRule::Registered, basis: None, arrivals, withdrawn, is_connected };
@@ -306,11 +310,13 @@ impl FlowServer {
                     Instance::Tcp(socket) => (address(socket.peer_addr()), address(socket.local_addr())),
                     Instance::Udp(socket) => (address(socket.peer_addr()), address(socket.local_addr())),
                 };
-                let (node, service) = (&target.from_node, &target.service);
+                let node = &target.from_node;
+                let service = &target.service;
                 tracing::debug!(from, node, service, instance, seen_as, "flow started");
                 let metrics = self.metrics_of(&from, service);
                 if let Some(served) = self.flows.lock().get_mut(&from).and_then(|flows| flows.get_mut(&id)) {
-                    (served.port, served.basis) = (port, Some(basis));
+                    served.port = port;
+                    served.basis = Some(basis);
                 }
                 metrics.begin();
                 let ended = match socket {

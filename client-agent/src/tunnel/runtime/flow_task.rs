@@ -242,7 +242,8 @@ impl<C: Channels> FlowTask<C> {
         let mut next_channel: Option<NextChannel> = None;
         // The reason of an abort that the other end does not know yet.
         let mut aborted: Option<Outcome> = None;
-        let (began, mut share) = (Instant::now(), BudgetShare::new(self.budget.clone()));
+        let began = Instant::now();
+        let mut share = BudgetShare::new(self.budget.clone());
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN_TIMEOUT);
@@ -319,7 +320,8 @@ impl<C: Channels> FlowTask<C> {
                 }
                 frame = next(tunnel_stream) => match frame {
                     Ok(Frame::Accept(at)) if !self.accepted => {
-                        (self.accepted, give_up_at) = (true, None);
+                        self.accepted = true;
+                        give_up_at = None;
                         if let Err(error) = self.flow.receive(Frame::Ack(at)) {
                             return Outcome::Lost(error.to_string());
                         }
@@ -478,7 +480,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_may_be_idle_for_a_month() {
         let ((near_out, near_body), (far_out, far_body)) = (outgoing(), outgoing());
-        let (mut near, mut far) = (Flow::new(0), Flow::new(0));
+        let mut near = Flow::new(0);
+        let mut far = Flow::new(0);
         far.connected(near.open()).unwrap();
         near.receive(Frame::Ack(far.position())).unwrap();
         let tunnel_stream = |out, body| TunnelStream { out, incoming: Incoming::from_body(body) };
@@ -524,9 +527,11 @@ mod tests {
         let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
         let tunnel_stream =
             TunnelStream::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
-        let (gateways, path) = (Arc::new(move || gateways.clone()), Arc::default());
+        let gateways = Arc::new(move || gateways.clone());
+        let path = Arc::default();
         let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
-        let (withdrawn, is_connected) = (CancellationToken::new(), Arc::default());
+        let withdrawn = CancellationToken::new();
+        let is_connected = Arc::default();
         let budget = Budgets::default().of("dc2");
         let end = FlowTask { flow, channels, accepted: false, withdrawn, is_connected, budget };
         end.run(socket, tunnel_stream, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await

@@ -100,7 +100,8 @@ mod tests {
     #[test]
     fn flows_with_one_datacenter_have_their_part_of_the_memory() {
         let budgets = Budgets::default();
-        let (greedy, other) = (budgets.of("dc2"), budgets.of("dc3"));
+        let greedy = budgets.of("dc2");
+        let other = budgets.of("dc3");
         assert!(greedy.take(DATACENTER_BUDGET_BYTES) && !greedy.take(1) && !budgets.of("dc2").take(1));
         assert!(other.take(DATACENTER_BUDGET_BYTES));
         greedy.release(DATACENTER_BUDGET_BYTES);

@@ -124,7 +124,8 @@ impl Permits {
                 Err(_) if was_allowed => Verdict::Allowed,
                 Err(status) => Verdict::Unanswered(status),
             };
-            let (is_allowed, is_denied) = (matches!(verdict, Verdict::Allowed), matches!(verdict, Verdict::Denied(_)));
+            let is_allowed = matches!(verdict, Verdict::Allowed);
+            let is_denied = matches!(verdict, Verdict::Denied(_));
             permit.verdict.send_replace(verdict);
             if is_denied {
                 permit.denied.cancel();

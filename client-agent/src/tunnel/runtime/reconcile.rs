@@ -122,7 +122,9 @@ impl Inner {
         let change = listeners::change(&listening, exported && !redirected, found.is_some().then_some(&free));
         let mut further = BTreeSet::new();
         if let Some(found) = found {
-            (remote.ports, further, remote.udp.ports) = (found.ports, found.further, found.udp);
+            remote.ports = found.ports;
+            further = found.further;
+            remote.udp.ports = found.udp;
         }
         if !exported {
             remote.ports.clear();
@@ -158,7 +160,9 @@ impl Inner {
                     remote.failed.remove(&port);
                     let stop = self.stop.child_token();
                     remote.listeners.insert(port, Listener { stop: stop.clone() });
-                    let (inner, path, metrics) = (self.clone(), path.clone(), remote.metrics.clone());
+                    let inner = self.clone();
+                    let path = path.clone();
+                    let metrics = remote.metrics.clone();
                     let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
                     self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run(socket)).await });
                 }
@@ -202,7 +206,9 @@ impl Inner {
                     failed.remove(&port);
                     let stop = self.stop.child_token();
                     listeners.insert(port, Listener { stop: stop.clone() });
-                    let (inner, path, metrics) = (self.clone(), path.clone(), remote.metrics.clone());
+                    let inner = self.clone();
+                    let path = path.clone();
+                    let metrics = remote.metrics.clone();
                     let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
                     self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run_udp(socket)).await });
                 }

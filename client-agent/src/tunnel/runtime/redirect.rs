@@ -38,7 +38,8 @@ impl Inner {
         let detect = || async {
             match bind(Ipv4Addr::LOCALHOST, REDIRECT_PORT) {
                 Ok(listener) => {
-                    let (inner, stop) = (self.clone(), self.stop.clone());
+                    let inner = self.clone();
+                    let stop = self.stop.clone();
                     self.tasks.spawn(async move { stop.run_until_cancelled(inner.take_redirected(listener)).await });
                     self.probe().await;
                 }

@@ -99,7 +99,9 @@ impl FlowServer {
             let Ok(data) = frame.into_data() else { continue };
             buffer.extend_from_slice(&data);
             while let Some((ticket, from)) = tickets::read(&mut buffer) {
-                let (server, channel, stop) = (self.clone(), channel.clone(), self.stop.clone());
+                let server = self.clone();
+                let channel = channel.clone();
+                let stop = self.stop.clone();
                 let fetch = async move {
                     match ticket {
                         tickets::END => server.end_lost(&from).await,

@@ -95,7 +95,8 @@ fn cuttable(body: Body, cut: &watch::Sender<u64>) -> Body {
 /// Gateways that connect callers in dc1 with the services in dc2.
 fn gateways(services: Channel, cut: Arc<watch::Sender<u64>>) -> Gateways {
     let channel = Channel::from_fn(move |request: Request| {
-        let (services, cut) = (services.clone(), cut.clone());
+        let services = services.clone();
+        let cut = cut.clone();
         async move {
             let mut request = request.map(|body| cuttable(body, &cut));
             Meta { from: Some("dc1".to_owned()), ..Meta::default() }.write(request.headers_mut());
@@ -126,7 +127,8 @@ async fn echo(listener: TcpListener) {
 /// Waits until the listeners are as `holds` wants them.
 #[track_caller]
 fn until<'a>(tunnel: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
-    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + TEST_TIMEOUT);
+    let caller = std::panic::Location::caller();
+    let deadline = Instant::now() + TEST_TIMEOUT;
     async move {
         while !holds().await {
             assert!(Instant::now() < deadline, "{caller}: {:?}", tunnel.list());
@@ -140,7 +142,9 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(echo(listener));
-    let (stop, servers, cut) = (CancellationToken::new(), Servers::default(), Arc::new(watch::Sender::new(0)));
+    let stop = CancellationToken::new();
+    let servers = Servers::default();
+    let cut = Arc::new(watch::Sender::new(0));
     servers.exported.store(true, Ordering::SeqCst);
     let further = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let further_port = further.local_addr().unwrap().port();
@@ -280,7 +284,9 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
-    let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+    let stop = CancellationToken::new();
+    let servers = Servers::default();
+    let fake = Fake::new();
     servers.silent.store(true, Ordering::SeqCst);
     let parts = Parts {
         views: Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone()),
@@ -312,7 +318,9 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
 async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = free.local_addr().unwrap().port();
-    let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+    let stop = CancellationToken::new();
+    let servers = Servers::default();
+    let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
     let views = Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone());
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
@@ -349,7 +357,9 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
 async fn a_flow_that_is_opened_twice_connects_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+    let stop = CancellationToken::new();
+    let servers = Servers::default();
+    let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
     fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
     let parts = ServicesParts {
@@ -382,7 +392,8 @@ async fn a_flow_that_is_opened_twice_connects_once() {
 /// The caller makes up names of services and nodes.
 #[tokio::test(start_paused = true)]
 async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
-    let (stop, servers) = (CancellationToken::new(), Servers::default());
+    let stop = CancellationToken::new();
+    let servers = Servers::default();
     let fake = Fake::new();
     let there = Member {
         name: "db-1".to_owned(),

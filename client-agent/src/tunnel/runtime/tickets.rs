@@ -52,7 +52,8 @@ mod tests {
             assert_eq!(unhex(bad), None, "{bad}");
         }
         let bytes = [message(ticket, "dc1"), message(ticket, "a-longer-name")].concat();
-        let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut found = Vec::new();
         for byte in bytes {
             buffer.extend_from_slice(&[byte]);
             found.extend(read(&mut buffer).map(|(_, from)| from));

@@ -168,7 +168,8 @@ mod tests {
     fn views_read_with_the_old_token_are_not_saved_under_the_new_one() {
         let saved = SavedFile::default();
         let is_saved_after = |token_version| {
-            let (kind, content) = (TopicKind::ServiceHealth, ServiceContent::whole(&ServiceView::default()));
+            let kind = TopicKind::ServiceHealth;
+            let content = ServiceContent::whole(&ServiceView::default());
             saved.learn(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
             saved.recall(kind, "dc2/web", Duration::from_secs(3600)).is_some()
         };

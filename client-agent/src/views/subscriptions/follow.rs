@@ -79,7 +79,8 @@ pub(super) async fn keep<C: Topic>(
         }
     }
 
-    let (mut attempt, mut unanswered) = (0_u32, 0_u32);
+    let mut attempt = 0_u32;
+    let mut unanswered = 0_u32;
     let started = Instant::now();
     let mut last_event_at = started;
     let mut outage: Option<Arc<Outage>> = None;
@@ -95,7 +96,8 @@ pub(super) async fn keep<C: Topic>(
 
         // Only the first stream belongs to the trace of that lookup.
         let trace = trace.take().unwrap_or_else(|| Trace::begin(rand::random(), rand::random())).child(rand::random());
-        let (id, own) = (trace.id(), trace.span());
+        let id = trace.id();
+        let own = trace.span();
         let span =
             tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
         let began = boot_clock::now();
@@ -169,7 +171,8 @@ pub(super) async fn keep<C: Topic>(
             unanswered = unanswered.saturating_add(1);
             backoff(unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
         } else {
-            (attempt, unanswered) = (attempt.saturating_add(1), 0);
+            attempt = attempt.saturating_add(1);
+            unanswered = 0;
             backoff(attempt, rand::random())
         };
         // A view without content does not queue, since a lookup waits for it.

@@ -108,7 +108,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_spreads_those_who_wait_and_shortens_no_pause() {
-        let (outages, delay) = (Outages::default(), Duration::from_secs(1));
+        let outages = Outages::default();
+        let delay = Duration::from_secs(1);
         let answer = async {
             sleep(delay / 2).await;
             outages.of("dc2").answered();

@@ -13,7 +13,8 @@ const SPELLING_TIMEOUT: Duration = Duration::from_millis(250);
 impl Views {
     /// Records that the catalog took a write about this service at this index. Views opened from now on are at least as new.
     pub fn record_write(&self, service: &str, index: u64) {
-        let (inner, now) = (&*self.0, Instant::now());
+        let inner = &*self.0;
+        let now = Instant::now();
         let key = key(&inner.datacenter, &service.to_lowercase());
         inner.written.lock().learn(now, &key, index, WRITE_INDEX_TTL);
         // Ends a cached absence of the service.

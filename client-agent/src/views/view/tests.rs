@@ -100,7 +100,8 @@ fn the_age_counts_from_what_was_last_heard() {
 /// Content of an unreachable datacenter, as a gateway last had it.
 #[test]
 fn content_that_is_old_from_the_start_says_so() {
-    let (t, old) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs(60));
+    let t = Instant::now() + Duration::from_secs(3600);
+    let old = Duration::from_secs(60);
     let mut m = Machine::<ServiceContent>::new();
     m.opened(t, old, Duration::ZERO);
     assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
@@ -120,7 +121,8 @@ fn content_that_is_old_from_the_start_says_so() {
 /// The first lookup is answered from the snapshot, before a heartbeat is read.
 #[test]
 fn a_snapshot_is_as_old_as_the_data_of_its_server() {
-    let (t, seconds) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs);
+    let t = Instant::now() + Duration::from_secs(3600);
+    let seconds = Duration::from_secs;
     for (age, contact, expected) in [(0, 1, None), (0, 60, Some(60)), (30, 60, Some(90)), (30, u64::MAX, Some(30))] {
         let mut m = Machine::<ServiceContent>::new();
         m.opened(t, seconds(age), seconds(contact));
@@ -132,7 +134,8 @@ fn a_snapshot_is_as_old_as_the_data_of_its_server() {
 /// A server that was away applies what it missed step by step, and publishes each step.
 #[test]
 fn changes_from_a_server_that_catches_up_confirm_nothing() {
-    let (t, old) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs(60));
+    let t = Instant::now() + Duration::from_secs(3600);
+    let old = Duration::from_secs(60);
     let beat = |last_contact_ms| event(5, false, false, Change::Heartbeat(Heartbeat { last_contact_ms }));
     let mut m = Machine::<ServiceContent>::new();
     m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
@@ -230,11 +233,13 @@ fn model() {
                     let mut new = BTreeMap::new();
                     let parts = rng.random_range(1..4);
                     for part in 0..parts {
-                        let (node, port) = (format!("n{}", rng.random_range(0..5)), step * 10 + part);
+                        let node = format!("n{}", rng.random_range(0..5));
+                        let port = step * 10 + part;
                         new.insert(node.clone(), port);
                         m.handle(t, event(1, part == 0, part + 1 == parts, upsert(&node, port))).unwrap();
                     }
-                    (model, up) = (Some(new), true);
+                    model = Some(new);
+                    up = true;
                 }
                 _ if up => {
                     let node = format!("n{}", rng.random_range(0..5));
