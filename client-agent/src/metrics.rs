@@ -105,6 +105,7 @@ impl MetricsSnapshot {
                 kinds.extend(kind.split_once(' '));
                 continue;
             }
+
             let Some((name, mut labels, value)) = line(row).filter(|_| !row.starts_with('#')) else { continue };
             match kinds.get(name).copied() {
                 Some("gauge") => {
@@ -158,6 +159,7 @@ impl MetricsSnapshot {
             sum.count += sample.count;
             sum.sum += sample.sum * 1e3;
         }
+
         if dns.count > 0 {
             // The duration is measured once for a batch of queries, but the count has to be that of queries.
             let queries = self.counters.iter().filter(|((name, _), _)| name == "consul_dns_queries").map(|(_, n)| n);
@@ -284,6 +286,7 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
             max,
         })
     };
+
     let gauges = now.gauges.iter().filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
     let counters = now.counters.iter().filter_map(|(key, total)| {
         let sum = total - before.counters.get(key).copied().unwrap_or(0.0);
@@ -420,6 +423,7 @@ impl Metrics {
         let mut help = None;
         let mut family = "";
         let mut shown = None;
+
         for row in text.lines() {
             if let Some(rest) = row.strip_prefix("# HELP ") {
                 help = rest.split_once(' ').map(|(_, words)| words);
@@ -434,6 +438,7 @@ impl Metrics {
                     out.push_str(&format!("# HELP {name} {}\n", help.unwrap_or(name)));
                 }
             }
+
             match &shown {
                 _ if row.is_empty() => {}
                 None => continue,
@@ -442,6 +447,7 @@ impl Metrics {
             }
             out.push('\n');
         }
+
         for (name, sample) in MetricsSnapshot::of(&text).consuls() {
             if !naming.shows(&name, false) {
                 continue;
@@ -507,6 +513,7 @@ mod tests {
             .replace("c_count 4", "c_count 6");
         assert_eq!(show(), running, "the interval that ended, whatever came since");
         metrics.tick(1_795_289_540);
+
         let next = show();
         assert_eq!(next["Timestamp"], "2026-11-21 19:32:10 +0000 UTC");
         let apply = named(&next, "Counters", "consul.raft.apply");

@@ -186,6 +186,7 @@ impl HandlerContext {
                 request.header.insert(name.to_owned(), vec![value]);
             }
         }
+
         if !request.header.keys().any(|k| k.eq_ignore_ascii_case("user-agent")) {
             request.header.insert("User-Agent".to_owned(), vec!["Consul Watch".to_owned()]);
         }
@@ -218,6 +219,7 @@ async fn script(program: &str, args: &[String], index: u64, input: &str) -> Resu
             let _ = stdin.write_all(input.as_bytes()).await;
         }
     };
+
     tokio::join!(write_input, read_both(stdout, stderr, &mut tail));
     let status = child.wait().await.map_err(|source| HandlerError::Wait { program: program.to_owned(), source })?;
     group.release();
@@ -272,11 +274,13 @@ mod tests {
         let watches = Watches::new(send_request, Vec::new());
         let first = plan(&format!("(echo $CONSUL_INDEX; cat) >> {}", out.display()));
         watches.set(vec![first.clone()]);
+
         let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap_or_default();
         until("both answers", || read(&out) == "3\n[1]\n5\n[2]\n").await;
         for index in [0, 3, 4, 5] {
             assert_eq!(paths.recv().await.unwrap(), format!("/v1/catalog/nodes?index={index}&wait=300s"));
         }
+
         // Setting the same watch again starts no new query.
         watches.set(vec![first]);
         assert!(paths.try_recv().is_err());
@@ -286,6 +290,7 @@ mod tests {
         let watches = Watches::new(send_request, Vec::new());
         watches.set(vec![plan(&format!("echo $$ > {}; sleep 600", pid.display()))]);
         until("the handler to start", || read(&pid).ends_with('\n')).await;
+
         let child = read(&pid).trim().to_owned();
         watches.set(Vec::new());
         until("the handler to be killed", || {

@@ -189,6 +189,7 @@ impl EventHistory {
             self.ids.remove(&id);
             self.floor = self.floor.max(ltime);
         }
+
         if self.waiting.len() >= MAX_WAITING_EVENTS {
             self.waiting.pop_front();
         }
@@ -196,6 +197,7 @@ impl EventHistory {
         if self.recent.len() >= MAX_RETRANSMITTED_EVENTS as usize {
             self.recent.pop_front();
         }
+
         self.recent.push_back((self.ticks, Arc::clone(&event)));
         self.waiting.push_back(event);
         true
@@ -240,6 +242,7 @@ mod tests {
             e.payload = vec![0; 450];
             assert_eq!(e.check_size(), Err(FireError::TooLarge));
         }
+
         let mut e = event(1, 139);
         e.name = "n".repeat(208);
         assert_eq!(e.check_size(), Ok(()));

@@ -41,6 +41,7 @@ pub fn packets(data: &[u8]) {
     for (host, name) in [(2, "b"), (3, "c")] {
         machine.merge(now, &member(name, host).snapshot(now));
     }
+
     let mut input_bytes = 0;
     for (kind, bytes) in chunks(data).take(64) {
         input_bytes += bytes.len();
@@ -84,6 +85,7 @@ pub fn packets(data: &[u8]) {
         }
         drain(&mut machine, input_bytes);
     }
+
     assert_eq!(machine.id().name.as_ref(), "a");
     // Each member takes at least ten bytes of a packet.
     assert!(

@@ -277,6 +277,7 @@ impl Report {
                 }
             }
         }
+
         let nodes = report.nodes;
         report.by_hand = by_hand > 0 && (by_hand, 0) == (failed, silent);
         report.error = match (failed, silent) {
@@ -359,6 +360,7 @@ mod tests {
         assert_eq!((report.nodes, &report.error), (2, &None));
         assert_eq!(report.keys.into_values().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(report.primary.into_values().collect::<Vec<_>>(), [1, 1]);
+
         let some = vec![
             from_member("a", Ok(Err(KeyringError::Primary))),
             from_member("b", Err("late".into())),
@@ -369,12 +371,14 @@ mod tests {
         assert_eq!(report.messages["a"], "Removing the primary key is not allowed");
         assert_eq!(report.messages["b"], "no answer: late");
         assert!(report.keys.is_empty());
+
         let late = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Err("late".into()))];
         assert_eq!(Report::of(&KeyringOperation::List, late).error.as_deref(), Some("1/2 nodes reported success"));
         // A pending member needs only a retry.
         let by_hand = || from_member("a", Ok(Err(KeyringError::ByHand("make a certificate".into()))));
         let report = Report::of(&KeyringOperation::List, vec![by_hand()]);
         assert_eq!((report.by_hand, report.messages["a"].as_str()), (true, "make a certificate"));
+
         let ends = KeyringOperation::Ending([[1; 32]].into());
         let in_the_way =
             || vec![from_member("a", Ok(Err(KeyringError::Shared))), from_member("b", Ok(Err(KeyringError::Earlier)))];
@@ -385,6 +389,7 @@ mod tests {
             let replies = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Ok(Err(KeyringError::Earlier)))];
             assert_eq!(Report::of(&KeyringOperation::Authority(change.into()), replies).by_hand, by_hand, "{step:?}");
         }
+
         for other in [Ok(Err(KeyringError::Pending)), Err("late".into())] {
             assert!(!Report::of(&KeyringOperation::List, vec![by_hand(), from_member("b", other)]).by_hand);
         }

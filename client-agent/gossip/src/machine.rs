@@ -287,6 +287,7 @@ impl Machine {
             effects: VecDeque::new(),
             timing,
         };
+
         machine.exchange_at = now + machine.jittered(EXCHANGE_INTERVAL);
         machine.reconnect_at = now + machine.jittered(RECONNECT_INTERVAL);
         machine.announce_self();
@@ -348,6 +349,7 @@ impl Machine {
         if from.name == self.id.name {
             return Err(WireError::Bad("sender: it has our name"));
         }
+
         if to != *self.id {
             if message == Message::Dead && to.name == self.id.name && to.generation > self.id.generation {
                 // They have a later generation of ours as dead: our clock was set back, and no member told us when we joined.
@@ -362,6 +364,7 @@ impl Machine {
             }
             return Ok(());
         }
+
         let from = Arc::new(from);
         let sender_alive = Update { id: Arc::clone(&from), incarnation, state: State::Alive, left: false };
         if !self.apply(now, &sender_alive, Duration::ZERO, true) {
@@ -378,6 +381,7 @@ impl Machine {
             }
             return Ok(());
         }
+
         for update in &updates {
             self.apply(now, update, Duration::ZERO, true);
         }
@@ -388,6 +392,7 @@ impl Machine {
                 item => self.apply_item(now, item),
             }
         }
+
         match message {
             Message::Ping(number) => self.send(&from, Message::Ack(number)),
             Message::Ack(number) => self.answered(now, &from, number, place),
@@ -431,6 +436,7 @@ impl Machine {
             self.suspects.clear();
             return;
         }
+
         self.discount_pauses(now);
         self.probe_indirectly(now);
         if self.probe_at <= now {
@@ -444,6 +450,7 @@ impl Machine {
                 self.gossip();
             }
         }
+
         if self.tick_at <= now {
             self.tick_at = now + TICK_INTERVAL;
             self.tick(now);
@@ -455,6 +462,7 @@ impl Machine {
                 self.effects.push_back(Effect::Exchange { with: with.addr, expect: None });
             }
         }
+
         if self.reconnect_at <= now {
             self.reconnect_at = now + self.jittered(RECONNECT_INTERVAL);
             self.reconnect_failed_member();
@@ -581,6 +589,7 @@ impl Machine {
             }
             stays
         });
+
         // Makes room for new members: those that have been down for longest are evicted first.
         let excess = self.table.iter().len().saturating_sub(EVICTION_THRESHOLD);
         if excess > 0 {
@@ -593,6 +602,7 @@ impl Machine {
                 self.effects.push_back(Effect::Changed(Arc::clone(name)));
             }
         }
+
         let table = &self.table;
         self.intents.retain(|name| table.find(name).is_some());
         if let Some(vivaldi) = &mut self.vivaldi {

@@ -184,6 +184,7 @@ impl Gossip {
         if tags > MAX_TAGS_BYTES {
             return Err(StartError::Tags(tags));
         }
+
         let ring = keyring::open(config.keyring.as_deref(), config.keys).await?;
         let (udp, listener, port) = bind(config.bind).await?;
         let mut advertise = config.advertise;
@@ -193,12 +194,14 @@ impl Gossip {
         if advertise.ip().is_unspecified() || advertise.ip().is_multicast() {
             return Err(StartError::Advertise(advertise));
         }
+
         let known = load(config.snapshot.clone()).await;
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let generation = u64::try_from(unix_ms).unwrap_or(0).max(known.generation.saturating_add(1));
         let random = SystemRandom::new();
         let mut seed = [0; 8];
         random.fill(&mut seed).map_err(|_| StartError::Chance)?;
+
         let start = Instant::now();
         let id = Id { name: config.name.as_str().into(), generation, addr: advertise };
         let machine = Machine::new(id, config.tags.clone(), config.timing, u64::from_be_bytes(seed), Duration::ZERO);
@@ -221,6 +224,7 @@ impl Gossip {
             allowed: config.allowed,
             stop: stop.clone(),
         });
+
         let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let tracker = Tasks::new();
         let owner = Owner {
@@ -239,6 +243,7 @@ impl Gossip {
             file_at: start + MIN_SAVE_INTERVAL,
             writing: None,
         };
+
         tracker.spawn(owner.run(inbox, tags_rx));
         tracker.spawn(accept(Arc::clone(&link), listener, tracker.clone()));
         let name = config.name;

@@ -122,6 +122,7 @@ impl World {
             }
             let now = self.now;
             let sent = self.nodes[&from].snapshot(now);
+
             for _ in 0..2 {
                 match self.nodes[&to].judge(&sent) {
                     StateOffer::Welcome => break,
@@ -151,6 +152,7 @@ impl World {
                     }
                 }
             }
+
             let node = self.nodes.get_mut(&to).unwrap();
             node.merge(now, &sent);
             let back = node.snapshot(now);
@@ -215,6 +217,7 @@ impl World {
                 .filter(|(at, _)| !self.paused.contains_key(at))
                 .map(|(at, m)| (m.next_wakeup(), *at))
                 .min();
+
             let resume = self.paused.iter().map(|(at, until)| (*until, *at)).min();
             let next = [event, wake.map(|w| w.0), resume.map(|r| r.0)].into_iter().flatten().min().unwrap_or(end);
             if next > end {

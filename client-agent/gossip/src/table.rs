@@ -295,12 +295,14 @@ mod tests {
             let state = if i % 4 == 0 { State::Down } else { State::Alive };
             table.learn(&update(&format!("n{i}"), 1, 0, state), || None);
         }
+
         for _ in 0..3 {
             let mut round: Vec<_> = (0..75).map(|_| table.next(&mut rng).unwrap().id.name.clone()).collect();
             round.sort();
             round.dedup();
             assert_eq!(round.len(), 75);
         }
+
         let except = Arc::clone(&table.get("n1").unwrap().id);
         let all = table.sample(&mut rng, 100, Some(&except));
         assert_eq!(all.len(), 74, "all others that answer, each once");

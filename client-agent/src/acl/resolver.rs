@@ -256,11 +256,13 @@ mod tests {
             if self.0.down.load(Ordering::SeqCst) == 1 {
                 return Err(Reason::Unreachable.status("down"));
             }
+
             let meta = Meta::read(request.metadata().as_ref());
             if self.0.down.load(Ordering::SeqCst) == DELETED_WITHOUT_LEADER {
                 let reason = if meta.consistency == Consistency::Stale { Reason::Denied } else { Reason::NoLeader };
                 return Err(reason.status(""));
             }
+
             let rules = match meta.token.as_deref() {
                 Some("good") => "agent_prefix \"\" { policy = \"write\" }",
                 None => "",

@@ -89,12 +89,14 @@ async fn exec(
             });
         }
     }
+
     let id = docker::id(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
     let (code, output) =
         call(socket, Method::POST, &format!("/exec/{}/start", name(&id)?), docker::START.to_owned(), limit).await?;
     if code != StatusCode::OK {
         return Err(DockerError::Start { container: container.to_owned(), status: code.as_u16() });
     }
+
     let (code, text) =
         call(socket, Method::GET, &format!("/exec/{}/json", name(&id)?), String::new(), MAX_API_RESPONSE_BYTES).await?;
     if code != StatusCode::OK {

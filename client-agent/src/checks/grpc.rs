@@ -77,6 +77,7 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
             endpoint.connect_with_connector(connect).await.map_err(GrpcError::Transport)?
         }
     };
+
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(GrpcError::Transport)?;
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
@@ -129,6 +130,7 @@ mod tests {
             let response = http::Response::builder().header("content-type", "application/grpc");
             Ok::<_, Infallible>(response.body(answer).unwrap())
         });
+
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new());

@@ -63,6 +63,7 @@ async fn ping(mut io: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
     hello.extend(frame(PING, 0, PING_PAYLOAD));
     io.write_all(&hello).await?;
     io.flush().await?;
+
     for _ in 0..MAX_FRAMES {
         let mut head = [0; 9];
         io.read_exact(&mut head).await?;
@@ -71,6 +72,7 @@ async fn ping(mut io: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         if length > MAX_FRAME_BYTES {
             return Err(io::Error::other("the answer is not HTTP/2"));
         }
+
         let mut payload = vec![0; length];
         io.read_exact(&mut payload).await?;
         match kind {
@@ -113,6 +115,7 @@ mod tests {
         };
         let (outcome, ()) = tokio::join!(run(&address, None, ""), server);
         assert_eq!(outcome, Outcome::new(Status::Passing, "HTTP2 ping was successful"));
+
         // An HTTP/1 server answers with text.
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -120,6 +123,7 @@ mod tests {
         };
         let (outcome, ()) = tokio::join!(run(&address, None, ""), server);
         assert_eq!(outcome, Outcome::critical("HTTP2 ping failed: the answer is not HTTP/2"));
+
         // Bound without listening. A closed listener may live on in a child of another test.
         let refuses = tokio::net::TcpSocket::new_v4().unwrap();
         refuses.bind(([127, 0, 0, 1], 0).into()).unwrap();

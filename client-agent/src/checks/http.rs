@@ -179,6 +179,7 @@ fn request(
     headers.insert(header::USER_AGENT, HeaderValue::from_static("Consul Health Check"));
     headers.insert(header::ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));
     headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+
     let host = HeaderValue::try_from(to.authority.as_str())
         .map_err(|source| HttpError::Host { host: to.authority.clone(), source })?;
     headers.insert(header::HOST, host);
@@ -186,6 +187,7 @@ fn request(
         let value = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(user));
         headers.extend(HeaderValue::try_from(value).ok().map(|v| (header::AUTHORIZATION, v)));
     }
+
     for (name, values) in &check.header {
         let name = HeaderName::try_from(name.as_str()).map_err(|_| HttpError::HeaderName(name.clone()))?;
         let secret = [header::AUTHORIZATION, header::COOKIE, header::HOST].contains(&name);

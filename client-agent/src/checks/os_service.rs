@@ -38,6 +38,7 @@ mod tests {
         // Prints the name of the unit as its state, and fails unless it is `active`, as systemctl does.
         let text =
             "#!/bin/sh\ntest \"$1 $2\" = 'is-active --' || exit 9\necho \"$3\"\ntest \"$3\" = active || exit 3\n";
+
         // Written by another process: a child of another test would inherit the open file, and make it busy.
         let mut write = std::process::Command::new("sh");
         assert!(write.args(["-c", r#"printf %s "$0" >"$1""#, text]).arg(&program).status().unwrap().success());

@@ -51,6 +51,7 @@ mod tests {
             let service = ServiceDefinition { name: id.into(), checks: vec![check], ..ServiceDefinition::default() };
             state.add_service(service, Source::Api, false, t0).unwrap();
         }
+
         let ids = |state: &State, s: u32| {
             due(state.local(), MINIMUM, t0 + s * second).into_iter().map(|d| d.0).collect::<Vec<_>>()
         };

@@ -212,6 +212,7 @@ impl Runner {
         let mut requests = self.registry.run_requests();
         let mut definitions = None;
         let mut reap_at = Instant::now() + self.settings.reap_every;
+
         loop {
             changed.borrow_and_update();
             let local = self.registry.snapshot();
@@ -222,12 +223,14 @@ impl Runner {
                 definitions = Some(local.definitions);
                 self.define(&local);
             }
+
             for (id, service) in &self.aliases {
                 let outcome = alias::local(&local, id, service, &self.settings.node);
                 self.report(id, &outcome);
             }
             drop(local);
             self.start_due();
+
             let wake = self.schedule.next_wakeup().map_or(reap_at, |at| Instant::from_std(at).min(reap_at));
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -260,12 +263,14 @@ impl Runner {
                 }
             }
         }
+
         // Callers that wait for a redefined check get the result of its new definition.
         for run in &stopped {
             if self.waiting.contains_key(&run.id) && !self.schedule.run_now(&run.id, now) {
                 self.waiting.remove(&run.id);
             }
         }
+
         let here = |node: &str| node.is_empty() || node == self.settings.node;
         self.aliases = local
             .checks
@@ -319,6 +324,7 @@ impl Runner {
         let Some((run, _)) = self.runs.remove(&id) else { return };
         self.job.ran(Instant::now().into_std());
         self.job.queued(self.runs.len() as u64);
+
         let check_id = run.id.clone();
         let is_awaited = self.waiting.contains_key(&check_id);
         let result = (outcome.status, if is_awaited { outcome.output.clone() } else { String::new() });
@@ -328,6 +334,7 @@ impl Runner {
             // A run of the new definition follows.
             CheckUpdate::Stale => return,
         }
+
         for done in self.waiting.remove(&check_id).unwrap_or_default() {
             // Fails only if the caller is gone.
             let _ = done.send(result.clone());
@@ -404,6 +411,7 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
             return Outcome::critical("checks of this type are not run");
         }
     };
+
     let outcome = run.unwrap_or_else(|_| Outcome::critical(late));
     // HTTP and Docker checks limit their output themselves. The output of an alias contains that of other checks.
     Outcome {

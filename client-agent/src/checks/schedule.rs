@@ -81,11 +81,13 @@ impl Schedule {
             }
             stays
         });
+
         for (id, check) in &local.checks {
             let definition = &check.definition;
             if self.entries.contains_key(id) {
                 continue;
             }
+
             let first = match &definition.kind {
                 CheckKind::Maintenance => continue,
                 CheckKind::Alias { node, .. } if node.is_empty() || *node == check.check.node => continue,
@@ -93,6 +95,7 @@ impl Schedule {
                 // A random time within the interval, so that checks defined together do not all run at once.
                 _ => now + interval(definition).mul_f64(rng.random_range(0.0..1.0)),
             };
+
             self.numbers += 1;
             let number = self.numbers;
             let entry =
@@ -168,6 +171,7 @@ impl Schedule {
                 CheckUpdate::Wait
             };
         }
+
         entry.failed = 0;
         entry.passed = entry.passed.saturating_add(1);
         if entry.passed >= entry.definition.success_before_passing {
@@ -315,6 +319,7 @@ mod tests {
         let state = state([check], t0);
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));
+
         let mut now = t0;
         for (step, (status, counts)) in [
             (P, false),

@@ -20,6 +20,7 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
             None => return Outcome::critical("the script has no program to run; give it one in args"),
         },
     };
+
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
@@ -33,6 +34,7 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
         }
         Err(error) => return Outcome::critical(format!("fork/exec {program}: {error}")),
     };
+
     let group = Group::of(&child);
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();

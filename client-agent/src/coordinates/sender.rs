@@ -27,10 +27,12 @@ pub async fn tell(channel: Channel, gossip: Gossip, node: String, token: Secret,
         if stop.run_until_cancelled(delay).await.is_none() {
             return;
         }
+
         let coord = gossip.coordinate().unwrap_or(coord);
         if last_sent.as_ref() == Some(&coord) {
             continue;
         }
+
         let update = NodeCoordinate { node: node.clone(), segment: String::new(), coord: Some(coord.clone()) };
         let meta = Meta { token: Some(token.0.clone()).filter(|t| !t.is_empty()), ..Meta::default() };
         let mut client = CoordinatesClient::new(channel.clone());

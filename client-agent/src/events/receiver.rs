@@ -87,6 +87,7 @@ impl Events {
                 );
                 continue;
             }
+
             match Filters::of(&event) {
                 Ok(filters) if !meant(&filters) => continue,
                 Ok(_) if event.name == REMOTE_EXEC_EVENT => {
@@ -100,6 +101,7 @@ impl Events {
                     continue;
                 }
             }
+
             tracing::debug!(name = event.name, id = causeway_util::uuid::format(event.id), "user event received");
             metrics::counter!("causeway_events_received_total").increment(1);
             self.0.ring.send_modify(|ring| ring.push(event));

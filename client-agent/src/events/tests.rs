@@ -118,6 +118,7 @@ async fn only_what_is_meant_for_the_node_is_kept() {
         let event = Event { node_filter: node.into(), service_filter: service.into(), version, ..event(id, name) };
         echo.heard.send(Arc::new(event)).unwrap();
     }
+
     assert_eq!(names(&events, 4).await, ["all", "node", "service", "last"]);
     assert_eq!(calls.try_recv().unwrap().id, 8, "for whoever executes");
     assert!(calls.try_recv().is_err(), "another node's");

@@ -158,6 +158,7 @@ impl Dependencies {
         let (mut from_out, mut from_err) = (vec![0; 4096], vec![0; 4096]);
         let mut buffer = OutputBuffer::default();
         let mut number = 0_u32;
+
         while out.is_some() || err.is_some() {
             let ready = tokio::select! {
                 n = read(&mut out, &mut from_out) => buffer.add(from_out.get(..n).unwrap_or_default()),
@@ -169,6 +170,7 @@ impl Dependencies {
                 number += 1;
             }
         }
+
         if buffer.pending() {
             self.write(call, &format!("out/{number:05x}"), buffer.flush()).await?;
         }
@@ -218,6 +220,7 @@ async fn prepare(run: Run) -> Result<(Command, String, Option<ScriptFile>), JobE
             (path.display().to_string(), Some(file))
         }
     };
+
     let shell = std::env::var("SHELL").ok().filter(|s| !s.is_empty()).unwrap_or_else(|| "/bin/sh".to_owned());
     let mut command = Command::new(shell);
     command.arg("-c").arg(&line);

@@ -84,6 +84,7 @@ impl Definition {
                 .map(|s| (s.datacenter.clone(), s.rtt_us.unwrap_or(u64::MAX), s.linked))
                 .collect(),
         };
+
         out.retain(|(dc, ..)| **dc != *own && takes(dc));
         if matches!(self.order, Order::Nearest(_)) {
             out.sort_by_key(|(_, cost, linked)| (!linked, *cost));
@@ -203,6 +204,7 @@ mod tests {
                 .map(|(dc, ..)| dc.to_string())
                 .collect::<Vec<_>>()
         };
+
         let of = |f| Definition::of(&entry("web", f, ""));
         assert_eq!(names(&of(failover(&[], true)), "dc1"), ["near", "far", "new", "cut"]);
         assert_eq!(names(&of(failover(&["far", "cut"], true)), "dc1"), ["far", "cut"]);

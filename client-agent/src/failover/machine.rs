@@ -139,6 +139,7 @@ impl Machine {
                 });
                 shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
             });
+
         let current = candidates.iter().find(|candidate| candidate.site == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
@@ -151,6 +152,7 @@ impl Machine {
             }
             _ => None,
         };
+
         self.has_decided = true;
         let Some(current) = stays else {
             self.better_since.clear();
@@ -159,6 +161,7 @@ impl Machine {
             let current = candidates.iter().find(|candidate| candidate.site == self.current)?;
             return self.watch(now, hysteresis, measured, candidates, current);
         };
+
         let wakeup = self.watch(now, hysteresis, measured, candidates, current);
         let due = |candidate: &&Candidate| {
             let since = self.better_since.get(&candidate.site);
@@ -273,12 +276,14 @@ mod tests {
             at(m).to_owned()
         };
         assert_eq!(step(&mut m, 0, (Availability::Yes, 80_000), (Availability::Yes, 9_000)), "dc3");
+
         // At a similar distance: no change. Clearly nearer: only after the hysteresis.
         assert_eq!(step(&mut m, 30, (Availability::Yes, 8_000), (Availability::Yes, 9_000)), "dc3");
         assert_eq!(step(&mut m, 60, (Availability::Yes, 2_000), (Availability::Yes, 9_000)), "dc3");
         assert_eq!(step(&mut m, 71, (Availability::Yes, 2_000), (Availability::Yes, 9_000)), "dc2");
         // Unreachable: current data wins over old data, however near.
         assert_eq!(step(&mut m, 72, (Availability::Old, 2_000), (Availability::Yes, 9_000)), "dc3");
+
         // All unreachable: the current datacenter's last known state stays valid.
         assert_eq!(step(&mut m, 73, (Availability::Old, 2_000), (Availability::Old, 9_000)), "dc3");
         assert_eq!(step(&mut m, 74, (Availability::Old, 2_000), (Availability::No, 9_000)), "dc2");
@@ -314,6 +319,7 @@ mod tests {
             false,
             &candidates(Availability::No, &[("b", Availability::No, 0), ("a", Availability::Yes, 1)]),
         );
+
         assert_eq!(at(&m), "a");
         m.step(
             t,
@@ -321,6 +327,7 @@ mod tests {
             false,
             &candidates(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
         );
+
         assert_eq!(at(&m), "a");
         m.step(
             t + HYSTERESIS,
@@ -365,6 +372,7 @@ mod tests {
             let measured = rng.random_bool(0.5);
             let fits = [Availability::No, Availability::Old, Availability::Yes];
             let mut well_since: Option<Instant> = None;
+
             for step in 0..80 {
                 now += Duration::from_millis(rng.random_range(0..4000));
                 let own = fits[rng.random_range(0..3)];
@@ -376,12 +384,14 @@ mod tests {
                 let before = m.current().cloned();
                 let wakeup = m.step(now, HYSTERESIS, measured, &view);
                 m.check_invariants(now, &view);
+
                 let chosen = view.iter().find(|s| s.site.as_ref() == m.current()).unwrap();
                 let best = view.iter().map(|s| s.fit).max().unwrap();
                 assert!(
                     chosen.fit == best || best == Availability::No,
                     "seed {seed} step {step}: {chosen:?} of {view:?}"
                 );
+
                 let before_fit = view.iter().find(|s| s.site == before).unwrap().fit;
                 let came_home =
                     step > 0 && before.is_some() && m.current().is_none() && before_fit == Availability::Yes;
@@ -394,6 +404,7 @@ mod tests {
                 well_since = if own == Availability::Yes { well_since.or(Some(now)) } else { None };
                 assert!(wakeup.is_none_or(|w| w > now), "seed {seed} step {step}: a wake-up in the past");
             }
+
             let all = candidates(Availability::Yes, &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)]);
             m.step(now, HYSTERESIS, measured, &all);
             m.check_invariants(now, &all);

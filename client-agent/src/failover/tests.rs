@@ -42,6 +42,7 @@ async fn the_nearest_takes_over_and_gives_back() {
         assert!(Instant::now() < end);
         sleep(Duration::from_millis(5)).await;
     }
+
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
     assert!(!selection.guard.unwrap().holds());
@@ -50,6 +51,7 @@ async fn the_nearest_takes_over_and_gives_back() {
     s.set("dc1", 81, "passing");
     s.until(plain("web"), "own").await;
     assert!(back.elapsed() >= Duration::from_millis(300), "{:?}", back.elapsed());
+
     // The last instance is removed, and dc3 becomes unreachable.
     s.fake.remove("dc1", "n1", "w");
     s.until(plain("web"), "dc3").await;

@@ -413,6 +413,7 @@ impl Failover {
                 // The own datacenter can take over from any other.
                 None => selection.site.is_some() || self.query_candidates(query, &definition, deadline).await,
             };
+
             if !may_move || self.decide(query, deadline).await.site != selection.site {
                 return;
             }
@@ -435,6 +436,7 @@ impl Failover {
                 names.insert(choice.name.to_string());
             }
         }
+
         let defined: Vec<String> =
             inner.definitions.load().names().take(MAX_REPORTED_SERVICES).map(str::to_owned).collect();
         let here = defined.iter().map(|name| inner.views.live_service(&inner.own, name, deadline));
@@ -454,6 +456,7 @@ impl Failover {
             }
             known.extend(opened.iter().cloned());
         }
+
         let (to_decide, unasked): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| known.contains(name));
         let lookups = to_decide
             .iter()
@@ -507,6 +510,7 @@ impl Failover {
                 return None;
             }
         }
+
         let key = key(query);
         let found = inner.choices.read().get(&*key).cloned();
         // A choice created just after new definitions arrived may still hold the old one.
@@ -514,6 +518,7 @@ impl Failover {
         if let Some(choice) = found.filter(current) {
             return Some(inner.selection_of(&choice, now));
         }
+
         // First lookup: decides only from known content, and keeps a choice only for services that exist.
         let strict = query.strict || definition.only_passing;
         let own = match inner.views.look_service(&inner.own, query.name) {
@@ -538,6 +543,7 @@ impl Failover {
                 return Some(Selection::own(None));
             }
         }
+
         let choice = {
             let mut choices = inner.choices.write();
             match choices.get(&*key).filter(|other| Arc::ptr_eq(&other.definition, &definition)) {
@@ -564,6 +570,7 @@ impl Failover {
                 }
             }
         };
+
         let selection = inner.selection_of(&choice, now);
         self.0.prefetch_views(&choice, now);
         Some(selection)
@@ -596,6 +603,7 @@ impl Failover {
             let choices = inner.choices.read();
             choices.iter().map(|(key, choice)| (key.clone(), choice.clone())).collect()
         };
+
         for (key, choice) in all {
             // New definitions drop only the choices for the agent's own token at once.
             let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
@@ -608,6 +616,7 @@ impl Failover {
                 choice.view_version.beat();
                 continue;
             }
+
             inner.decide(&choice, now);
             for (view_version, _) in &choice.decided.load().from {
                 view_version.touch(now);
@@ -702,6 +711,7 @@ impl Inner {
             return;
         }
         drop(last);
+
         let mut machine = choice.machine.lock();
         let query = choice.query();
         let mut candidates = self.candidates(&choice.definition, &choice.name);
@@ -719,6 +729,7 @@ impl Inner {
                 Availability::No
             }
         };
+
         let mut availabilities = vec![Candidate { site: None, fit: availability_in(&self.own, true, true), cost: 0 }];
         if machine.current().is_none() && availabilities.iter().all(|own| own.fit == Availability::Yes) {
             // The other datacenters are not needed yet.
@@ -728,6 +739,7 @@ impl Inner {
             let fit = availability_in(&dc, linked, false);
             availabilities.push(Candidate { site: Some(dc), fit, cost });
         }
+
         let begun = choice.decided.load().inputs_version != u64::MAX;
         machine.share(choice.shared.lock().clone());
         let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &availabilities);
@@ -743,6 +755,7 @@ impl Inner {
             unsettled,
             wakeup,
         }));
+
         if moved {
             if datacenter.is_some() {
                 choice.shared.lock().clone_from(&datacenter);
@@ -769,6 +782,7 @@ impl Inner {
             }
             *prefetched_at = Some(now);
         }
+
         let away = choice.decided.load().site.is_some();
         let has = matches!(self.views.look_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
         let max_prefetched = if has && !away { PREFETCHED_DATACENTERS } else { usize::MAX };

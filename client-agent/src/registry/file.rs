@@ -217,6 +217,7 @@ pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {
         token: d.token.0.clone(),
         ..CheckRecord::default()
     };
+
     match &d.kind {
         CheckKind::Ttl | CheckKind::Maintenance => {}
         CheckKind::Script(ScriptCheck::Args(args)) => record.args.clone_from(args),
@@ -284,6 +285,7 @@ pub(super) fn decode_check(bytes: &[u8]) -> Result<CheckDefinition, DecodeError>
         "alias" => CheckKind::Alias { node: r.target, service: r.alias_service },
         other => return Err(DecodeError::Content(format!("checks of type {other:?} are not known"))),
     };
+
     Ok(CheckDefinition {
         id: r.id,
         name: r.name,
@@ -386,6 +388,7 @@ mod tests {
             CheckKind::OsService { unit: "sshd".into() },
             CheckKind::Alias { node: "n".into(), service: "s".into() },
         ];
+
         for kind in kinds {
             let definition = CheckDefinition {
                 id: "i".into(),

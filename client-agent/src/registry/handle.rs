@@ -200,6 +200,7 @@ impl Registry {
                 .map_err(OpenError::Thread)?;
             disk = Some(sender);
         }
+
         let published = ArcSwap::from_pointee(state.local().clone());
         let changed = watch::Sender::new(state.local().version);
         let (runs, run_requests) = mpsc::channel(RUN_QUEUE_CAPACITY);
@@ -434,6 +435,7 @@ impl Registry {
             let writes = effects.iter().map(|e| write_of(e, now)).collect();
             permit.send(Job { writes, sync: true, done: Some(done) });
         }
+
         match written.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(disk_error(error.to_string())),
@@ -530,11 +532,13 @@ fn load_one(subdirectory: Folder, path: &Path, state: &mut State, now: Instant, 
             return;
         }
     };
+
     // Consul has run in a directory that this agent used before.
     if bytes.starts_with(b"{\"") {
         tracing::warn!(file = %shown, "skipping a registration that Consul saved; register the service or check again");
         return;
     }
+
     let refused = |error: RegisterError| {
         tracing::warn!(file = %shown, %error, "a saved registration is no longer valid; skipping it");
     };
@@ -547,6 +551,7 @@ fn load_one(subdirectory: Folder, path: &Path, state: &mut State, now: Instant, 
         }),
         Folder::States => file::decode_state(&bytes, unix).map(|saved| state.restore_state(&saved, now)),
     };
+
     if let Err(error) = outcome {
         set_aside(path, &error);
     }

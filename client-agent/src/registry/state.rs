@@ -204,6 +204,7 @@ impl State {
                 return Err(RegisterError::Refused(text.to_owned()));
             }
         }
+
         let mut effects = Vec::new();
         let token = definition.token.clone();
         let id = definition.id.clone();
@@ -216,6 +217,7 @@ impl State {
             }
             Source::Config => {}
         }
+
         let mut registered_ids = Vec::with_capacity(checks.len());
         for mut check in checks {
             check.token = token.clone();
@@ -229,6 +231,7 @@ impl State {
                 self.drop_check(&check, &mut effects);
             }
         }
+
         self.label_checks(&local);
         self.local.version += 1;
         Ok(effects)
@@ -277,6 +280,7 @@ impl State {
         if let Some(text) = self.policy.refuses(&definition, source) {
             return Err(RegisterError::Refused(text.to_owned()));
         }
+
         if !definition.service_id.is_empty() {
             let Some(service) = self.local.services.get(&definition.service_id) else {
                 return Err(RegisterError::Refused(format!("ServiceID {:?} does not exist", definition.service_id)));
@@ -285,6 +289,7 @@ impl State {
                 definition.token = service.token.clone();
             }
         }
+
         if definition.id.is_empty() {
             definition.id.clone_from(&definition.name);
         }
@@ -439,12 +444,14 @@ impl State {
                 (format!("{SERVICE_MAINTENANCE_PREFIX}{service}"), "Service Maintenance Mode", "service")
             }
         };
+
         if !enable {
             return Ok(self.remove_check(&id).unwrap_or_default());
         }
         if self.local.checks.contains_key(&id) {
             return Ok(Vec::new());
         }
+
         let notes = if reason.is_empty() {
             format!(
                 "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
@@ -452,6 +459,7 @@ impl State {
         } else {
             reason.to_owned()
         };
+
         let mut effects = Vec::new();
         let definition = CheckDefinition {
             id,
@@ -493,6 +501,7 @@ impl State {
         for id in gone {
             effects.extend(self.remove_service(&id).unwrap_or_default());
         }
+
         let gone: Vec<_> = self
             .local
             .checks
@@ -503,6 +512,7 @@ impl State {
         for id in gone {
             effects.extend(self.remove_check(&id).unwrap_or_default());
         }
+
         // Saved statuses of checks that no file defines any more.
         effects.extend(std::mem::take(&mut self.unclaimed).into_keys().map(Effect::RemoveState));
         effects
@@ -536,6 +546,7 @@ impl State {
             modify_time_ms: 0,
             status_time_ms: 0,
         };
+
         // The TTL starts with the registration, whatever the initial status is.
         let ttl_deadline = match (&definition.kind, &before) {
             (CheckKind::Ttl, _) => now.checked_add(definition.ttl),
@@ -546,6 +557,7 @@ impl State {
         if same.is_none() {
             self.local.definitions += 1;
         }
+
         let critical_since = match status {
             Status::Critical => before.as_ref().and_then(|b| b.critical_since).or(Some(now)),
             Status::Passing | Status::Warning => None,
@@ -560,6 +572,7 @@ impl State {
             critical_since,
             is_expired: before.as_ref().is_some_and(|b| b.is_expired),
         });
+
         match source {
             Source::Api => effects.push(Effect::WriteCheck(local.clone())),
             Source::Config if before.as_ref().is_some_and(|b| b.source == Source::Api) => {
@@ -567,6 +580,7 @@ impl State {
             }
             Source::Config => {}
         }
+
         let id = local.check.id.clone();
         self.local.checks.insert(id.clone(), local);
         if let Some(saved) = self.unclaimed.remove(&id) {
@@ -647,6 +661,7 @@ fn as_catalog(definition: ServiceDefinition) -> catalog::Service {
             .entry((*family).to_owned())
             .or_insert_with(|| ServiceAddress { address: definition.address.clone(), port: definition.port });
     }
+
     let weights = definition.weights.unwrap_or_default();
     catalog::Service {
         id: definition.id,

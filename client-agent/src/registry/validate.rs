@@ -118,6 +118,7 @@ pub fn service(definition: &ServiceDefinition) -> Result<(), ServiceError> {
     for check_type in definition.checks.iter().filter(|c| !c.is_empty()) {
         check(check_type)?;
     }
+
     if let Some(weights) = definition.weights {
         let reason = if weights.passing < 1 {
             ServiceError::PassingWeight
@@ -225,6 +226,7 @@ mod tests {
                 "Invalid Service Meta: Node metadata cannot contain more than 64 key/value pairs",
             ),
         ];
+
         for (definition, text) in table {
             assert_eq!(service(&definition).unwrap_err().to_string(), text);
         }
@@ -235,6 +237,7 @@ mod tests {
                 .to_string()
                 .ends_with("Key is too long (limit: 128 characters)")
         );
+
         assert!(
             service(&with_meta("k", &"v".repeat(513)))
                 .unwrap_err()

@@ -99,6 +99,7 @@ impl Servers {
             datacenter: datacenter.clone(),
             channels: ArcSwap::default(),
         });
+
         let mut rng: StdRng = rand::make_rng();
         inner.update(&members.borrow_and_update(), &datacenter, &mut rng);
         let follower = inner.clone();
@@ -181,6 +182,7 @@ impl Inner {
         {
             request.headers_mut().insert(meta::CALL, IdempotencyKey::new(rand::random()).value());
         }
+
         if self.local.is_none() && self.channels.load().is_empty() {
             return Ok(Reason::NoLeader.status(NO_SERVERS).into_http());
         }
@@ -200,6 +202,7 @@ impl Inner {
             };
             self.persist(&Template { parts, body, start }, plan).await
         };
+
         match timeout_at(deadline, attempt).await {
             Ok(answer) => answer.map(|answer| match sender {
                 Some(datacenter) => self.answers.count(datacenter, answer),
@@ -297,6 +300,7 @@ impl Inner {
                 let request = template.request();
                 running.push(Box::pin(async move { (addr, channel.call(request).await) }));
             }
+
             let hedge = plan.hedge.filter(|_| candidates.len() > 0).map(|after| Instant::now() + after);
             tokio::select! {
                 biased;

@@ -166,6 +166,7 @@ impl AntiEntropy {
             rng: rand::make_rng(),
             job: jobs::job("anti-entropy", "tells the catalog of this agent's services and checks", 0),
         };
+
         tokio::spawn(async move {
             let job = task.job.clone();
             let _ = stop.run_until_cancelled(job.during(Box::pin(task.run()))).await;
@@ -240,6 +241,7 @@ impl Task {
         let mut retry = pace::Retry::default();
         retry.update_servers(self.servers());
         let mut next_full = Instant::now();
+
         loop {
             changed.borrow_and_update();
             if self.shared.paused.load(Ordering::SeqCst) > 0 {
@@ -250,6 +252,7 @@ impl Task {
             if self.shared.full.swap(false, Ordering::SeqCst) || Instant::now() >= next_full {
                 self.remote = None;
             }
+
             let began = Instant::now();
             let version = self.registry.peek().version;
             let (again, registrations) = {
@@ -307,12 +310,14 @@ impl Task {
                     continue;
                 }
             }
+
             loop {
                 // A new server, or one that lost its data, may not know this agent.
                 if retry.update_servers(self.servers()) {
                     let count = members.as_ref().map_or(1, |m| m.borrow().len());
                     next_full = next_full.min(Instant::now() + pace::after_server(count, &mut self.rng));
                 }
+
                 let due = self.output_due.values().min().copied().map_or(next_full, |due| due.min(next_full));
                 tokio::select! {
                     () = sleep_until(due) => break,
@@ -368,6 +373,7 @@ impl Task {
         if !compared {
             remote.forget(again, &local);
         }
+
         let now = Instant::now();
         let immediate = self.settings.check_update_interval.is_zero();
         let waiting = &self.output_due;
@@ -380,6 +386,7 @@ impl Task {
             }
             None => Scope::all(&local, &remote),
         };
+
         let found = diff(&local, &remote, &self.node, &scope, send);
         // Compared checks whose output no longer waits.
         let still: BTreeSet<&str> = found.output_only.iter().map(String::as_str).collect();
@@ -388,11 +395,13 @@ impl Task {
         for id in over {
             self.output_due.remove(&id);
         }
+
         for id in found.output_only {
             let rng = &mut self.rng;
             let interval = self.settings.check_update_interval;
             self.output_due.entry(id).or_insert_with(|| now + pace::output_delay(interval, rng));
         }
+
         let outcome = self.carry_out(found.actions, &mut remote).await;
         outcome?;
         self.remote = Some((remote, local.clone()));
@@ -429,6 +438,7 @@ impl Task {
                 stage.push(action);
             }
         }
+
         for stage in stages {
             let mut running = futures::stream::iter(stage)
                 .map(|action| async { (self.act(&action).await, action) })

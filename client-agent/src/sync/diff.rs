@@ -208,6 +208,7 @@ pub fn diff(
     if !remote.node.as_ref().is_some_and(|there| same_node(there, node)) {
         diff.actions.push(Action::RegisterNode);
     }
+
     let mut registers = BTreeMap::new();
     let mut gone = Vec::new();
     for id in &scope.services {
@@ -223,6 +224,7 @@ pub fn diff(
             (None, _) => {}
         }
     }
+
     let mut apart = Vec::new();
     for id in &scope.checks {
         let there = remote.checks.get(*id);
@@ -237,6 +239,7 @@ pub fn diff(
             }
             continue;
         };
+
         match compare(check, there) {
             Difference::Same => continue,
             Difference::Output if !send_output(id) => {
@@ -245,12 +248,14 @@ pub fn diff(
             }
             Difference::Output | Difference::Differs => {}
         }
+
         let with = registers.get_mut(check.check.service_id.as_str());
         match with.filter(|(service, _)| service.token == check.token) {
             Some((_, checks)) => checks.push(check.clone()),
             None => apart.push(Action::RegisterCheck(check.clone())),
         }
     }
+
     // Services precede checks that are sent separately, since a check needs its service.
     let services = registers.into_values();
     diff.actions.extend(services.map(|(service, checks)| Action::RegisterService { service: service.clone(), checks }));
@@ -328,6 +333,7 @@ fn compare(check: &Arc<LocalCheck>, there: Option<&CatalogEntry<LocalCheck, cata
         Some(CatalogEntry::Ours(there)) => &there.check,
         Some(CatalogEntry::Read(there)) => there,
     };
+
     let here = &check.check;
     let same = here.node == there.node
         && here.name == there.name

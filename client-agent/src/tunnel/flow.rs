@@ -199,6 +199,7 @@ impl SendHalf {
         }
         let mut to_release =
             usize::try_from(at.received.min(self.end) - self.acked.min(self.end)).unwrap_or(usize::MAX);
+
         while let Some(first) = self.unacked.front_mut().filter(|_| to_release > 0) {
             if first.len() > to_release {
                 first.advance(to_release);
@@ -211,6 +212,7 @@ impl SendHalf {
             self.unacked.pop_front();
             self.chunk_index = self.chunk_index.saturating_sub(1);
         }
+
         self.acked = at.received;
         self.limit = self.limit.max(at.limit);
         Ok(())
@@ -534,6 +536,7 @@ impl Flow {
                 return Frame::Reset.encode(out);
             }
         }
+
         let begin = out.len();
         while let Some(left) = max_bytes.checked_sub(out.len() - begin).filter(|left| *left > 0)
             && let Some(data) = self.send.take(left.min(MAX_DATA_BYTES))
@@ -544,6 +547,7 @@ impl Flow {
             self.send.blocked = self.send.limit;
             Frame::Blocked.encode(out);
         }
+
         if self.send.is_fin_due() {
             self.send.advance(1);
             Frame::Fin.encode(out);

@@ -306,6 +306,7 @@ impl Decoder {
                 self.frame = Some((kind, len));
                 continue;
             };
+
             if kind == DATA {
                 if left == 0 {
                     self.frame = None;
@@ -318,6 +319,7 @@ impl Decoder {
                 self.frame = (left > chunk.len()).then(|| (kind, left - chunk.len()));
                 return Ok(Some(Frame::Data(chunk)));
             }
+
             let chunk = input.split_to(input.len().min(left));
             let left = left - chunk.len();
             self.partial.extend_from_slice(&chunk);
@@ -325,6 +327,7 @@ impl Decoder {
                 self.frame = Some((kind, left));
                 return Ok(None);
             }
+
             self.frame = None;
             // The buffer is released, so that idle flows hold none.
             if let Some(frame) = Frame::read(kind, std::mem::take(&mut self.partial).freeze())? {
@@ -373,6 +376,7 @@ mod tests {
             Frame::Refuse(Refusal::NoInstance, "nothing healthy".into()),
             Frame::Reset,
         ];
+
         let mut bytes = BytesMut::new();
         frames.iter().for_each(|frame| frame.encode(&mut bytes));
         for cut in [1, 2, 3, 7, 64, 4096] {

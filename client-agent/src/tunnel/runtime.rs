@@ -409,6 +409,7 @@ impl Inner {
         if let Some(addressing) = known() {
             return addressing;
         }
+
         let first = deadline.min(std::time::Instant::now() + EXPORTS_TIMEOUT);
         if timeout_at(first.into(), self.read_exports(&host.datacenter, false)).await.is_err() {
             // Remembers the failure, so that the next lookups do not wait for a silent datacenter.
@@ -446,6 +447,7 @@ impl Inner {
         if !again && self.state.lock().datacenters.get(datacenter).is_some_and(|of| of.grants.is_some()) {
             return;
         }
+
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
         let mut client = StatusClient::new(self.parts.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
         match client.exports(meta.request(ExportsRequest::default())).await {
@@ -506,6 +508,7 @@ impl Inner {
             let names = DatacenterNames { grants, was_queried: AtomicBool::new(true), services, nodes };
             published.insert(name.clone(), Arc::new(names));
         }
+
         let before = self.published.load();
         let same = |(name, remote_names): (&String, &Arc<DatacenterNames>)| {
             before.get(name).is_some_and(|old| {
@@ -605,6 +608,7 @@ impl Inner {
                 }
                 due
             };
+
             for datacenter in due {
                 let inner = self.clone();
                 self.tasks.spawn(async move { timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await });

@@ -47,11 +47,13 @@ impl End {
             self.flow.push(Bytes::from(data));
             self.sent += size;
         }
+
         if self.sent == self.to_send {
             self.flow.finish();
         } else if self.writes_first {
             return;
         }
+
         let waiting: usize = self.flow.inbox().map(Bytes::len).sum();
         if waiting > 0 {
             let size = rng.random_range(1..=waiting);
@@ -74,6 +76,7 @@ fn run(seed: u64) {
     let mut wires: [VecDeque<Bytes>; 2] = Default::default();
     let at = ends[0].flow.open();
     ends[1].flow.connected(at).unwrap();
+
     let accept = ends[1].flow.position();
     let mut bytes = BytesMut::new();
     Frame::Ack(accept).encode(&mut bytes);
@@ -138,6 +141,7 @@ fn run(seed: u64) {
             }
         }
     }
+
     for i in 0..2 {
         let all = ends[1 - i].to_send;
         assert_eq!(ends[i].read, all, "seed {seed}, end {i}: bytes are missing");

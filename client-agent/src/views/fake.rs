@@ -130,6 +130,7 @@ impl ViewsService for Fake {
         while self.world.lock().unwrap().held == Some(&*dc) {
             released.changed().await.unwrap();
         }
+
         let (reason, copy_age, removed) = {
             let world = self.world.lock().unwrap();
             (world.refuse.get(&dc).copied(), world.last_known, world.removed)
@@ -147,6 +148,7 @@ impl ViewsService for Fake {
             answer.metadata_mut().insert("causeway-last-known-ms", age.into());
             return Ok(answer);
         }
+
         let fake = self.clone();
         let kind = request.kind();
         let (sender, receiver) = tokio::sync::mpsc::channel(16);

@@ -137,6 +137,7 @@ mod tests {
         };
         assert_eq!(recall(&read, "dc2/web", 60), Some((7, 60)));
         assert_eq!((recall(&read, "dc2/web", 59), recall(&read, "dc2/db", 60)), (None, None));
+
         let mut early = ViewCopies::default();
         early.learn(view("web", 600_000, 7));
         assert_eq!(

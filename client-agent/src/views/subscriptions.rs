@@ -165,6 +165,7 @@ impl Views {
             stop,
             home,
         });
+
         inner.tasks.spawn_on(sweep(inner.clone()), &inner.home);
         inner.tasks.close();
         Self(inner, None)
@@ -249,6 +250,7 @@ impl Views {
             live.view_version.touch(now);
             return inner.check_age(now, dc, live);
         }
+
         let names = inner.names.get(&self::key(dc, "")).and_then(|s| s.live());
         if let Some(names) = names.filter(|n| n.up) {
             names.view_version.touch(now);
@@ -383,6 +385,7 @@ impl Views {
                 },
             },
         };
+
         match known.value.find(name) {
             None => {
                 let slot_key = key(dc, name);

@@ -276,6 +276,7 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
     assert_eq!((old.value.instances.len(), old.down), (1, Some(Reason::Unreachable)));
     assert!(old.age.is_some(), "its age is told");
     assert!(views.service(Some("dc3"), "web", soon()).await.is_err(), "of that nothing is known");
+
     // Current content replaces the saved one as soon as the datacenter is reachable.
     s.fake.put("dc2", instance("n3", "10.2.0.3", "w1", "Web", 80));
     s.fake.refuse("dc2", None);

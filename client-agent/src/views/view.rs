@@ -367,6 +367,7 @@ impl<C: Content> Machine<C> {
         if event.reset {
             self.partial_snapshot = Some(C::default());
         }
+
         let target = match (&mut self.partial_snapshot, &mut self.whole) {
             (Some(partial_snapshot), _) => partial_snapshot,
             (None, Some(whole)) if self.up => whole,
@@ -386,6 +387,7 @@ impl<C: Content> Machine<C> {
                 true
             }
         };
+
         if self.partial_snapshot.is_some() {
             if !event.complete {
                 return Ok(Effect::Quiet);
@@ -397,6 +399,7 @@ impl<C: Content> Machine<C> {
             if is_absent && !age.is_zero() {
                 return Ok(Effect::Quiet);
             }
+
             self.whole = whole;
             self.index = event.index;
             self.up = true;
@@ -406,12 +409,14 @@ impl<C: Content> Machine<C> {
             self.is_absent = is_absent;
             return Ok(Effect::Publish);
         }
+
         self.index = self.index.max(event.index);
         // A server that catches up sends changes of long ago. Only a heartbeat says that it is current again.
         if let Some(then) = self.lags_since {
             let age_changed = self.lag(then);
             return Ok(if changed || age_changed { Effect::Publish } else { Effect::Quiet });
         }
+
         // Only complete content gets here: a partial snapshot does not confirm what is served meanwhile.
         self.heard = Some(now);
         let was_behind = std::mem::take(&mut self.behind);

@@ -32,12 +32,14 @@ impl Machine {
         if update.left {
             self.intents.force(name, update.id.generation, false);
         }
+
         let before = self.table.answering();
         let place = match self.table.learn(update, || record.cloned().or_else(|| self.intents.take_record(name))) {
             UpdateOutcome::Changed(place) => place,
             UpdateOutcome::Known(place) => return self.table.at(place).is_some_and(Entry::answers),
             UpdateOutcome::Ignored => return false,
         };
+
         // The update settles our own suspicion.
         self.suspects.remove(name);
         if forward {
@@ -59,6 +61,7 @@ impl Machine {
             }
             _ => {}
         }
+
         // If alive, its address may have changed.
         self.list(now, place, age, update.state == State::Alive);
         update.state != State::Down
@@ -203,6 +206,7 @@ impl Machine {
             }
             return;
         }
+
         match self.table.find(&record.name) {
             Some(place) => {
                 let Some(entry) = self.table.at_mut(place) else { return };
@@ -217,6 +221,7 @@ impl Machine {
             None if self.intents.keep_record(record) => {}
             None => return,
         }
+
         if forward {
             self.broadcast_item(Subject::Record(Arc::clone(&record.name)), &Item::Record(Arc::clone(record)));
         }

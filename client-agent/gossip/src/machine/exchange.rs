@@ -23,6 +23,7 @@ impl Machine {
             age: 0,
             record: Some(Arc::clone(&self.record)),
         };
+
         let others = self.table.iter().filter_map(|entry| {
             let id = &entry.id;
             let down = !entry.answers();
@@ -40,6 +41,7 @@ impl Machine {
                 record: entry.record.clone(),
             })
         });
+
         Snapshot {
             from: self.id().clone(),
             members: std::iter::once(own).chain(others).collect(),
@@ -134,6 +136,7 @@ impl Machine {
                 self.apply_item(now, Item::Event((**event).clone()));
             }
         }
+
         // A node that knew no one does not forward: the members already know all this. Otherwise each node that joins ten
         // thousand would send all their records around again. Small states are forwarded, which costs little and closes the gaps
         // that chance leaves.
@@ -141,6 +144,7 @@ impl Machine {
         if !forward {
             self.table.reserve(snapshot.members.len());
         }
+
         let mut renew = None;
         for known in &snapshot.members {
             if known.id.name == self.id.name {
@@ -151,6 +155,7 @@ impl Machine {
                 {
                     renew = renew.max(Some(theirs.generation));
                 }
+
                 if let Some(record) = &known.record {
                     self.apply_record(now, record, forward);
                 }
@@ -168,6 +173,7 @@ impl Machine {
                 self.merge_one(now, known, forward);
             }
         }
+
         if let Some(generation) = renew {
             self.renew_above(now, generation);
         }
@@ -184,6 +190,7 @@ impl Machine {
         if entry.is_some_and(|entry| entry.answers() && same(entry)) {
             return;
         }
+
         let live_generation = entry.filter(|entry| entry.answers()).map(|entry| entry.id.generation);
         let record = known.record.as_ref().filter(|record| record.name == id.name);
         // A joining node learns thousands of members at once, so it stores the record directly instead of as an intent.
@@ -191,6 +198,7 @@ impl Machine {
         if let Some(record) = record.filter(|_| fresh.is_none()) {
             self.apply_record(now, record, forward);
         }
+
         let age = Duration::from_secs(known.age.into());
         if known.state == State::Down {
             let has_left =
@@ -200,6 +208,7 @@ impl Machine {
             {
                 return;
             }
+
             if live_generation == Some(id.generation) && !has_left {
                 // We have it as alive. It has to renew its identity; if it is dead, our next probe will show it.
                 self.table.probe_next(&id.name);
@@ -207,6 +216,7 @@ impl Machine {
                 self.apply_item(now, Item::Renew { name: Arc::clone(&id.name), generation: id.generation });
                 return;
             }
+
             if known.forced {
                 self.apply_item(
                     now,

@@ -127,6 +127,7 @@ impl Machine {
         } else if !self.since.is_empty() {
             self.since.remove(&name);
         }
+
         let status = self.status(entry, now);
         let Some(entry) = self.table.at_mut(place) else { return };
         if entry.listed != status || (altered && status.is_some()) {

@@ -86,6 +86,7 @@ impl Machine {
         // Every second probe goes to our successor in the ring. Thus each member is probed every other interval for certain,
         // instead of after a random time.
         self.ring_next = !self.ring_next;
+
         let probe_target = |entry: &Entry| (Arc::clone(&entry.id), entry.incarnation, entry.state);
         let successor = if self.ring_next { None } else { self.table.successor(&self.id.name).map(probe_target) };
         let next = successor.or_else(|| self.table.next(&mut self.rng).map(probe_target));
@@ -94,6 +95,7 @@ impl Machine {
         let suspected = state == State::Suspect && self.timing.lifeguard;
         let suspected =
             suspected.then(|| Update { id: Arc::clone(&id), incarnation, state: State::Suspect, left: false });
+
         // 0 marks probes whose answers are not counted.
         self.number = self.number.checked_add(1).unwrap_or(1);
         let packet = self.packet(&id, Message::Ping(self.number), suspected.as_ref());

@@ -121,6 +121,7 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
         }
         joined
     });
+
     let all: Vec<JoinOutcome> = rounds.buffered(MAX_CONCURRENT).collect().await;
     all.into_iter().fold(JoinOutcome::default(), |mut sum, one| {
         sum.others += one.others;
@@ -201,6 +202,7 @@ impl RetryJoin {
                 });
                 return Ok(());
             }
+
             tracing::warn!(error = %last.to_string().trim_end(), retry_in_ms = delay.as_millis() as u64, "join failed");
             if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
                 return Ok(());
@@ -229,6 +231,7 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
         if rx.await.is_err() {
             return;
         }
+
         let mut all = Vec::new();
         for addr in addrs {
             match resolve(addr, link.port).await {
@@ -236,6 +239,7 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
                 Err(reason) => tracing::debug!(%addr, why = %reason, "cannot resolve an address of retry_join"),
             }
         }
+
         let targets = schedule.targets(&all, &link.members.borrow());
         let targets: Vec<String> = targets.iter().map(SocketAddr::to_string).collect();
         let joined = join(link, &targets, JOIN_ATTEMPT_TIMEOUT).await;

@@ -66,6 +66,7 @@ pub(super) async fn open(file: Option<&Path>, configured: Vec<Key>) -> Result<Ri
         }
         Ok(ring)
     });
+
     match opened.await {
         Ok(opened) => opened.map_err(wrong),
         Err(_) => Err(wrong("reading it failed".to_owned())),
@@ -88,6 +89,7 @@ pub(super) async fn execute(link: &Link, operation: &KeyringOperation) -> Result
         let used = known.iter().any(|secret| marks.contains(&fingerprint(secret)));
         return if used { Err(KeyringError::Shared) } else { Ok(Ring::default()) };
     }
+
     // One at a time, so that concurrent changes are not lost.
     let _turn = link.keys.lock().await;
     let old = link.envelope.ring();
@@ -96,6 +98,7 @@ pub(super) async fn execute(link: &Link, operation: &KeyringOperation) -> Result
         replace_retired_key(link, operation, &new).await?;
         return Ok(new);
     }
+
     if let Some(path) = link.key_file.clone() {
         let ring = new.clone();
         let written = tokio::task::spawn_blocking(move || {
@@ -106,6 +109,7 @@ pub(super) async fn execute(link: &Link, operation: &KeyringOperation) -> Result
             return Err(KeyringError::File);
         }
     }
+
     link.envelope.set_ring(new.clone());
     tracing::info!(keys = new.keys().len(), "gossip keyring changed");
     replace_retired_key(link, operation, &new).await?;
@@ -142,6 +146,7 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
             _ => KeyringError::NoRing,
         });
     }
+
     let done = match frame {
         Frame::Keyring(operation) => execute(link, &operation).await,
         Frame::ForwardKeyring(operation, name, addr) => {
@@ -156,6 +161,7 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
         }
         _ => Err(KeyringError::Stranger),
     };
+
     match done {
         Ok(ring) => Frame::Keys(ring),
         Err(reason) => Frame::KeyringRefusal(reason),
@@ -182,6 +188,7 @@ async fn request_with_relays(
     if reply.is_ok() || others.is_empty() {
         return reply;
     }
+
     let frame = Frame::ForwardKeyring(operation.clone(), name.into(), addr);
     let handed = others.iter().map(|other| Box::pin(request_from(link, *other, &frame, MEMBER_TIMEOUT * 2)));
     let mut handed: futures::stream::FuturesUnordered<_> = handed.collect();
@@ -225,6 +232,7 @@ impl Gossip {
         if !link.envelope.ring().keys().is_empty() && !link.envelope.encrypts() {
             return Report::refused(self.alive(), &KeyringError::InClear.to_string());
         }
+
         replies.push((own.clone(), Ok(execute(link, &operation).await)));
         let members = link.members.borrow().clone();
         let others = members.iter().filter(|m| m.name != own && m.is_alive());
@@ -233,6 +241,7 @@ impl Gossip {
         let others: Vec<_> = others.into_iter().map(|m| (m.name.clone(), m.addr)).collect();
         let relays = usize::try_from(relays.min(MAX_RELAYS)).unwrap_or_default();
         let mut requests = Vec::new();
+
         for (at, (name, addr)) in others.iter().cloned().enumerate() {
             // The next ones in the list, which spreads the relaying evenly.
             let helpers = others.iter().cycle().skip(at + 1).take(relays.min(others.len() - 1));

@@ -71,6 +71,7 @@ pub(super) async fn serve(link: &Link, mut stream: TcpStream) {
         }
         stream.shutdown().await
     });
+
     if let Ok(Err(error)) = served.await {
         tracing::debug!(%error, "gossip connection");
     }

@@ -68,6 +68,7 @@ impl Owner {
                 },
                 () = tokio::time::sleep_until(wake) => {}
             }
+
             // Received packets are processed before timers decide who did not answer.
             self.receive(&mut buf);
             let now = self.now();
@@ -80,6 +81,7 @@ impl Owner {
                 self.store(false);
             }
         }
+
         // The timeout keeps a hanging disk from delaying the shutdown.
         let last = async {
             if let Some(writing) = self.writing.take() {
@@ -109,6 +111,7 @@ impl Owner {
                 counters.malformed.fetch_add(1, Relaxed);
                 continue;
             };
+
             match self.link.envelope.open(datagram) {
                 Ok(packet) => {
                     let now = self.start.elapsed();
@@ -246,6 +249,7 @@ impl Owner {
                 Effect::Changed(name) => changed.push(name),
             }
         }
+
         if !changed.is_empty() {
             self.show(&changed);
         }
@@ -302,6 +306,7 @@ impl Owner {
             self.writing = None;
             self.stored(written);
         }
+
         let peers = if self.machine.is_silent() && !self.rejoin {
             // A node that left does not rejoin by itself, unless it is configured to.
             Vec::new()
@@ -313,6 +318,7 @@ impl Owner {
         if !is_due {
             return;
         }
+
         let is_logged = self.saved.is_failing();
         self.writing = Some(tokio::task::spawn_blocking(move || {
             let written = file::store(&path, &text);

@@ -66,6 +66,7 @@ impl Gossip {
         if away.is_empty() {
             return Ok(());
         }
+
         Err(Report {
             nodes: u32::try_from(members.len()).unwrap_or(u32::MAX),
             error: Some(format!("{} of {} members are down or have left", away.len(), members.len())),
@@ -84,6 +85,7 @@ impl Gossip {
         if listed.error.is_some() {
             return Report { keys: Default::default(), primary: Default::default(), ..listed };
         }
+
         let mut bytes = [0; 32];
         let drawn = self.link().random.fill(&mut bytes).ok().and_then(|()| Key::new(&bytes).ok());
         let Some(new) = drawn else {
@@ -99,6 +101,7 @@ impl Gossip {
                 .collect(),
             _ => Vec::new(),
         };
+
         operations.extend([KeyringOperation::Install(new.clone()), KeyringOperation::Use(new)]);
         operations.extend(old.map(KeyringOperation::Retire));
         for operation in operations {
@@ -141,6 +144,7 @@ impl Gossip {
         if message.secrets.len() > MAX_SECRETS {
             return Err(Reason::Invalid.status(format!("more than {MAX_SECRETS} secrets are replaced at once")));
         }
+
         let plain = message.secrets;
         let secrets = readable(&plain, settings.as_ref()).await;
         if !secrets.iter().all(is_secret) {
@@ -151,6 +155,7 @@ impl Gossip {
         {
             return Ok(report);
         }
+
         let mut done = vec![(self.0.name.clone(), settings.replace(secrets.clone()).await)];
         if !message.here {
             let Some(sealed) = self.seal_for_gateways(&plain) else {
@@ -165,6 +170,7 @@ impl Gossip {
             });
             done.extend(join_all(all).await);
         }
+
         let nodes = u32::try_from(done.len()).unwrap_or(u32::MAX);
         let messages: BTreeMap<_, _> =
             done.into_iter().filter_map(|(name, outcome)| Some((name, outcome.err()?))).collect();
@@ -175,6 +181,7 @@ impl Gossip {
             let left = self.keyring(KeyringOperation::Ending(tokens.into()), RELAY_COUNT).await;
             return Ok(Report { nodes, ..left });
         }
+
         let members = self.link().members.borrow().clone();
         let is_earlier = |name: &String| members.iter().any(|m| m.name == *name && m.is_first_release());
         let by_hand = error.is_some() && messages.keys().all(is_earlier);

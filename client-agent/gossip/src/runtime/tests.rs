@@ -92,6 +92,7 @@ async fn one_is_killed_and_one_leaves() {
     for node in &nodes {
         node.sees("n4", MemberStatus::Failed).await;
     }
+
     timeout(TEST_TIMEOUT, leaver.gossip.leave()).await.expect("an end, though one of them does not answer");
     leaver.sees("n3", MemberStatus::Left).await;
     for node in &nodes {
@@ -158,12 +159,14 @@ async fn keys_must_fit() {
     let plain = Node::start(config("plain")).await;
     assert_eq!(b.join(&a).await, Ok(1));
     a.sees("b", MemberStatus::Alive).await;
+
     let text = wrong.join(&a).await.unwrap_err().to_string();
     assert!(text.contains("Failed to join 127.0.0.1: No installed keys could decrypt the message"), "{text}");
     let text = plain.join(&a).await.unwrap_err().to_string();
     assert!(text.contains("Encryption is configured but remote state is not encrypted"), "{text}");
     let text = wrong.join(&plain).await.unwrap_err().to_string();
     assert!(text.contains("Remote state is encrypted and encryption is not configured"), "{text}");
+
     // Over UDP as well: dropped and counted.
     let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let before: u64 = a.gossip.stats()["packets_undecryptable"].parse().unwrap();
@@ -224,6 +227,7 @@ async fn a_restart_finds_the_others_by_its_file() {
     let b = Node::start(with_file.clone()).await;
     assert_eq!(b.join(&a).await, Ok(1));
     b.kill().await;
+
     // A node that stops does not wait long for a slow disk.
     let saved = async |after: u64, peers: &[(SocketAddr, String)]| {
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
@@ -235,17 +239,20 @@ async fn a_restart_finds_the_others_by_its_file() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
+
     let known = [(a.addr().parse().unwrap(), "a".to_owned())];
     let first = saved(0, &known).await;
     let b = Node::start(with_file.clone()).await;
     b.sees("a", MemberStatus::Alive).await;
     a.sees_that("b", |m| m.is_alive() && m.addr.port() == b.gossip.port()).await;
+
     // A node that left does not rejoin by itself,
     b.gossip.leave().await;
     b.kill().await;
     let second = saved(first, &[]).await;
     // unless it is configured to.
     with_file.rejoin_after_leave = true;
+
     let b = Node::start(with_file.clone()).await;
     assert_eq!(b.join(&a).await, Ok(1));
     b.gossip.leave().await;
@@ -292,6 +299,7 @@ async fn pools_that_formed_apart_find_each_other() {
     retry.run(&a.gossip, &a.stop).await.unwrap();
     assert_eq!(a.gossip.members().borrow().len(), 2);
     drop(refuses);
+
     let mut back = config("back");
     back.bind = free;
     let back = Node::start(back).await;
@@ -299,6 +307,7 @@ async fn pools_that_formed_apart_find_each_other() {
     assert_eq!(far.join(&back).await, Ok(1));
     b.sees("far", MemberStatus::Alive).await;
     far.sees("b", MemberStatus::Alive).await;
+
     // Once it has left, it contacts nobody.
     timeout(TEST_TIMEOUT, a.gossip.leave()).await.unwrap();
     let schedule = JoinSchedule::new(Duration::ZERO, 0);
@@ -425,12 +434,14 @@ async fn errands_reach_all_and_are_handed_on_to_members_only() {
     for node in [&own, &far] {
         assert_eq!(node.join(&middle).await, Ok(1));
     }
+
     own.sees("far", MemberStatus::Alive).await;
     let report = own.gossip.keyring(KeyringOperation::Install(Key::new(&[8; 16]).unwrap()), 1).await;
     assert_eq!((report.nodes, report.error), (3, None));
     let report = own.gossip.keyring(KeyringOperation::List, 1).await;
     assert_eq!(report.keys.values().collect::<Vec<_>>(), [&3, &3]);
     assert_eq!(report.primary.values().collect::<Vec<_>>(), [&3]);
+
     // A relay refuses unknown members.
     let nobody = Frame::ForwardKeyring(KeyringOperation::List, "nobody".into(), ([127, 0, 0, 1], 1).into());
     let addr = middle.addr().parse().unwrap();
@@ -504,6 +515,7 @@ async fn a_call_that_comes_twice_rotates_once() {
     nodes.iter().for_each(|node| node.gossip.set_settings(Arc::new(NoFiles)));
     assert_eq!(nodes[1].join(&nodes[0]).await, Ok(1));
     nodes[0].sees("two", MemberStatus::Alive).await;
+
     let gossip = &nodes[0].gossip;
     let rotate = |id: u128| {
         let meta = Meta { call: Some(IdempotencyKey::new(id)), ..Meta::default() };
@@ -511,6 +523,7 @@ async fn a_call_that_comes_twice_rotates_once() {
     };
     let (first, second) = tokio::join!(rotate(1), rotate(1));
     assert_eq!((first.error.as_str(), &first), ("", &second));
+
     let keys = gossip.keyring(KeyringOperation::List, 0).await.keys;
     assert!(keys.len() == 1 && keys.values().eq([&2]) && !keys.contains_key(&key.base64()), "{}", keys.len());
     rotate(1).await;

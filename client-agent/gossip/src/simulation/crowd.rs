@@ -168,6 +168,7 @@ impl Crowd {
             deaths: BTreeMap::new(),
             metrics: Metrics::default(),
         };
+
         let size = nodes as usize;
         for n in 0..nodes {
             // Agents start at different times, so their rounds are not synchronous.
@@ -184,6 +185,7 @@ impl Crowd {
                 lists: vec![MemberStatus::Alive; size],
             });
         }
+
         let each = crowd.nodes.iter().filter_map(|node| Some(node.machine.as_ref()?.snapshot(Duration::ZERO)));
         let members: Vec<MemberSnapshot> = each.flat_map(|snapshot| snapshot.members).collect();
         let mut all = Snapshot {
@@ -192,6 +194,7 @@ impl Crowd {
             clock: 0,
             events: Vec::new(),
         };
+
         for n in 0..nodes {
             let at = Duration::from_micros(crowd.rng.random_range(0..1_000_000));
             all.from = (*all.members[(n as usize + 1) % size].id).clone();
@@ -205,6 +208,7 @@ impl Crowd {
             }
             crowd.schedule(n);
         }
+
         crowd.run(s(4));
         crowd.metrics = Metrics::default();
         crowd
@@ -268,6 +272,7 @@ impl Crowd {
                 Effect::Changed(name) => changed.push(name),
             }
         }
+
         changed.iter().for_each(|name| self.observe(n, name));
         self.schedule(n);
         Some(result)
@@ -282,6 +287,7 @@ impl Crowd {
         if status != MemberStatus::Failed || was == MemberStatus::Failed {
             return;
         }
+
         let healthy = !observer.pauses;
         if let Some(death) = self.deaths.get_mut(&about) {
             if death.known_by == 0 {
@@ -577,6 +583,7 @@ fn a_crowd_holds() {
         "{:24} {:>12} {:>12} {:>8} {:>12} {:>12} {:>12} {:>8}",
         "", "first knows", "last knows", "healed", "of healthy", "by healthy", "of paused", "took"
     );
+
     let mut wrong = Vec::new();
     for row in ROWS.iter().filter(|row| selected.is_empty() || selected.split(',').any(|key| key == row.key)) {
         let began = Instant::now();
@@ -600,6 +607,7 @@ fn a_crowd_holds() {
         assert_eq!(metrics.unknown, 0, "seed {seed}, {}: deaths that not all heard of", row.what);
         wrong.push((row, metrics.wrong + metrics.paused));
     }
+
     for (row, wrong) in wrong.iter().filter(|(row, _)| row.key != "pauses") {
         assert_eq!(*wrong, 0, "seed {seed}, {}: who lived and ran was taken for dead", row.what);
     }

@@ -29,6 +29,7 @@ fn an_event_is_heard_once_by_all_that_are_up() {
         for i in 0..20 {
             world.fire(addr(3), 100 + i, &format!("many-{i:02}"));
         }
+
         world.run(s(120));
         let mut all: Vec<String> = (0..20).map(|i| format!("many-{i:02}")).collect();
         all.push("twice".to_owned());
@@ -36,6 +37,7 @@ fn an_event_is_heard_once_by_all_that_are_up() {
         for n in 0..14 {
             world.assert_received(n, &all);
         }
+
         // A member that joins later does not get the event, and does not fire with an outdated Lamport time.
         world.start_at("late", addr(40), 9000);
         assert_eq!(world.exchange(addr(40), addr(5)), Ok(()));

@@ -77,6 +77,7 @@ fn who_missed_a_new_life_hears_of_it_by_asking_the_old_one() {
     world.push(Duration::ZERO, Event::Packet(addr(1), renew));
     world.run(s(2));
     world.sides.clear();
+
     let new = id(&world, 1);
     let known = |world: &World| {
         let members = world.nodes[&addr(2)].snapshot(world.now).members;
@@ -208,6 +209,7 @@ fn round_trips_become_coordinates() {
                 assert_eq!(world.exchange(addr(i), addr(0)), Ok(()));
             }
         }
+
         world.run(s(240));
         world.assert_all_alive();
         let place = |i: u16| world.nodes[&addr(i)].coordinate().unwrap().clone();
@@ -220,6 +222,7 @@ fn round_trips_become_coordinates() {
                 wrong.push((rtt - truth).abs());
             }
         }
+
         wrong.sort_by(f64::total_cmp);
         let median = wrong[wrong.len() / 2];
         println!("seed {seed}, loss {loss}: median error {:.2} ms", median * 1000.0);
@@ -248,12 +251,14 @@ fn a_million_packets_of_garbage_change_nothing() {
         node.gossip();
         node.handle_timeout(now + s(1));
     }
+
     while let Some(effect) = node.poll_effect() {
         if let Effect::Send { packet, .. } = effect {
             samples.push(packet);
         }
     }
     assert!(!samples.is_empty());
+
     let mut rng = SmallRng::seed_from_u64(7);
     let node = world.nodes.get_mut(&addr(1)).unwrap();
     for i in 0..1_000_000 {
@@ -347,6 +352,7 @@ fn respite(accused: bool) -> Duration {
     for n in 1..=100 {
         one.merge(now, &machine(n).snapshot(now));
     }
+
     if accused {
         let header =
             Header { message: Message::Gossip, from: machine(1).id().clone(), incarnation: 0, to: one.id().clone() };
@@ -357,6 +363,7 @@ fn respite(accused: bool) -> Duration {
         }
         one.handle_packet(now, &packet).unwrap();
     }
+
     let mut probed = HashMap::new();
     loop {
         now += Duration::from_millis(10);

@@ -27,6 +27,7 @@ fn watch(timing: Timing) -> Activity {
     for n in 1..=20 {
         one.merge(Duration::ZERO, &machine(n, &timing).snapshot(Duration::ZERO));
     }
+
     one.set_tags([("new".to_owned(), "tag".to_owned())].into());
     let (mut probed, mut gossip) = (HashMap::new(), BTreeMap::<Duration, usize>::new());
     let mut otherwise = None;
@@ -34,6 +35,7 @@ fn watch(timing: Timing) -> Activity {
     let mut sent = 0;
     let mut pings = 0;
     let mut now = Duration::ZERO;
+
     while now < s(10) {
         now += Duration::from_millis(5);
         one.handle_timeout(now);
@@ -61,6 +63,7 @@ fn watch(timing: Timing) -> Activity {
             }
         }
     }
+
     let recipients = *gossip.values().next().unwrap();
     let otherwise = otherwise.unwrap();
     let failed = failed.unwrap();

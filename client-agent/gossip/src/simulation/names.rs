@@ -15,6 +15,7 @@ fn who_leaves_is_left_everywhere_and_never_failed() {
             world.run(Duration::from_millis(50));
             world.nodes.get_mut(&addr(4)).unwrap().gossip();
         }
+
         world.effects(addr(4));
         world.nodes.remove(&addr(4));
         let took = world.until("n4", Some(Left), s(5));
@@ -22,6 +23,7 @@ fn who_leaves_is_left_everywhere_and_never_failed() {
         world.run(s(90));
         assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
         world.until("n4", Some(Left), s(1));
+
         // It may return.
         world.start_at("n4", addr(4), 5000);
         world.exchange(addr(4), addr(1)).unwrap();
@@ -100,6 +102,7 @@ fn two_with_one_name_that_meet_late_end_as_one() {
         world.exchange(addr(30), addr(0)).unwrap();
         world.run(s(5));
         world.exchange(addr(21), addr(1)).unwrap();
+
         // They learn of each other when two members that know them exchange states: usually within a minute, depending on chance.
         while !world.nodes[&addr(20)].is_silent() {
             assert!(world.now < s(1800), "seed {seed}: the younger one does not give up");
@@ -139,6 +142,7 @@ fn force_leave_marks_and_prunes_the_dead_and_spares_the_living() {
     world.assert_all_alive();
     world.nodes.remove(&addr(1));
     world.until("n1", Some(Failed), s(8));
+
     let now = world.now;
     world.nodes.get_mut(&addr(0)).unwrap().force_leave(now, "n1", false).unwrap();
     world.effects(addr(0));
@@ -189,6 +193,7 @@ fn who_was_pruned_comes_back_with_a_clock_that_is_behind() {
                 world.exchange(addr(i), addr(0)).unwrap();
             }
         }
+
         world.run(s(5));
         world.nodes.remove(&addr(4));
         world.until("n4", Some(Failed), s(10));
@@ -198,6 +203,7 @@ fn who_was_pruned_comes_back_with_a_clock_that_is_behind() {
         world.run(s(5));
         world.start_at("n4", addr(44), 10_000_000 - behind);
         world.exchange(addr(44), addr(0)).unwrap();
+
         let before = world.counter;
         world.until("n4", Some(Alive), s(3));
         world.run(s(3));
@@ -230,6 +236,7 @@ fn a_table_full_of_names_that_are_gone() {
         while node.poll_effect().is_some() {}
         assert!(Frame::decode(&Frame::State(node.snapshot(now)).encode()).is_ok(), "others can read what it knows");
     }
+
     world.start_at("new", addr(50), 2000);
     let known = world.nodes[&addr(0)].snapshot(world.now);
     let members = known.members.iter().filter(|known| known.state == State::Alive).cloned().collect();

@@ -46,6 +46,7 @@ fn one_of_many() {
     let again = read();
     let (changes, joined) = timed(|| merge(snapshot));
     assert!(changes >= usize::from(many), "each is shown");
+
     let (changes, exchanged) = timed(|| merge(again));
     assert_eq!(changes, 0, "nothing was new");
     assert_eq!(one.members().len(), usize::from(many) + 1);

@@ -143,6 +143,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &KeyringOperation) {
             return;
         }
     };
+
     out.put_u8(code);
     if let Some(key) = key {
         put_key(out, key);

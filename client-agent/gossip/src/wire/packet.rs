@@ -69,6 +69,7 @@ impl Header {
             Message::Gossip => (9, None, None),
             Message::Dead => (11, None, None),
         };
+
         let mut out = Vec::with_capacity(96);
         out.put_u8(kind);
         put_id(&mut out, &self.from);
@@ -77,6 +78,7 @@ impl Header {
         if let Some(number) = number {
             out.put_u8(number);
         }
+
         if let Some(other) = other {
             put_id(&mut out, other);
         }
@@ -158,6 +160,7 @@ mod tests {
             update_in(State::Down, false),
             update_in(State::Down, true),
         ];
+
         let items =
             vec![Item::Renew { name: "d".into(), generation: 8 }, Item::Renew { name: "e".into(), generation: 9 }];
         [

@@ -116,6 +116,7 @@ async fn redirects_are_followed_ten_times_and_take_no_secrets_along() {
         _ => response("301 Moved Permanently", "location: loop\r\n", ""),
     })
     .await;
+
     let outcome = go(&check(format!("http://{addr}/a"))).await;
     assert!(outcome.output.ends_with("200 OK Output: at b"), "{outcome:?}");
     let outcome = go(&check(format!("http://{addr}/loop"))).await;
@@ -209,6 +210,7 @@ async fn certificates_are_verified_unless_told_otherwise() {
     assert!(outcome.output.contains("tls: "), "{}", outcome.output);
     let trusting = Tls::new(&[pem.into_bytes()]).unwrap();
     assert_eq!(run(&strict, 4096, &trusting).await.status, Status::Passing);
+
     let named = |name: &str| HttpCheck { tls_server_name: name.into(), ..strict.clone() };
     assert_eq!(run(&named("127.0.0.1"), 4096, &trusting).await.status, Status::Passing);
     let other = run(&named("other.example"), 4096, &trusting).await;
@@ -220,6 +222,7 @@ async fn certificates_are_verified_unless_told_otherwise() {
         |with| async move { crate::checks::tcp::run(&addr.to_string(), &with, &Tls::new(&[]).unwrap()).await.status };
     assert_eq!(tcp(with(false, "")).await, Status::Passing);
     assert_eq!(tcp(with(true, "")).await, Status::Critical, "an authority nobody trusts");
+
     let address = addr.to_string();
     assert_eq!(crate::checks::tcp::run(&address, &with(true, ""), &trusting).await.status, Status::Passing);
     assert_eq!(

@@ -97,6 +97,7 @@ async fn a_check_that_is_redefined_during_its_run_is_run_again_for_who_asked() {
     };
     let hang = hourly(&format!("echo runs > {}; sleep 600", file.path().display()));
     bench.registry.add_check(hang, Source::Api).await.unwrap();
+
     let redefine = async {
         let start = std::time::Instant::now();
         while std::fs::read_to_string(file.path()).unwrap().is_empty() {
@@ -120,6 +121,7 @@ async fn scripts_run_and_end_with_the_agent() {
     let hang = script(&format!("echo $$ > {}; sleep 600", file.path().display()));
     bench.registry.add_check(every_second("hang", hang), Source::Api).await.unwrap();
     assert_eq!(bench.until("warn", Status::Warning).await, "hm\n");
+
     let start = std::time::Instant::now();
     let pid = loop {
         let text = std::fs::read_to_string(file.path()).unwrap();
@@ -129,6 +131,7 @@ async fn scripts_run_and_end_with_the_agent() {
         assert!(start.elapsed() < TEST_TIMEOUT);
         sleep(Duration::from_millis(2)).await;
     };
+
     bench.stop.cancel();
     let stopping = std::time::Instant::now();
     tokio::time::timeout(TEST_TIMEOUT, bench.checks.stopped()).await.expect("the script holds up the stop");

@@ -31,6 +31,7 @@ impl Inner {
         let mut failures = 0_u32;
         let mut failing_since = None;
         let mut is_logged = false;
+
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };

@@ -65,6 +65,7 @@ async fn a_service_of_a_file_keeps_its_maintenance_and_its_health_over_a_reload_
     let apart = CheckDefinition { service_id: "cfg".into(), ..ttl("apart", 60) };
     registry.add_check(apart, Source::Api).await.unwrap();
     assert_eq!(registry.snapshot().checks["_service_maintenance:cfg"].token.get(), Some("s"), "the service's own");
+
     for restart in [false, true] {
         if restart {
             registry.flush().await;
@@ -79,6 +80,7 @@ async fn a_service_of_a_file_keeps_its_maintenance_and_its_health_over_a_reload_
             (Status::Passing, "fine")
         );
     }
+
     // The files no longer contain its check.
     registry.retain_config(&["cfg".to_owned()], &[]).await.unwrap();
     assert!(!registry.snapshot().checks.contains_key("beat"));
@@ -94,6 +96,7 @@ async fn the_last_known_health_outlives_a_restart() {
         ttl: Duration::ZERO,
         ..ttl(id, 0)
     };
+
     let ttl_check = CheckDefinition { status: Some(Status::Passing), ..ttl("silent", 60) };
     for (registered, last) in
         [(Some(Status::Passing), Status::Critical), (None, Status::Passing), (None, Status::Warning)]

@@ -219,6 +219,7 @@ async fn the_only_server_may_be_silent_for_a_while() {
         let (servers, _keep) = fakes.servers(1, None);
         assert_eq!((reason(servers.channel().call(request(path)).await), fakes.calls()), (None, 4), "{path}");
     }
+
     let fakes = silent_for(usize::MAX);
     let (servers, _keep) = fakes.servers(1, None);
     assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::Deadline));
@@ -300,6 +301,7 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
         Ok(Response::new(Body::new(http_body_util::StreamBody::new(chunks))))
     });
     let (servers, _keep) = fakes.servers(1, None);
+
     // MiB received before an error, up to `expected`, and the response, which has not ended.
     let read = async |datacenter: &str, count: usize| {
         let mut request = request(READ);
@@ -312,6 +314,7 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
         }
         (count, body)
     };
+
     let (first, open_body) = read("dc2", 200).await;
     assert_eq!((first, read("dc2", 200).await.0, read("dc3", 200).await.0), (200, 56, 200));
     assert_eq!(read("dc1", 600).await.0, 600, "the own datacenter is not counted");
@@ -336,6 +339,7 @@ async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
         request.headers_mut().insert(meta::FROM, from.parse().unwrap());
         async move { reason(channel.call(request).await) }
     };
+
     let mut running: FuturesUnordered<_> = (0..8).map(|_| Box::pin(call("dc9,dc3", false))).collect();
     for _ in 0..3 {
         assert_eq!(running.next().await, Some(Some(Reason::Overloaded)), "five of 6 MiB are all that fit");

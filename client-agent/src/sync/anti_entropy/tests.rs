@@ -87,6 +87,7 @@ impl Catalog for Fake {
         {
             return Err(Reason::Denied.status("Permission denied"));
         }
+
         if inner.earlier && causeway_proto::registration::says_more(&request) {
             return Err(Reason::Refused.status("this needs feature level 3 of all servers, and s1 knows 1: upgrade it"));
         }
@@ -97,6 +98,7 @@ impl Catalog for Fake {
             }
             inner.node = request.node;
         }
+
         assert!(inner.node.is_some(), "the node comes first");
         inner.services.extend(request.service.map(|s| (s.id.clone(), s)));
         for check in request.checks {
@@ -374,6 +376,7 @@ async fn a_writer_waits_for_an_election_and_not_for_an_outage() {
     let waited = write("a").await;
     assert!(waited >= Duration::from_secs(4) && waited <= Duration::from_secs(6), "{waited:?}");
     sleep(Duration::from_secs(60)).await;
+
     let waited = write("b").await;
     assert!(waited <= Duration::from_secs(2), "{waited:?}");
     // The servers are back. The next writer does not wait for the end of a long backoff.

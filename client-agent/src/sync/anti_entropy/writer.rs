@@ -87,6 +87,7 @@ impl Writer {
             // Without a change in the registry, nothing else starts a round.
             self.shared.registered.notify_one();
         }
+
         loop {
             let now = *progress.borrow_and_update();
             if now.version >= after.version && now.registrations >= self.registrations {
@@ -98,6 +99,7 @@ impl Writer {
                 return;
             }
         }
+
         if let Some(views) = self.shared.views.get() {
             let mut names = names_changed(&self.before, &after);
             names.extend(after.services.get(&self.service).map(|local| local.service.name.as_str()));

@@ -157,6 +157,7 @@ fn a_change_alone_gives_what_a_whole_comparison_does() {
         for i in 0..50 {
             add(&mut s, service(&format!("s{i}"), vec![ttl(&format!("c{i}"), "")]));
         }
+
         let remote = synced(&s);
         let before = s.local().clone();
         for _ in 0..rng.random_range(1..5) {
@@ -168,6 +169,7 @@ fn a_change_alone_gives_what_a_whole_comparison_does() {
                 _ => drop(s.set_status(&format!("c{i}"), Status::Passing, "x", now)),
             }
         }
+
         let scope = Scope::between(&before, s.local());
         assert!(scope.services.len() + scope.checks.len() <= 10, "seed {seed}: {scope:?}");
         let part = super::diff(s.local(), &remote, &node(), &scope, |_| true);
@@ -184,6 +186,7 @@ fn one_round_brings_agreement() {
         let mut remote = Remote::default();
         let now = Instant::now();
         let ids = ["a", "b", "c", "consul2"];
+
         for _ in 0..20 {
             let id = *ids.choose(&mut rng).unwrap();
             match rng.random_range(0..6) {
@@ -200,6 +203,7 @@ fn one_round_brings_agreement() {
                 }
             }
         }
+
         for action in diff(s.local(), &remote, &node(), |_| true).actions {
             apply(&mut remote, &action);
         }

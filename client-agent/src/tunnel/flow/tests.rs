@@ -68,6 +68,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
     let mut decoders = [Decoder::default(), Decoder::default()];
     let end = 6000;
     let mut half = 0;
+
     for now in 0..end {
         a.widen(Duration::from_millis(now as u64), |_| true);
         while a.room() > 0 {
@@ -82,6 +83,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
             arrives = arrives.max(free_at / path + 40 + again);
             there.push_back((arrives, out.freeze()));
         }
+
         let mut out = BytesMut::new();
         b.fill(&mut out, MAX_DATA_BYTES, false);
         back.push_back((now + 40, out.freeze()));
@@ -93,6 +95,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
                 }
             }
         }
+
         if reads {
             b.consume(b.inbox().map(Bytes::len).sum());
         }

@@ -93,6 +93,7 @@ impl AcceptLoop {
         let gateways = parts.gateways.clone();
         let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };
         self.metrics.begin();
+
         let program = program.map(|addr| addr.to_string()).unwrap_or_default();
         tracing::debug!(%host, port = self.port, program, "flow started");
         let withdrawn = self.inner.stop.child_token();

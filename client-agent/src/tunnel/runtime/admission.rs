@@ -257,6 +257,7 @@ mod tests {
             });
             async move { Ok(Response::new(body)) }
         });
+
         let parts = AdmissionParts {
             gateway: far_end,
             tokens_checked_by: Some(Channel::from_fn(move |request| answer(servers.clone(), request))),

@@ -182,6 +182,7 @@ impl Connector {
             );
             (Refusal::NotExported, text)
         })?;
+
         let quotas = self.quotas(from, &name, target, &grants)?;
         let found = self.instances(&name, target, port).await?;
         let mut last = match target.node.as_str() {
@@ -191,6 +192,7 @@ impl Connector {
         let wants_header = port == PortRule::Registered && grants.proxy_protocol(&name);
         let networks = grants.networks(&name);
         let mut tries = 0;
+
         for (instance, endpoint) in found {
             let tried = async {
                 let (at, basis) = self.resolve(&instance, &endpoint, &networks).await?;
@@ -246,6 +248,7 @@ impl Connector {
             };
             Some((instance.clone(), Endpoint { port, ..endpoint(instance)? }))
         };
+
         let mut found: Vec<_> = view.instances.iter().filter(is_eligible).filter_map(at_port).collect();
         // If this agent was chosen for an instance on its node, it connects to that one.
         if found.iter().any(|(instance, _)| is_on(instance, &self.node)) {

@@ -124,6 +124,7 @@ impl AcceptLoop {
                     continue;
                 }
             };
+
             let mut datagram = Bytes::copy_from_slice(buffer.get(..len).unwrap_or_default());
             if let Some(session) = sessions.get(&program) {
                 match session.try_send(datagram) {
@@ -131,10 +132,12 @@ impl AcceptLoop {
                     Err(mpsc::error::TrySendError::Closed(back)) => datagram = back,
                 }
             }
+
             if sessions.len() >= sweep_at {
                 sessions.retain(|_, session| !session.is_closed());
                 sweep_at = (2 * sessions.len()).max(MIN_SWEEP_SESSIONS);
             }
+
             let (session, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // The queue is empty, so this succeeds.
             let _ = session.try_send(datagram);

@@ -84,6 +84,7 @@ impl Dial {
         };
         let mut refused_since = None;
         let mut failures = 0_u32;
+
         loop {
             let mut restored = self.path.restored.subscribe();
             let mut probe = None;
@@ -94,11 +95,13 @@ impl Dial {
                     _ = restored.changed() => {}
                 }
             }
+
             // One failure is excused: the path may have come back during that attempt.
             let dial_permit = self.path.dial_queue.take(failures.saturating_sub(1), &mut used).await;
             restored.mark_unchanged();
             let mut refusal = None;
             let mut last_error = ChannelError::NoGateway("none is a live member".to_owned());
+
             for channel in (self.gateways)() {
                 let attempt = self.attempt(&channel, &first).await;
                 match &attempt {
@@ -107,6 +110,7 @@ impl Dial {
                     Err(error) => last_error = error.clone(),
                     Ok(_) => {}
                 }
+
                 match attempt {
                     Ok(Ok(joined)) => {
                         self.path.set_last_error(None);
@@ -122,12 +126,14 @@ impl Dial {
                     }
                 }
             }
+
             if let Some(text) = refusal {
                 // A gateway that has just started knows no other datacenter yet.
                 if refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSAL_TIMEOUT {
                     return Err(Outcome::Refused(Refusal::Other, text));
                 }
             }
+
             failures = failures.saturating_add(restored.has_changed().unwrap_or(false).into());
             self.path.set_last_error(Some(last_error));
             self.path.broken.store(true, Ordering::Relaxed);

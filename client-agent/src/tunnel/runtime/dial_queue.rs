@@ -86,6 +86,7 @@ impl DialQueue {
                 state.waiting.insert(permit.priority, wake);
                 permit
             };
+
             tokio::select! {
                 biased;
                 _ = woken => return permit,

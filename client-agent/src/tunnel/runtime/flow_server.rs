@@ -159,6 +159,7 @@ impl FlowServer {
             tunnel::TAKE => return self.agents.hand_out(request, &self.tasks, self.stop.clone()),
             _ => {}
         }
+
         let Some(from) = Meta::read(request.headers()).from.map(|from| neighbour(&from).to_lowercase()) else {
             return Reason::Invalid.status("flows come from other datacenters").into_http();
         };
@@ -168,6 +169,7 @@ impl FlowServer {
             self.tasks.spawn(ended.with_cancellation_token_owned(self.stop.clone()));
             return Response::default();
         }
+
         let (out, body) = outgoing();
         let tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(request.into_body()) };
         let inner = self.clone();
@@ -199,6 +201,7 @@ impl FlowServer {
         else {
             return;
         };
+
         // A datacenter without any rights learns nothing about services.
         if !self.exports.may_connect(&from).await {
             let text = format!(
@@ -209,6 +212,7 @@ impl FlowServer {
             self.metrics_of_refused(&from, "").refuse(Refusal::NotExported.as_str(), text.clone());
             return refuse(tunnel_stream, Refusal::NotExported, text).await;
         }
+
         let node = match &first {
             Frame::Open(_, target, _) => self.agents.beside(Box::pin(self.nodes_of(&from, target)).await),
             Frame::Resume(_, _, holder) => Some(holder.clone()),
@@ -221,6 +225,7 @@ impl FlowServer {
                 Err(back) => back,
             },
         };
+
         match first {
             Frame::Open(id, target, _) => {
                 self.begin(from, id, target, ReplacementChannel { tunnel_stream, at, announce_as }).await
@@ -297,6 +302,7 @@ impl FlowServer {
             }
             is_at_limit
         };
+
         let opened = match is_at_limit {
             true => {
                 Err((Refusal::Limit, format!("{from} has reached its limit of {MAX_FLOWS_PER_DATACENTER} connections")))

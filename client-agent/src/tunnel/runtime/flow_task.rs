@@ -130,6 +130,7 @@ impl Program {
                 Err(error) => return Err(error),
             }
         }
+
         let room = flow.room().min(MAX_BATCH_BYTES);
         if !self.finished && room > 0 && (ready.is_readable() || ready.is_read_closed()) {
             let mut buffer = BytesMut::with_capacity(room);
@@ -247,6 +248,7 @@ impl<C: Channels> FlowTask<C> {
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN_TIMEOUT);
+
         loop {
             if let Some(program) = program {
                 program.close_half(&self.flow);
@@ -257,6 +259,7 @@ impl<C: Channels> FlowTask<C> {
                 reset(socket);
                 aborted.get_or_insert(Outcome::Reset);
             }
+
             if self.flow.is_over() {
                 return aborted.unwrap_or(Outcome::Regular);
             }
@@ -264,6 +267,7 @@ impl<C: Channels> FlowTask<C> {
                 // A later attempt to resume the flow is told that it has ended.
                 return Outcome::Reset;
             }
+
             let now = Instant::now();
             last_use.update(now, self.flow.carried());
             if next_channel.is_none() && (tunnel_stream.is_none() || self.channels.is_passive()) {
@@ -271,12 +275,14 @@ impl<C: Channels> FlowTask<C> {
                 let at = if self.channels.is_passive() { Position::default() } else { self.flow.position() };
                 next_channel = Some(self.channels.next(at, self.accepted, &mut last_use));
             }
+
             self.flow.widen(now - began, |bytes| share.take(bytes));
             if !self.flow.owes_acknowledgement() {
                 acknowledge_at = None;
             } else if acknowledge_at.is_none() {
                 acknowledge_at = Some(now + ACK_DELAY);
             }
+
             let out = tunnel_stream
                 .as_ref()
                 .filter(|_| self.flow.has_frames())
@@ -364,6 +370,7 @@ impl<C: Channels> FlowTask<C> {
                     }
                 }
             }
+
             match lost {
                 Some(ChannelError::Refused(text)) => return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text)),
                 Some(ChannelError::NoGateway(reason) | ChannelError::Broken(reason)) => {

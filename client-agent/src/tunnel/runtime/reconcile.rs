@@ -92,6 +92,7 @@ impl Inner {
         if found.is_none() && remote.addressing.is_none() {
             return false;
         }
+
         let exported = match host.kind {
             Kind::Service => grants.allow(&host.name),
             Kind::Node => !grants.is_empty(),
@@ -103,6 +104,7 @@ impl Inner {
         if has_many_ports && !remote.has_many_ports {
             tracing::warn!(%host, limit = listeners::MAX_PORTS, "not listening for a name with too many ports: it keeps its real address");
         }
+
         remote.has_many_ports = has_many_ports;
         let mut found = if has_many_ports { Some(ConnectablePorts::default()) } else { found };
         if let Some(found) = &mut found {
@@ -112,6 +114,7 @@ impl Inner {
             }
             remote.taken = taken;
         }
+
         let listening: BTreeSet<u16> = remote.listeners.keys().copied().collect();
         // Without the rule, a listener could block a local program that needs the same port on all addresses.
         let all = found.iter().flat_map(|found| found.ports.keys().copied());
@@ -126,6 +129,7 @@ impl Inner {
             further = found.further;
             remote.udp.ports = found.udp;
         }
+
         if !exported {
             remote.ports.clear();
             remote.udp.ports.clear();
@@ -138,12 +142,14 @@ impl Inner {
                 tracing::warn!(%host, port, "a service that is registered on this machine may start at this port; run `causeway reach enable`");
             }
         }
+
         for port in change.close {
             if let Some(listener) = remote.listeners.remove(&port) {
                 tracing::debug!(%host, port, "stopped listening");
                 listener.stop.cancel();
             }
         }
+
         for port in change.open {
             let now = Instant::now();
             let opened = match open(remote.address, port) {
@@ -181,6 +187,7 @@ impl Inner {
                 }
             }
         }
+
         // A service needs all its own ports. A node is useful with any.
         let lacks = host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
         let works = if redirected { !remote.ports.is_empty() } else { !lacks && !remote.listeners.is_empty() };
@@ -199,6 +206,7 @@ impl Inner {
             }
             is_exported
         });
+
         failed.retain(|port, _| ports.contains_key(port));
         for port in ports.keys().filter(|port| !listeners.contains_key(port)).copied().collect::<Vec<u16>>() {
             match bind_udp(address, port) {

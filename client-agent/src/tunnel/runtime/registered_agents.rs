@@ -111,6 +111,7 @@ impl FlowAgents {
         let ticket: Ticket = rand::random();
         let (_waits, fetched) = oneshot::channel();
         self.waiting().insert(ticket, PendingStream { tunnel_stream, first, _waits });
+
         // After a link broke, more flows arrive at once than the queue holds.
         let offered = async {
             if agent.send(message(ticket, from)).await.is_ok() {

@@ -44,6 +44,7 @@ impl StatusService for Servers {
         if self.silent.load(Ordering::SeqCst) {
             return Err(Reason::Unreachable.status("test"));
         }
+
         let exported = self.exported.load(Ordering::SeqCst);
         let operations = vec![if exported { "connect" } else { "read" }.to_owned()];
         let rule = ExportRule {
@@ -146,6 +147,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let servers = Servers::default();
     let cut = Arc::new(watch::Sender::new(0));
     servers.exported.store(true, Ordering::SeqCst);
+
     let further = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let further_port = further.local_addr().unwrap().port();
     servers.further_port.store(u32::from(further_port), Ordering::SeqCst);
@@ -154,6 +156,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let log = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let udp_port = log.local_addr().unwrap().port();
     servers.udp_port.store(u32::from(udp_port), Ordering::SeqCst);
+
     let status = Channel::new(StatusServer::new(servers.clone()));
     let views_of = |own: &str, of: &str| {
         let fake = Fake::new();
@@ -169,12 +172,14 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
         members: members(),
         registered: Arc::new(|_| None),
     };
+
     let services = Services::start(there, stop.clone());
     let views = views_of("dc1", "dc2");
     let gateways = gateways(services.channel(), cut.clone());
     let local: Arc<Mutex<LocalPorts>> = Arc::default();
     // The service listens only on its own address, so the agent can use the same port.
     local.lock().unwrap().insert(port, vec![Ipv4Addr::LOCALHOST.into()]);
+
     let local_ports = local.clone();
     let parts = Parts {
         views: views.clone(),
@@ -189,6 +194,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let host = |name| Host::new("dc2", Kind::Service, name);
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     views.live_service("dc2", "db", deadline).await.unwrap();
+
     let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else { panic!("{:?}", tunnel.list()) };
     assert_eq!(tunnel.decide(&host("web"), deadline).await, Addressing::Direct, "not exported");
     assert_eq!(tunnel.look("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
@@ -204,6 +210,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
             }
         }
     };
+
     let read = async {
         let mut received = vec![0; sent.len()];
         from.read_exact(&mut received).await.unwrap();
@@ -211,6 +218,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     };
     let ((), received) = timeout(TEST_TIMEOUT, async { tokio::join!(write, read) }).await.unwrap();
     assert!(received == sent, "every byte, once and in order");
+
     // Bytes are counted after they were written to the program, which may have read them by then.
     until(&tunnel, async || tunnel.list()[0].counts.received >= 3_000_000).await;
     let counts = tunnel.list().remove(0).counts;
@@ -226,6 +234,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     if cfg!(target_os = "linux") {
         assert_eq!(caller.ip(), address::of(&Host::new("dc1", Kind::Node, "app-1")));
     }
+
     let mut other = TcpStream::connect((node_at, port)).await.unwrap();
     other.write_all(b"!").await.unwrap();
     assert_eq!(timeout(TEST_TIMEOUT, other.read_u8()).await.unwrap().unwrap(), b'!');
@@ -237,6 +246,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     };
     let mut letter = TcpStream::connect((mail_at, mail_port)).await.unwrap();
     letter.write_all(b"HELO").await.unwrap();
+
     let (mut socket_of_mail, _) = timeout(TEST_TIMEOUT, mail.accept()).await.unwrap().unwrap();
     let mut head = [0; 32];
     timeout(TEST_TIMEOUT, socket_of_mail.read_exact(&mut head)).await.unwrap().unwrap();
@@ -297,12 +307,14 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
         names_file: None,
         local_ports: Arc::new(LocalPorts::new),
     };
+
     let tunnel = Reach::start(parts, stop.clone());
     let host = Host::new("dc2", Kind::Service, "db");
     let address = async || tunnel.virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT).await;
     assert_eq!(address().await, Err(UnknownTarget));
     assert_eq!(address().await, Err(UnknownTarget), "the failure is remembered, as one");
     servers.silent.store(false, Ordering::SeqCst);
+
     let deadline = Instant::now() + TEST_TIMEOUT;
     while address().await != Ok(None) {
         assert!(Instant::now() < deadline, "not exported");
@@ -322,6 +334,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     let servers = Servers::default();
     let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
+
     let views = Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone());
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     let [first, second] = ["db454", "db2729"].map(|name| Host::new("dc2", Kind::Service, name));
@@ -329,6 +342,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
         fake.put("dc2", instance("db-1", "192.0.2.1", name, name, i32::from(port)));
         views.live_service("dc2", name, deadline).await.unwrap();
     }
+
     let parts = Parts {
         views,
         channel: Channel::new(StatusServer::new(servers)),
@@ -343,6 +357,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     tunnel.0.rule_looked_for.set(()).unwrap();
     tunnel.0.redirected.send_replace(true);
     tunnel.0.read_exports("dc2", false).await;
+
     let address = address::of(&second);
     assert_eq!(tunnel.decide(&first, deadline).await, Addressing::Virtual(address));
     assert_eq!(tunnel.decide(&second, deadline).await, Addressing::Direct);
@@ -362,6 +377,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
     fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
+
     let parts = ServicesParts {
         node: "gw-2".to_owned(),
         views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
@@ -383,6 +399,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
             }
         }
     };
+
     let _both = timeout(TEST_TIMEOUT, async { tokio::join!(open(), open()) }).await.unwrap();
     listener.accept().await.unwrap();
     assert!(listener.accept().now_or_never().is_none(), "a second connection to the service");
@@ -408,6 +425,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
         members: watch::channel(Arc::new(vec![there])).1,
         registered: Arc::new(|_| None),
     };
+
     let services = Services::start(parts, stop.clone());
     let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
     let refused = async |first: Frame| {
@@ -417,6 +435,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
             other => panic!("{first:?}: {other:?}"),
         }
     };
+
     let begin = |service: &str| {
         let target = Target { service: service.to_owned(), port: 1, ..Target::default() };
         Frame::Open(FlowId([1; 16]), target, Position::default())
@@ -426,6 +445,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     for first in [begin("db"), begin("made-up"), resume("db-1"), resume("nobody")] {
         assert_eq!(refused(first).await, nothing);
     }
+
     // A datacenter with access to one service learns nothing about others.
     servers.exported.store(true, Ordering::SeqCst);
     tokio::time::advance(Duration::from_secs(60)).await;

@@ -72,6 +72,7 @@ impl Incoming {
                 Ok(None) => {}
                 Err(error) => return Err(ChannelError::Refused(error.to_string())),
             }
+
             let body = match &mut self.source {
                 Source::Body(body) => body,
                 Source::Answer(answer) => {
@@ -154,6 +155,7 @@ impl TunnelStream {
         *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);
         let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
         meta.write(request.headers_mut());
+
         // A name with control characters cannot be a header. Such a flow resumes only with a token for all services.
         let service = http::HeaderValue::from_bytes(service.as_bytes()).unwrap_or(http::HeaderValue::from_static(""));
         request.headers_mut().insert(tunnel::SERVICE, service);

@@ -197,6 +197,7 @@ mod tests {
             content,
             Reader { token_version: saved.token_version(), permissions: 0 },
         );
+
         // A file where the folder should be.
         std::fs::write(&dir, "").unwrap();
         let start = Instant::now();

@@ -84,6 +84,7 @@ pub(super) async fn keep<C: Topic>(
     let started = Instant::now();
     let mut last_event_at = started;
     let mut outage: Option<Arc<Outage>> = None;
+
     loop {
         if is_remote && *token_state.borrow() != token {
             token = token_state.borrow_and_update().clone();
@@ -122,6 +123,7 @@ pub(super) async fn keep<C: Topic>(
             _ = token_state.changed(), if is_remote => continue,
             end = follow.instrument(span) => end,
         };
+
         let (error, removed) = match end {
             End::Absent => {
                 inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
@@ -137,6 +139,7 @@ pub(super) async fn keep<C: Topic>(
             }
             End::Broken(error) => (error, false),
         };
+
         if error == ViewError::Denied {
             inner.saved.forget(C::KIND, &key);
         }
@@ -146,10 +149,12 @@ pub(super) async fn keep<C: Topic>(
         if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
             outage.answered();
         }
+
         if machine.broken(error.reason()) == Effect::Publish {
             tracing::debug!(datacenter = dc, topic = spelled, %error, "view stream failed; serving its last content");
             slot.publish(machine.state());
         }
+
         let is_permanent = match &error {
             ViewError::Denied => true,
             // Without a valid token, content is served only as long as its stream is up.
@@ -166,6 +171,7 @@ pub(super) async fn keep<C: Topic>(
             slot.fail(error);
             return;
         }
+
         let delay = if outage.is_some() {
             // The turns limit the cost of these retries: a long pause, now or after the next stream, would only delay the return.
             unanswered = unanswered.saturating_add(1);
@@ -175,6 +181,7 @@ pub(super) async fn keep<C: Topic>(
             unanswered = 0;
             backoff(attempt, rand::random())
         };
+
         // A view without content does not queue, since a lookup waits for it.
         let queue = (is_outage && machine.is_whole()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
         let retry = async {
@@ -224,6 +231,7 @@ async fn follow<C: Topic>(
         },
         ..Meta::default()
     };
+
     let mut client = ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let subscribe = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
     let requested_at = boot_clock::now();
@@ -247,6 +255,7 @@ async fn follow<C: Topic>(
         }
         Err(_) => return End::Broken(ViewError::Deadline),
     };
+
     loop {
         let mut event = timeout(BEHIND, stream.message()).await;
         if event.is_err() {
@@ -255,6 +264,7 @@ async fn follow<C: Topic>(
             }
             event = timeout(SILENCE.saturating_sub(BEHIND), stream.message()).await;
         }
+
         let event = match event {
             Ok(Ok(Some(event))) => event,
             Ok(Ok(None)) => return End::Broken(other(Reason::Draining, "the server ended the stream")),
@@ -262,16 +272,19 @@ async fn follow<C: Topic>(
             Ok(Err(status)) => return End::Broken(ViewError::of(dc, &status)),
             Err(_) => return End::Broken(unusable(Violation::Late)),
         };
+
         let now = boot_clock::now();
         *last_event_at = Instant::now();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
             Err(violation) => return End::Broken(unusable(violation)),
         };
+
         // A stream that ends soon after its snapshot does not make the next one come sooner.
         if now.saturating_duration_since(requested_at) >= 2 * SILENCE {
             *attempt = 0;
         }
+
         // Before the content is published, so that readers take it for current.
         slot.view_version.hear(now);
         if effect == Effect::Publish {

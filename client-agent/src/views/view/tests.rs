@@ -69,17 +69,20 @@ fn the_age_counts_from_what_was_last_heard() {
     let beat = || event(5, false, false, Change::Heartbeat(Heartbeat::default()));
     let mut m = Machine::<ServiceContent>::new();
     m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
+
     // Silent: not broken yet, but readers see an age.
     m.handle(at(3), beat()).unwrap();
     assert_eq!((m.silent(), m.silent()), (Effect::Publish, Effect::Quiet));
     assert!(m.state().up);
     assert_eq!((age(&m, 5), m.state().down), (Some(2), None));
+
     // Any event makes the content current again.
     assert_eq!((m.handle(at(6), beat()), age(&m, 7)), (Ok(Effect::Publish), None));
     // The server has lost its leader: the content is as old as the server's data.
     let cut_off = |ms| event(5, false, false, Change::Heartbeat(Heartbeat { last_contact_ms: ms }));
     assert_eq!((m.handle(at(7), cut_off(60_000)), age(&m, 8)), (Ok(Effect::Publish), Some(61)));
     assert_eq!((m.handle(at(8), cut_off(61_010)), age(&m, 8)), (Ok(Effect::Quiet), Some(61)));
+
     // Another server has newer data. A third does not know the age of its data: the known age stays.
     assert_eq!((m.handle(at(8), cut_off(2000 + 1)), age(&m, 8)), (Ok(Effect::Publish), Some(2)));
     assert_eq!((m.handle(at(8), cut_off(i64::MAX as u64 / 1_000_000)), age(&m, 8)), (Ok(Effect::Quiet), Some(2)));
@@ -87,6 +90,7 @@ fn the_age_counts_from_what_was_last_heard() {
     m.silent();
     m.broken(Reason::Unreachable);
     assert_eq!((age(&m, 11), m.silent()), (Some(5), Effect::Quiet));
+
     // Neither failed attempts to reconnect nor a partial snapshot lower the age.
     m.broken(Reason::Unreachable);
     m.handle(at(20), event(6, true, false, upsert("b", 2))).unwrap();
@@ -223,6 +227,7 @@ fn model() {
         let mut m = Machine::<ServiceContent>::new();
         let mut model: Option<BTreeMap<String, i32>> = None;
         let mut up = false;
+
         for step in 0..60 {
             match rng.random_range(0..10) {
                 0 => {
@@ -248,6 +253,7 @@ fn model() {
                 }
                 _ => {}
             }
+
             m.check_invariants();
             let want: Vec<i32> = model.iter().flat_map(|m| m.values().copied()).collect();
             assert_eq!((ports(&m), m.state().up), (want, up), "seed {seed} step {step}");
