@@ -365,7 +365,7 @@ impl Metrics {
         self.naming.store(Arc::new(naming));
     }
 
-    /// Completes an interval and returns its metrics. Call it every [`INTERVAL`] seconds.
+    /// Completes an interval and returns its metrics. Call it every [`INTERVAL_SECONDS`] seconds.
     pub fn tick(&self, now: u64) -> Vec<Measurement> {
         let reading = MetricsSnapshot::of(&(self.render)());
         let mut state = self.state();

@@ -83,12 +83,12 @@ enum HandlerError {
 /// Dependencies of handlers.
 struct HandlerContext {
     ca_files: Vec<PathBuf>,
-    /// Created for the first HTTP handler, since it holds all the system's authorities.
+    /// Created for the first HTTP handler, since it holds all the system's CAs.
     tls: OnceLock<Option<Tls>>,
 }
 
 impl Watches {
-    /// Starts without watches. `ca_files`: authorities that HTTP handlers trust in addition to the system's.
+    /// Starts without watches. `ca_files`: CAs that HTTP handlers trust in addition to the system's.
     pub fn new(send_request: SendRequest, ca_files: Vec<PathBuf>) -> Self {
         let handlers = Arc::new(HandlerContext { ca_files, tls: OnceLock::new() });
         Self { send_request, handlers, running: Mutex::default() }

@@ -15,7 +15,7 @@ pub const MAX_RETRANSMITTED_EVENTS: u64 = 256;
 pub const MAX_REMEMBERED_IDS: usize = 4096;
 /// Number of the machine's ticks (half a second each) for which an event is part of state exchanges.
 const EXCHANGE_RETENTION_TICKS: u64 = 600;
-/// Maximum number of received events that wait for the driver.
+/// Maximum number of received events that wait for the runtime.
 const MAX_WAITING_EVENTS: usize = 1024;
 /// Lamport times further ahead than this are rejected as invalid.
 const MAX_LAMPORT_LEAP: u64 = 1 << 32;

@@ -21,7 +21,7 @@ fn member(name: &str, host: u8) -> Machine {
     Machine::new(id, tags, Timing::default(), u64::from(host), START)
 }
 
-/// Splits the input into pieces: kind, length in two bytes, and up to that many bytes.
+/// Splits the input into chunks: kind, length in two bytes, and up to that many bytes.
 fn chunks(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let ([kind, a, b], rest) = data.split_first_chunk::<3>()?;

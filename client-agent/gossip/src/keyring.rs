@@ -29,7 +29,7 @@ pub enum KeyringOperation {
     Remove(Key),
     /// Remove a key, also from settings files.
     Retire(Key),
-    /// A step of the change to another certificate authority, signed by the old one. Does not concern the keys.
+    /// A step of the change to another CA, signed by the old one. Does not concern the keys.
     Authority(Arc<AuthorityChange>),
     /// Report whether a token that ends is in use. Does not concern the keys.
     Ending(Arc<[Fingerprint]>),
@@ -65,13 +65,13 @@ pub enum KeyringError {
     /// The member did not answer the relay.
     #[error("the member did not answer the relaying node either")]
     Silent,
-    /// A settings file or the file of authorities could not be changed.
+    /// A settings file or the file of CAs could not be changed.
     #[error("cannot change a settings file: see the log of this node")]
     Settings,
     /// The member's certificate is not renewed yet.
     #[error("its certificate is not renewed yet; if that lasts, the log of this node says why")]
     Pending,
-    /// The change is not signed by a trusted authority.
+    /// The change is not signed by a trusted CA.
     #[error("the change of the authority is not signed by one that this node trusts")]
     Unsigned,
     /// The member uses a token that ends, and got no replacement.
@@ -79,7 +79,7 @@ pub enum KeyringError {
         "it uses a token of the servers, which ends: give it a token of its own in its settings, and run `causeway reload` there"
     )]
     Shared,
-    /// The member's gateway signs with the old authority.
+    /// The member's gateway signs with the old CA.
     #[error(
         "its gateway has the key of the old authority: put the new key into the file that gateway.ca_key_file names, and run `causeway reload` there; or restart it without that file"
     )]

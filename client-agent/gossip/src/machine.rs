@@ -1,6 +1,6 @@
 //! State machine of gossip: SWIM with Lifeguard. No sockets, no clock, no random source of its own.
 //!
-//! Time is a [`Duration`] since a moment that the driver chooses. The driver passes in packets, received states and the time, and
+//! Time is a [`Duration`] since a moment that the runtime chooses. The runtime passes in packets, received states and the time, and
 //! executes the [`Effect`]s.
 //!
 //! Every second a member probes another one. If that does not answer, not through three others and not over TCP either, it is
@@ -122,7 +122,7 @@ impl Default for Timing {
     }
 }
 
-/// An effect for the driver to execute.
+/// An effect for the runtime to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Send a packet over UDP.

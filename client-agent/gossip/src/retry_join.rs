@@ -1,4 +1,4 @@
-//! Schedule of joins by `retry_join`: the addresses that a node contacts, and the pauses between its attempts.
+//! Schedule of joins by `retry_join`: the addresses that a node contacts, and the delays between its attempts.
 //!
 //! Until another node has answered, a node contacts all addresses. Afterwards it goes on with those that belong to no live member. Otherwise
 //! nodes that reach only each other at first would stay a pool of their own, since members contact only nodes that they have heard of.
@@ -10,12 +10,12 @@ use std::time::Duration;
 use causeway_proto::member::Member;
 use causeway_util::backoff;
 
-/// Pause after the first attempt. It doubles with each further one.
+/// Delay after the first attempt. It doubles with each further one.
 pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Longest pause between attempts in a small pool, unless `retry_interval` is longer.
+/// Longest delay between attempts in a small pool, unless `retry_interval` is longer.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Up to twice this number of live members, a pool is small. Each doubling adds as much to the longest pause, so that ten thousand members
-/// do not flood an address that is no longer in use. Pools that are apart find each other by the pauses of the smaller one.
+/// Up to twice this number of live members, a pool is small. Each doubling adds as much to the longest delay, so that ten thousand members
+/// do not flood an address that is no longer in use. Pools that are apart find each other by the delays of the smaller one.
 const SMALL_POOL_MEMBERS: usize = 32;
 
 /// See the module.
@@ -31,7 +31,7 @@ pub struct JoinSchedule {
 }
 
 impl JoinSchedule {
-    /// `interval`: longest pause until the first join; `max`: number of attempts until then, 0: unlimited.
+    /// `interval`: longest delay until the first join; `max`: number of attempts until then, 0: unlimited.
     pub fn new(interval: Duration, max: u32) -> Self {
         Self { interval, max, has_joined: false, attempts: 0, advertised: BTreeMap::new() }
     }
@@ -58,7 +58,7 @@ impl JoinSchedule {
         }
     }
 
-    /// Records an attempt, and returns the pause before the next one. `None`: no node was joined in the permitted number of attempts.
+    /// Records an attempt, and returns the delay before the next one. `None`: no node was joined in the permitted number of attempts.
     /// `jitter`: from 0 to 1.
     // rename: next_delay
     pub fn pause(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {

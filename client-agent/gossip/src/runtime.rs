@@ -1,5 +1,5 @@
 //! Sockets, clock and tasks of gossip. One task owns the [`Machine`]; the others send it commands through a bounded channel.
-#![allow(clippy::disallowed_methods, reason = "driver: sockets, clock, tasks, chance")]
+#![allow(clippy::disallowed_methods, reason = "owns sockets and tasks, reads the clock and draws random numbers")]
 
 mod file;
 pub mod join;
@@ -467,7 +467,7 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
                 });
             }
             Err(error) => {
-                // Usually too many open files, which passes. The pause avoids a busy loop.
+                // Usually too many open files, which passes. The delay avoids a busy loop.
                 tracing::warn!(%error, "cannot accept gossip connections");
                 link.stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(100))).await;
             }

@@ -1,4 +1,4 @@
-//! Interface to the settings of this node, for rotations of secrets and of the certificate authority.
+//! Interface to the settings of this node, for rotations of secrets and of the CA.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub trait SettingsBackend: Send + Sync {
     /// it already.
     fn replace_gossip_key(&self, old: Secret, new: Secret) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Executes a step of the change to another authority. Idempotent.
+    /// Executes a step of the change to another CA. Idempotent.
     fn change_authority(&self, change: Arc<AuthorityChange>) -> BoxFuture<'_, Result<(), KeyringError>>;
 
     /// The tokens in use on this node, and the tokens and private keys in its settings files.

@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn what_counts_more() {
         use State::{Alive, Down, Suspect};
-        // Updates about a member of generation 5 with incarnation 1, and whether they are news.
+        // Updates about a member of generation 5 with incarnation 1, and whether they are newer.
         for (is, generation, incarnation, state, is_newer) in [
             (Alive, 5, 1, Alive, false),
             (Alive, 5, 2, Alive, true),

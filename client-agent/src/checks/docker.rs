@@ -1,4 +1,4 @@
-//! Checks inside a container, through Docker's API on its Unix socket. The driver enforces the timeout.
+//! Checks inside a container, through Docker's API on its Unix socket. The runner enforces the timeout.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! gRPC health checks (`grpc.health.v1`). The driver enforces the timeout.
+//! gRPC health checks (`grpc.health.v1`). The runner enforces the timeout.
 
 use hyper_util::rt::TokioIo;
 use prost::Message;

@@ -1,4 +1,4 @@
-//! HTTP/2 ping checks (RFC 9113, section 6.7). The driver enforces the timeout.
+//! HTTP/2 ping checks (RFC 9113, section 6.7). The runner enforces the timeout.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! HTTP checks. The driver enforces the timeout.
+//! HTTP checks. The runner enforces the timeout.
 
 use base64::Engine;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Runs checks when they are due, and reports the results to the registry.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the one file of this feature that touches tasks, clock, disk and chance"
+    reason = "the one file of this feature that touches tasks, clock, disk and randomness"
 )]
 
 use std::collections::HashMap;
@@ -42,7 +42,7 @@ pub struct Settings {
     pub node: String,
     /// Channel for aliases of other nodes; `None`: they stay critical.
     pub channel: Option<Channel>,
-    /// PEM files of authorities that HTTPS and gRPC checks trust in addition to the system's.
+    /// PEM files of CAs that HTTPS and gRPC checks trust in addition to the system's.
     pub ca_files: Vec<PathBuf>,
     /// Client certificate for checks over TLS (`enable_agent_tls_for_checks`); `None`: none.
     pub agent_tls: Option<AgentTls>,
@@ -112,7 +112,7 @@ impl std::fmt::Debug for TlsInUse {
 pub struct StagedTls(Tls);
 
 impl TlsInUse {
-    /// Reads the authorities' files and, if given, the agent's certificate, without applying them.
+    /// Reads the CAs' files and, if given, the agent's certificate, without applying them.
     pub fn read(ca_files: &[PathBuf], own: Option<&AgentTls>) -> Result<StagedTls, StartError> {
         let authorities = authorities(ca_files);
         let tls = match own {
@@ -136,7 +136,7 @@ impl TlsInUse {
 }
 
 impl Checks {
-    /// Starts the runner, which ends with `stop` and kills its scripts. Reads the authorities' files first.
+    /// Starts the runner, which ends with `stop` and kills its scripts. Reads the CAs' files first.
     pub fn start(registry: Registry, settings: Settings, stop: CancellationToken) -> Result<Self, StartError> {
         let StagedTls(tls) = TlsInUse::read(&settings.ca_files, settings.agent_tls.as_ref())?;
         let tls = TlsInUse(Arc::new(ArcSwap::from_pointee(tls)));
@@ -172,7 +172,7 @@ impl Checks {
     }
 }
 
-/// The system's authorities and those in these files, as PEM.
+/// The system's CAs and those in these files, as PEM.
 pub(crate) fn authorities(files: &[PathBuf]) -> Vec<Vec<u8>> {
     let read = system_bundles().chain(files.iter().cloned()).filter_map(|path| {
         std::fs::read(&path)

@@ -1,4 +1,4 @@
-//! TCP checks. The driver enforces the timeout.
+//! TCP checks. The runner enforces the timeout.
 
 use tokio::net::TcpStream;
 

@@ -22,7 +22,7 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Trusts the authorities in these PEM texts.
+    /// Trusts the CAs in these PEM texts.
     pub(crate) fn new(authorities: &[Vec<u8>]) -> Result<Self, rustls::Error> {
         Self::showing(authorities, None, String::new())
     }

@@ -1,4 +1,4 @@
-//! UDP checks. The driver enforces the timeout.
+//! UDP checks. The runner enforces the timeout.
 
 use std::io;
 

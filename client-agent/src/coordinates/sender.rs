@@ -1,5 +1,5 @@
 //! The task that sends the coordinate.
-#![allow(clippy::disallowed_methods, reason = "driver: clock and chance")]
+#![allow(clippy::disallowed_methods, reason = "reads the clock and draws jitter")]
 
 use std::time::Duration;
 

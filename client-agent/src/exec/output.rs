@@ -1,13 +1,13 @@
 //! Splits the output of a job into KV entries.
 
-/// Size of a piece in bytes, as in Consul.
+/// Size of a chunk in bytes, as in Consul.
 const CHUNK_BYTES: usize = 4096;
-/// Maximum number of pieces of a job, 16 MiB in all, since each is a write to the datacenter's log.
+/// Maximum number of chunks of a job, 16 MiB in all, since each is a write to the datacenter's log.
 const MAX_CHUNKS: usize = 4096;
 /// Replaces the output beyond the limit.
 const TRUNCATION_NOTICE: &[u8] = b"\n(more output was left out)\n";
 
-/// Buffers output and splits it into pieces.
+/// Buffers output and splits it into chunks.
 #[derive(Debug, Default)]
 pub(super) struct OutputBuffer {
     buffered: Vec<u8>,
@@ -16,7 +16,7 @@ pub(super) struct OutputBuffer {
 }
 
 impl OutputBuffer {
-    /// Adds output, and returns the pieces that are now complete.
+    /// Adds output, and returns the chunks that are now complete.
     pub(super) fn add(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
         if self.is_cut {
             return Vec::new();
@@ -36,7 +36,7 @@ impl OutputBuffer {
         full
     }
 
-    /// Whether an incomplete piece is buffered.
+    /// Whether an incomplete chunk is buffered.
     pub(super) fn pending(&self) -> bool {
         !self.buffered.is_empty()
     }

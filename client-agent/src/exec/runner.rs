@@ -1,7 +1,7 @@
 //! Receives jobs, runs them, and writes their results to the KV store.
 #![allow(
     clippy::disallowed_methods,
-    reason = "the one file of this feature that touches tasks, disk, chance and processes"
+    reason = "the one file of this feature that touches tasks, disk, randomness and processes"
 )]
 
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use crate::process::Group;
 const MAX_JOBS: usize = 16;
 /// Timeout of a call to the servers.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an incomplete piece of output is buffered, as in Consul.
+/// How long an incomplete chunk of output is buffered, as in Consul.
 const FLUSH_DELAY: Duration = Duration::from_millis(500);
 /// Exit code of a job that could not be started, as in Consul.
 const EXIT_NOT_STARTED: i32 = 255;

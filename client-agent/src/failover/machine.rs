@@ -130,25 +130,21 @@ impl Machine {
         measured: bool,
         candidates: &[Candidate],
     ) -> Option<Instant> {
-        let order =
-            |candidate: &&Candidate| (candidate.fit != Availability::Yes, candidate.site.is_some(), candidate.cost);
-        let best =
-            candidates.iter().filter(|candidate| candidate.fit != Availability::No).min_by_key(order).map(|best| {
-                let shared = candidates.iter().find(|candidate| {
-                    candidate.site.is_some() && candidate.site == self.shared && candidate.fit == best.fit
-                });
-                shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
-            });
+        let order = |c: &&Candidate| (c.fit != Availability::Yes, c.site.is_some(), c.cost);
+        let best = candidates.iter().filter(|c| c.fit != Availability::No).min_by_key(order).map(|best| {
+            let shared = candidates.iter().find(|c| c.site.is_some() && c.site == self.shared && c.fit == best.fit);
+            shared.filter(|shared| best.site.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
+        });
 
-        let current = candidates.iter().find(|candidate| candidate.site == self.current);
+        let current = candidates.iter().find(|c| c.site == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
             // Current data wins over old data. Old data of the current datacenter is used only if there is nothing better.
-            Some(candidate)
-                if candidate.fit == Availability::Yes
-                    || (candidate.fit == Availability::Old && best.is_none_or(|b| b.fit == Availability::Old)) =>
+            Some(c)
+                if c.fit == Availability::Yes
+                    || (c.fit == Availability::Old && best.is_none_or(|b| b.fit == Availability::Old)) =>
             {
-                Some(candidate)
+                Some(c)
             }
             _ => None,
         };
@@ -156,21 +152,22 @@ impl Machine {
         self.has_decided = true;
         let Some(current) = stays else {
             self.better_since.clear();
-            self.current = best.and_then(|candidate| candidate.site.clone());
+            self.current = best.and_then(|c| c.site.clone());
             // Starts the hysteresis of preferred datacenters.
-            let current = candidates.iter().find(|candidate| candidate.site == self.current)?;
+            let current = candidates.iter().find(|c| c.site == self.current)?;
             return self.watch(now, hysteresis, measured, candidates, current);
         };
 
         let wakeup = self.watch(now, hysteresis, measured, candidates, current);
-        let due = |candidate: &&Candidate| {
-            let since = self.better_since.get(&candidate.site);
+        let due = |c: &&Candidate| {
+            let since = self.better_since.get(&c.site);
             since.is_some_and(|since| now.saturating_duration_since(*since) >= hysteresis)
         };
         if let Some(next) = candidates.iter().filter(due).min_by_key(order) {
             self.current = next.site.clone();
             return self.watch(now, hysteresis, measured, candidates, next);
         }
+
         wakeup
     }
 
@@ -186,8 +183,8 @@ impl Machine {
     ) -> Option<Instant> {
         let better: Vec<_> = candidates
             .iter()
-            .filter(|candidate| candidate.fit == Availability::Yes && is_better(candidate, current, measured))
-            .map(|candidate| &candidate.site)
+            .filter(|c| c.fit == Availability::Yes && is_better(c, current, measured))
+            .map(|c| &c.site)
             .collect();
         self.better_since.retain(|datacenter, _| better.contains(&datacenter));
         for datacenter in better {

@@ -119,7 +119,7 @@ pub struct FailoverQuery<'a> {
 
 /// Interval at which a service that exists nowhere is looked for again while a client waits.
 const MISSING_SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause before a datacenter that did not answer is asked again while a client waits for failover.
+/// Delay before a datacenter that did not answer is asked again while a client waits for failover.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Services that are served from other datacenters.
@@ -330,7 +330,7 @@ impl Failover {
         self.pick(query, now, false)
     }
 
-    /// As [`Failover::look`], but waits for the first snapshots of the views until the deadline.
+    /// As [`Failover::cached_selection`], but waits for the first snapshots of the views until the deadline.
     pub async fn decide(&self, query: FailoverQuery<'_>, deadline: Instant) -> Selection {
         if let Some(selection) = self.pick(query, Instant::now(), false) {
             return selection;
@@ -501,9 +501,9 @@ impl Failover {
     // rename: select
     fn pick(&self, query: FailoverQuery<'_>, now: Instant, has_waited: bool) -> Option<Selection> {
         let inner = &*self.0;
-        let definitions_version =
+        let guard =
             Guard { version: inner.definitions_version.version(), view_version: inner.definitions_version.clone() };
-        let Some(definition) = inner.definition(query) else { return Some(Selection::own(Some(definitions_version))) };
+        let Some(definition) = inner.definition(query) else { return Some(Selection::own(Some(guard))) };
         if query.any {
             inner.request_datacenters();
             if !has_waited && !*inner.has_definitions.borrow() {
@@ -744,6 +744,7 @@ impl Inner {
         machine.share(choice.shared.lock().clone());
         let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &availabilities);
         let datacenter = machine.current().cloned();
+
         let last = choice.decided.load();
         let moved = last.site != datacenter;
         let turn = last.turn + u64::from(moved);

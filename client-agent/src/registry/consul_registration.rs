@@ -14,7 +14,7 @@ use crate::registry::{CheckDefinition, CheckKind, Folder, Registration, Secret, 
 #[error("{0}")]
 pub struct InvalidFile(String);
 
-/// Decodes one file of a folder. `unix`: the wall-clock time.
+/// Decodes one file of a directory. `unix`: the wall-clock time.
 pub fn consul_registration(subdirectory: Folder, bytes: &[u8], unix: Duration) -> Result<Registration, InvalidFile> {
     let decoded = decode::parse(bytes).and_then(|file| match subdirectory {
         Folder::Services => service(&file).map(Box::new).map(Registration::Service),

@@ -30,7 +30,7 @@ pub(super) enum DecodeError {
     Content(String),
 }
 
-/// Folder of a record, which has the same name in Consul.
+/// Directory of a record, which has the same name in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 // rename-later: Subdirectory
 pub enum Folder {
@@ -43,7 +43,7 @@ pub enum Folder {
 }
 
 impl Folder {
-    /// All folders, in the order in which they are loaded.
+    /// All directories, in the order in which they are loaded.
     pub const ALL: [Self; 3] = [Self::Services, Self::Checks, Self::States];
 
     /// The path below the data directory.

@@ -29,10 +29,10 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Why the registry could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A folder of the data directory cannot be made or read.
+    /// A directory of the data directory cannot be made or read.
     #[error("cannot use {path}: {source}; check that the data directory is there and belongs to this user", path = .path.display())]
     Directory {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// The system's error.
         source: io::Error,

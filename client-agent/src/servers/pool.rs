@@ -1,5 +1,5 @@
 //! Follows the members, keeps a connection to each server, and sends calls to them.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and chance")]
+#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and randomness")]
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -278,7 +278,7 @@ impl Inner {
                 return Ok(Err(limit_reached(from, "request_bytes", "gateway")));
             }
         }
-        // Most requests are a single piece, which needs no copy.
+        // Most requests are a single chunk, which needs no copy.
         Ok(Ok(<[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one)))
     }
 

@@ -1,5 +1,5 @@
 //! Runs anti-entropy: reads the catalog, writes the differences, waits for the next change.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and chance")]
+#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and randomness")]
 
 mod writer;
 

@@ -8,18 +8,18 @@ use rand::RngExt;
 /// Interval of full comparisons in a small cluster.
 // rename-later: FULL_SYNC_INTERVAL
 pub const INTERVAL: Duration = Duration::from_secs(60);
-/// Largest number of members for which [`INTERVAL`] is not scaled.
+/// Largest number of members for which [`FULL_SYNC_INTERVAL`] is not scaled.
 const MAX_UNSCALED_MEMBERS: usize = 128;
-/// First pause after a failure.
+/// First delay after a failure.
 // rename: MIN_RETRY_DELAY
 pub const RETRY_FIRST: Duration = Duration::from_millis(250);
-/// Longest pause after failures, as in Consul.
+/// Longest delay after failures, as in Consul.
 // rename: MAX_RETRY_DELAY
 pub const RETRY_LAST: Duration = Duration::from_secs(15);
-/// First pause while the catalog does not know this agent yet: its servers are probably starting, too.
+/// First delay while the catalog does not know this agent yet: its servers are probably starting, too.
 // rename: MIN_JOIN_DELAY
 pub const JOIN_FIRST: Duration = Duration::from_millis(100);
-/// Longest of those pauses.
+/// Longest of those delays.
 // rename: MAX_JOIN_DELAY
 pub const JOIN_LAST: Duration = Duration::from_secs(2);
 /// Minimum time between two rounds. A change after a quiet period is sent at once; changes in quick succession are batched.
@@ -72,7 +72,7 @@ impl Retry {
         self.joined = true;
     }
 
-    /// An attempt failed. Returns the pause before the next one: exponential, with jitter.
+    /// An attempt failed. Returns the delay before the next one: exponential, with jitter.
     pub fn failed(&mut self, rng: &mut impl RngExt) -> Duration {
         self.failures = self.failures.saturating_add(1);
         let (first, last) = if self.joined { (RETRY_FIRST, RETRY_LAST) } else { (JOIN_FIRST, JOIN_LAST) };

@@ -349,7 +349,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// A flow with this receive window: at least [`FIRST_WINDOW`], which the other end relies on.
+    /// A flow with this receive window: at least [`INITIAL_WINDOW`], which the other end relies on.
     pub fn new(window: u64) -> Self {
         let receive = ReceiveHalf { window: window.clamp(FIRST_WINDOW, MAX_WINDOW), ..ReceiveHalf::default() };
         Self { send: SendHalf::default(), receive, reset: Reset::No, connected: false }
@@ -496,7 +496,7 @@ impl Flow {
         Ok(())
     }
 
-    /// Whether [`Flow::fill`] has something to send now.
+    /// Whether [`Flow::write_frames`] has something to send now.
     pub fn has_frames(&self) -> bool {
         self.connected
             && match self.reset {
@@ -547,11 +547,11 @@ impl Flow {
             self.send.blocked = self.send.limit;
             Frame::Blocked.encode(out);
         }
-
         if self.send.is_fin_due() {
             self.send.advance(1);
             Frame::Fin.encode(out);
         }
+
         if self.receive.is_urgent() || self.receive.has_unacknowledged() && (flush_ack || out.len() > begin) {
             Frame::Ack(self.receive.announce()).encode(out);
         }

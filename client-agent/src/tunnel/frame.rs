@@ -153,7 +153,7 @@ pub enum Frame {
     Accept(Position),
     /// Refuses them; nothing follows.
     Refuse(Refusal, String),
-    /// Data of the program. A decoder returns it in pieces as it arrives.
+    /// Data of the program. A decoder returns it in chunks as it arrives.
     Data(Bytes),
     /// Acknowledges bytes and enlarges the window.
     Ack(Position),

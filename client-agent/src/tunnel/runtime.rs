@@ -8,7 +8,7 @@
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`exports`] |
 //! | both ends | [`flow_task`], [`datagrams`], [`tunnel_stream`], [`memory_budget`] |
-#![allow(clippy::disallowed_methods, reason = "listens, connects, reads the clock and draws chances")]
+#![allow(clippy::disallowed_methods, reason = "listens, connects, reads the clock and draws random numbers")]
 
 mod accept_loop;
 mod admission;
@@ -98,10 +98,10 @@ const MAX_EXPORTS_BYTES: usize = 256 << 10;
 const MAX_FLOWS: usize = 20_000;
 /// Maximum number of concurrent connections to one service or node.
 const MAX_FLOWS_PER_HOST: usize = 10_000;
-/// Pause after a failed accept, usually caused by a lack of file descriptors.
+/// Delay after a failed accept, usually caused by a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Dependencies of [`Reach`].
+/// Dependencies of [`Tunnel`].
 #[derive(Clone)]
 // rename-later: TunnelParts
 pub struct Parts {
@@ -335,7 +335,7 @@ impl Reach {
         self.0.parts.routed.iter().any(|routed| routed == datacenter)
     }
 
-    /// Changes whenever a result of [`Reach::look`] may have changed.
+    /// Changes whenever a result of [`Tunnel::cached_addressing`] may have changed.
     pub fn view_version(&self) -> &Arc<ViewVersion> {
         &self.0.view_version
     }

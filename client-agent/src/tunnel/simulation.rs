@@ -38,7 +38,7 @@ impl End {
         Self { flow: Flow::new(window), salt, to_send, sent: 0, read: 0, writes_first, decoder: Decoder::default() }
     }
 
-    /// The program writes and reads as much as it can, in pieces of random size.
+    /// The program writes and reads as much as it can, in chunks of random size.
     fn run(&mut self, rng: &mut StdRng, peer: u64) {
         let max_bytes = self.flow.room().min(usize::try_from(self.to_send - self.sent).unwrap());
         if max_bytes > 0 {

@@ -1,5 +1,5 @@
 //! Opens the streams that keep views current, and answers lookups from their table.
-#![allow(clippy::disallowed_methods, reason = "reads the clock, draws chances and owns the stream tasks")]
+#![allow(clippy::disallowed_methods, reason = "reads the clock, draws random numbers and owns the stream tasks")]
 
 mod follow;
 pub(super) mod outage;

@@ -228,7 +228,7 @@ impl Content for NamesContent {
 /// Why an event cannot be used. The stream must be opened again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// It was read [`SILENCE`] after the previous one. A process that was paused reads such events before its timers run.
+    /// It was read [`STREAM_TIMEOUT`] after the previous one. A process that was paused reads such events before its timers run.
     #[error("the stream fell silent")]
     Late,
     /// A change of another topic.
@@ -281,8 +281,8 @@ impl<T> State<T> {
     }
 }
 
-pub(super) fn age(now: Instant, heard: Option<Instant>) -> Duration {
-    heard.map_or(Duration::MAX, |at| now.saturating_duration_since(at))
+pub(super) fn age(now: Instant, confirmed_at: Option<Instant>) -> Duration {
+    confirmed_at.map_or(Duration::MAX, |at| now.saturating_duration_since(at))
 }
 
 /// State machine of one view.
@@ -342,11 +342,11 @@ impl<C: Content> Machine<C> {
         }
     }
 
-    /// A view with saved content, which was last confirmed at `heard`.
-    pub fn restored(event: ViewEvent, heard: Instant) -> Self {
+    /// A view with saved content, which was last confirmed at `confirmed_at`.
+    pub fn restored(event: ViewEvent, confirmed_at: Instant) -> Self {
         let mut content = C::default();
         let whole = event.change.is_some_and(|change| content.apply(change)).then_some(content);
-        Self { index: event.index, heard: whole.is_some().then_some(heard), whole, ..Self::new() }
+        Self { index: event.index, heard: whole.is_some().then_some(confirmed_at), whole, ..Self::new() }
     }
 
     /// A stream was opened. It starts with a snapshot of this age, from a server that reported a staleness of `contact` then.
@@ -423,7 +423,7 @@ impl<C: Content> Machine<C> {
         Ok(if changed || was_behind { Effect::Publish } else { Effect::Quiet })
     }
 
-    /// The stream was silent for [`BEHIND`].
+    /// The stream was silent for [`STALE_THRESHOLD`].
     pub fn silent(&mut self) -> Effect {
         let was_current = self.up && !self.behind;
         self.behind |= self.up;
@@ -433,9 +433,9 @@ impl<C: Content> Machine<C> {
     /// The content is complete only as of this time, like the data of its server. Returns whether that changes its age for readers.
     // rename: mark_lagging
     fn lag(&mut self, then: Instant) -> bool {
-        let is_known = self
-            .heard
-            .is_some_and(|heard| heard.max(then).duration_since(heard.min(then)) < HEARTBEAT_TRANSIT_TOLERANCE);
+        let is_known = self.heard.is_some_and(|confirmed_at| {
+            confirmed_at.max(then).duration_since(confirmed_at.min(then)) < HEARTBEAT_TRANSIT_TOLERANCE
+        });
         if self.behind && is_known {
             return false;
         }
@@ -444,7 +444,7 @@ impl<C: Content> Machine<C> {
         true
     }
 
-    /// The stream ended, was silent for [`SILENCE`], or could not be opened.
+    /// The stream ended, was silent for [`STREAM_TIMEOUT`], or could not be opened.
     pub fn broken(&mut self, reason: Reason) -> Effect {
         self.partial_snapshot = None;
         self.last_event = None;
@@ -466,7 +466,7 @@ impl<C: Content> Machine<C> {
     }
 
     /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one stream differ by less than
-    /// [`BEHIND`].
+    /// [`STALE_THRESHOLD`].
     // rename: max_replacement_age
     pub fn replaceable(&self, now: Instant) -> Option<Duration> {
         if !self.is_whole() {
@@ -478,7 +478,7 @@ impl<C: Content> Machine<C> {
     /// The state to publish.
     pub fn state(&self) -> State<C::Value> {
         State {
-            value: self.whole.as_ref().map(|w| Arc::new(w.value())),
+            value: self.whole.as_ref().map(|content| Arc::new(content.value())),
             index: self.index,
             up: self.up,
             behind: self.behind,
@@ -505,7 +505,7 @@ impl<C: Content> Machine<C> {
     }
 }
 
-/// Pause before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`jitter` in 0..=1).
+/// Delay before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`jitter` in 0..=1).
 pub fn backoff(attempt: u32, jitter: f64) -> Duration {
     causeway_util::backoff::pause(Duration::from_millis(50), Duration::from_secs(5), attempt, jitter)
 }

@@ -1,5 +1,5 @@
 //! File of known members, for rejoining after a restart.
-#![allow(clippy::disallowed_methods, reason = "driver: disk")]
+#![allow(clippy::disallowed_methods, reason = "touches the disk")]
 
 use std::io::{self, Read as _};
 use std::net::SocketAddr;

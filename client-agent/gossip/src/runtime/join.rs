@@ -1,5 +1,5 @@
 //! Joins other nodes: resolves addresses, retries.
-#![allow(clippy::disallowed_methods, reason = "driver: name resolution, clock and chance")]
+#![allow(clippy::disallowed_methods, reason = "resolves names, reads the clock and draws jitter")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
 pub struct RetryJoin {
     /// Addresses as for [`Gossip::join`].
     pub addrs: Vec<String>,
-    /// Longest pause between attempts until the first join (default 30 s). The first pauses are shorter: 250 ms, 500 ms, 1 s and so on.
+    /// Longest delay between attempts until the first join (default 30 s). The first delays are shorter: 250 ms, 500 ms, 1 s and so on.
     pub interval: Duration,
     /// Maximum number of attempts until the first join; 0: unlimited.
     pub max: u32,
@@ -212,7 +212,7 @@ impl RetryJoin {
 }
 
 impl JoinOutcome {
-    /// Records this attempt, and returns the pause before the next one; `None`: give up.
+    /// Records this attempt, and returns the delay before the next one; `None`: give up.
     fn next_delay(&self, schedule: &mut JoinSchedule, has_joined: bool, link: &Link) -> Option<Duration> {
         for (addr, advertised) in &self.answers {
             schedule.answered(*addr, *advertised);

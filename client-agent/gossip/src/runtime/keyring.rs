@@ -1,5 +1,5 @@
 //! Keyring operations: changes gossip keys on all members, over encrypted TCP, and keeps the keyring file.
-#![allow(clippy::disallowed_methods, reason = "driver: disk and deadlines")]
+#![allow(clippy::disallowed_methods, reason = "touches the disk and reads the clock")]
 
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of relays for a member that does not answer, as for Consul's relay factor.
 const MAX_RELAYS: u32 = 5;
-/// Maximum size of two authorities' certificates, in bytes; they fit into one frame.
+/// Maximum size of two CAs' certificates, in bytes; they fit into one frame.
 const MAX_CA_BYTES: usize = 32 << 10;
 /// Maximum size of the keyring file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 << 10;
@@ -129,7 +129,7 @@ async fn replace_retired_key(link: &Link, operation: &KeyringOperation, ring: &R
 
 /// Handles a member's request. `sealed`: it was encrypted, which proves that the member has a key.
 pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
-    // These need no key: the change of an authority is signed, and fingerprints are useless without the tokens.
+    // These need no key: the change of a CA is signed, and fingerprints are useless without the tokens.
     let open = |operation: &KeyringOperation| {
         matches!(operation, KeyringOperation::Authority(_) | KeyringOperation::Ending(_))
     };

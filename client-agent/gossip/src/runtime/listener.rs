@@ -1,5 +1,5 @@
 //! Answers requests over TCP.
-#![allow(clippy::disallowed_methods, reason = "driver: sockets and deadlines")]
+#![allow(clippy::disallowed_methods, reason = "owns sockets and reads the clock")]
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

@@ -1,5 +1,5 @@
 //! The task that owns the machine: passes it packets, commands and time, and executes its effects.
-#![allow(clippy::disallowed_methods, reason = "driver: sockets, clock, tasks")]
+#![allow(clippy::disallowed_methods, reason = "owns sockets and tasks, and reads the clock")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
 //! Rotates shared secrets: makes a new gossip key, and replaces tokens and private keys in the settings of servers and gateways.
-#![allow(clippy::disallowed_methods, reason = "driver: chance")]
+#![allow(clippy::disallowed_methods, reason = "draws random numbers")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

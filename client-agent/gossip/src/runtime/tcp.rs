@@ -1,5 +1,5 @@
 //! Client side of TCP: state exchanges, probes that failed over UDP, and keyring operations.
-#![allow(clippy::disallowed_methods, reason = "driver: sockets and deadlines")]
+#![allow(clippy::disallowed_methods, reason = "owns sockets and reads the clock")]
 
 use std::io;
 use std::net::SocketAddr;

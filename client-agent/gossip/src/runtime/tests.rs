@@ -532,7 +532,7 @@ async fn a_call_that_comes_twice_rotates_once() {
     assert_ne!(gossip.keyring(KeyringOperation::List, 0).await.keys, keys);
 }
 
-/// A stopped agent returns with the old key and the old authority. Both stay until it is back or pruned.
+/// A stopped agent returns with the old key and the old CA. Both stay until it is back or pruned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_left_holds_up_a_rotation_until_it_is_forgotten() {
     let stays = Node::start(Config { keys: vec![Key::new(&[7; 32]).unwrap()], ..config("stays") }).await;

@@ -17,7 +17,7 @@ use super::tunnel_stream::{ChannelError, TunnelStream};
 
 /// Timeout for the other end's answer on a new channel.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between attempts while no flow gets through.
+/// Delay between attempts while no flow gets through.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of flows to one datacenter that open channels concurrently.
 const MAX_CONCURRENT_DIALS: usize = 256;

@@ -61,7 +61,7 @@ struct ServedFlow {
     is_connected: Arc<AtomicBool>,
 }
 
-/// Dependencies of [`Services`].
+/// Dependencies of [`TunnelServer`].
 #[derive(Clone)]
 // rename-later: TunnelServerParts
 pub struct ServicesParts {

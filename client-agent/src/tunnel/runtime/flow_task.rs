@@ -219,6 +219,7 @@ impl<C: Channels> FlowTask<C> {
         let mut program = Some(Program { socket, finished: false, write_shut_down: false });
         let mut tunnel_stream = Some(tunnel_stream);
         let ended = self.carry(&mut program, &mut tunnel_stream, metrics).await;
+
         if let Some(Program { socket, .. }) = program {
             match ended {
                 Outcome::Regular => drop(socket),
@@ -288,7 +289,7 @@ impl<C: Channels> FlowTask<C> {
                 .filter(|_| self.flow.has_frames())
                 .map(|tunnel_stream| tunnel_stream.out.clone());
             let mut lost = None;
-            // All frames that have arrived go to the program in one write, and one piece carries all that follows from them. The windows
+            // All frames that have arrived go to the program in one write, and one chunk carries all that follows from them. The windows
             // limit what can precede a later branch.
             tokio::select! {
                 biased;

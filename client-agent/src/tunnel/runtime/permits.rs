@@ -26,7 +26,7 @@ use super::MAX_EXPORTS_BYTES;
 
 /// Interval at which a granted permission is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after a request without an answer, and the time for which a refusal is remembered.
+/// Delay after a request without an answer, and the time for which a refusal is remembered.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

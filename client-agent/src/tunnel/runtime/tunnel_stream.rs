@@ -15,7 +15,7 @@ use tonic::body::Body;
 
 use super::super::frame::{Decoder, Frame, Position};
 
-/// Capacity of the send queue, in pieces of up to [`super::flow_task::MAX_BATCH_BYTES`] bytes of data.
+/// Capacity of the send queue, in chunks of up to [`super::flow_task::MAX_BATCH_BYTES`] bytes of data.
 const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// Why a channel ended.

@@ -198,7 +198,7 @@ mod tests {
             Reader { token_version: saved.token_version(), permissions: 0 },
         );
 
-        // A file where the folder should be.
+        // A file where the directory should be.
         std::fs::write(&dir, "").unwrap();
         let start = Instant::now();
         saved.write(start, false);

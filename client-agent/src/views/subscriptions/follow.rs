@@ -144,7 +144,7 @@ pub(super) async fn keep<C: Topic>(
             inner.saved.forget(C::KIND, &key);
         }
         let is_outage = is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
-        // If a gateway had a newer copy of this view, it may have those of the others. The same copy again is no news.
+        // If a gateway had a newer copy of this view, it may have those of the others. The same copy again changes nothing.
         let is_newer = age_before.saturating_sub(age_then(&machine)) > BEHIND;
         if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
             outage.answered();
@@ -173,7 +173,7 @@ pub(super) async fn keep<C: Topic>(
         }
 
         let delay = if outage.is_some() {
-            // The turns limit the cost of these retries: a long pause, now or after the next stream, would only delay the return.
+            // The turns limit the cost of these retries: a long delay, now or after the next stream, would only delay the return.
             unanswered = unanswered.saturating_add(1);
             backoff(unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
         } else {

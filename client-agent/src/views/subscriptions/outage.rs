@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Time between two retries, of whichever views: at first, and at the longest. Chance shortens it by up to a half.
+/// Time between two retries, of whichever views: at first, and at the longest. Jitter shortens it by up to a half.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(in super::super) const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Mean time between the subscriptions of views that waited, once the datacenter answers.
