@@ -3,8 +3,8 @@
 //!
 //! This is the side of failover that has the clock, the tasks and the calls. It has three inputs: the
 //! rules and imports, which it follows at the servers ([`rules`]); the datacenters with their
-//! round-trip times, which it follows at a gateway once a rule or a lookup needs them; and the views
-//! of the service in the candidate datacenters.
+//! round-trip times, which it follows at a gateway once a rule or a lookup needs them
+//! ([`datacenters`]); and the views of the service in the candidate datacenters.
 //!
 //! # The life of a choice
 //!
@@ -38,7 +38,7 @@
 //! | [`REEVALUATE_INTERVAL`] | 100 ms | bounds the time until cached answers and waiters see a move |
 //! | [`FIRST_LOOKUP_TIMEOUT`] | 1 s | a silent datacenter must not hold up the first lookup |
 //! | [`MIN_PREFETCH_INTERVAL`] | 1 s | views that cannot be opened are not tried at every tick |
-//! | [`DATACENTERS_QUERY_WAIT`] | 5 s | bounds the age of round-trip times |
+//! | `DATACENTERS_QUERY_WAIT` | 5 s | bounds the age of round-trip times |
 //! | [`CHOICE_IDLE_TIMEOUT`] | 10 min | a choice keeps views of other datacenters open |
 //!
 //! # Failures
@@ -51,6 +51,7 @@
 #![allow(clippy::disallowed_methods, reason = "reads the clock, draws jitter and owns the tasks")]
 
 mod clients;
+mod datacenters;
 mod rules;
 
 use std::collections::{BTreeSet, HashMap};
@@ -61,13 +62,10 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
 use causeway_proto::config::{Entry, Imports};
-use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
-use causeway_proto::meta::{AnswerMeta, Meta};
 use causeway_util::tasks::Tasks;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 pub use self::clients::ClientFailover;
@@ -78,13 +76,6 @@ use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
 const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round trip times. Changes of
-/// reachability are reported at once.
-const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
-/// Minimum delay between requests for datacenters, if the gateway blocks them.
-const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
-/// The same delay if the gateway answers at once, or not at all.
-const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a call, on top of the time for which it blocks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first lookup waits for other datacenters.
@@ -837,61 +828,6 @@ impl Inner {
     fn mark_definitions_loaded(&self) {
         if !self.has_definitions.send_replace(true) {
             self.inputs_version.fetch_add(1, Ordering::AcqRel);
-        }
-    }
-
-    // rename: set_datacenters
-    fn learn_sites(&self, list: Vec<Site>) {
-        let last = self.sites.load();
-        if last.known && last.list == list {
-            return;
-        }
-        self.sites.store(Arc::new(Datacenters { list, known: true }));
-        self.inputs_version.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer at once.
-    async fn fetch_datacenters(&self, index: u64) -> Option<u64> {
-        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let meta = Meta { min_index: index, wait: Some(DATACENTERS_QUERY_WAIT), ..Meta::default() };
-        let within = if index > 0 { meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT } else { RPC_TIMEOUT };
-        match timeout(within, client.sites(meta.request(SitesRequest::default()))).await {
-            Ok(Ok(reply)) => {
-                let convert = |s: SiteStatus| {
-                    let linked = s.state() == SiteState::Linked;
-                    let left = s.local || s.state() == SiteState::Left;
-                    let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
-                    let datacenter = s.site.filter(|_| !left)?.datacenter;
-                    Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
-                };
-                let index = AnswerMeta::of(&reply).index;
-                self.learn_sites(reply.into_inner().sites.into_iter().filter_map(convert).collect());
-                return Some(index);
-            }
-            // The last known datacenters stay valid, since the views know their own age.
-            Ok(Err(status)) => {
-                tracing::debug!(error = status.message(), "cannot list datacenters: no gateway answered")
-            }
-            Err(_) => tracing::debug!("listing datacenters timed out"),
-        }
-        None
-    }
-
-    async fn follow_datacenters(self: Arc<Self>) {
-        let mut index = 0;
-        loop {
-            tokio::select! {
-                () = self.stop.cancelled() => return,
-                () = async {
-                    while !self.needs_datacenters.load(Ordering::Acquire) {
-                        self.wake.notified().await;
-                    }
-                    index = self.fetch_datacenters(index).await.unwrap_or(0);
-                    // Gateways of earlier releases do not hold the request.
-                    let delay = if index > 0 { DATACENTERS_QUERY_DELAY } else { DATACENTERS_POLL_INTERVAL };
-                    sleep(delay.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
-                } => {}
-            }
         }
     }
 }

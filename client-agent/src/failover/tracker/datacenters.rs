@@ -1,0 +1,78 @@
+//! Follows the datacenters of the federation at a gateway: whether they are reachable, and their round-trip times.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use causeway_proto::federation::directory_client::DirectoryClient;
+use causeway_proto::federation::{SiteState, SiteStatus, SitesRequest};
+use causeway_proto::meta::{AnswerMeta, Meta};
+use tokio::time::{sleep, timeout};
+
+use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
+use crate::failover::Site;
+
+/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round trip times. Changes of
+/// reachability are reported at once.
+const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
+/// Minimum delay between requests for datacenters, if the gateway blocks them.
+const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
+/// The same delay if the gateway answers at once, or not at all.
+const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Inner {
+    // rename: set_datacenters
+    pub(super) fn learn_sites(&self, list: Vec<Site>) {
+        let last = self.sites.load();
+        if last.known && last.list == list {
+            return;
+        }
+        self.sites.store(Arc::new(Datacenters { list, known: true }));
+        self.inputs_version.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer at once.
+    pub(super) async fn fetch_datacenters(&self, index: u64) -> Option<u64> {
+        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let meta = Meta { min_index: index, wait: Some(DATACENTERS_QUERY_WAIT), ..Meta::default() };
+        let within = if index > 0 { meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT } else { RPC_TIMEOUT };
+        match timeout(within, client.sites(meta.request(SitesRequest::default()))).await {
+            Ok(Ok(reply)) => {
+                let convert = |s: SiteStatus| {
+                    let linked = s.state() == SiteState::Linked;
+                    let left = s.local || s.state() == SiteState::Left;
+                    let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
+                    let datacenter = s.site.filter(|_| !left)?.datacenter;
+                    Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
+                };
+                let index = AnswerMeta::of(&reply).index;
+                self.learn_sites(reply.into_inner().sites.into_iter().filter_map(convert).collect());
+                return Some(index);
+            }
+            // The last known datacenters stay valid, since the views know their own age.
+            Ok(Err(status)) => {
+                tracing::debug!(error = status.message(), "cannot list datacenters: no gateway answered")
+            }
+            Err(_) => tracing::debug!("listing datacenters timed out"),
+        }
+        None
+    }
+
+    pub(super) async fn follow_datacenters(self: Arc<Self>) {
+        let mut index = 0;
+        loop {
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                () = async {
+                    while !self.needs_datacenters.load(Ordering::Acquire) {
+                        self.wake.notified().await;
+                    }
+                    index = self.fetch_datacenters(index).await.unwrap_or(0);
+                    // Gateways of earlier releases do not hold the request.
+                    let delay = if index > 0 { DATACENTERS_QUERY_DELAY } else { DATACENTERS_POLL_INTERVAL };
+                    sleep(delay.mul_f64(0.8 + rand::random::<f64>() * 0.4)).await;
+                } => {}
+            }
+        }
+    }
+}
