@@ -235,6 +235,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::until;
 
     /// Returns these responses, then waits for ever. The channel receives the paths.
     fn fake(answers: &[(u64, &'static str)]) -> (SendRequest, mpsc::UnboundedReceiver<String>) {
@@ -255,14 +256,6 @@ mod tests {
 
     fn plan(line: &str) -> Plan {
         Plan::parse(json!({"type":"nodes","handler":line}).as_object().unwrap()).unwrap()
-    }
-
-    async fn until(what: &str, done: impl Fn() -> bool) {
-        let began = Instant::now();
-        while !done() {
-            assert!(began.elapsed() < crate::TEST_TIMEOUT, "{what}");
-            sleep(Duration::from_millis(5)).await;
-        }
     }
 
     #[tokio::test]

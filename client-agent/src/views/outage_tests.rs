@@ -8,10 +8,10 @@ use causeway_proto::rejection::Reason;
 
 use super::fake::instance;
 use super::subscriptions::outage::MAX_RETRY_INTERVAL;
-use super::tests::{Stage, soon, stage, until};
+use super::tests::{Stage, soon, stage};
 use super::view::BEHIND;
 use super::{LiveValue, Lookup, NodeView};
-use crate::TEST_TIMEOUT;
+use crate::{TEST_TIMEOUT, until};
 
 /// Names of so many nodes that their views would not all have a turn before the deadline.
 fn nodes() -> impl Iterator<Item = String> {

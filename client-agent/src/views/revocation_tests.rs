@@ -9,9 +9,10 @@ use causeway_proto::rejection::Reason;
 use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, instance};
-use super::tests::{soon, until};
+use super::tests::soon;
 use super::{Limits, Views};
 use crate::acl::{Authorizers, Permissions, TokenState};
+use crate::until;
 
 /// A token that reads all nodes and these services in these datacenters.
 fn reading(services: &[&str], datacenters: &[&str]) -> TokenState {

@@ -13,7 +13,7 @@ use super::fake::{Fake, instance};
 use super::saved::file::SavedFile;
 use super::table::Reader;
 use super::{Limits, Lookup, ViewError, Views};
-use crate::TEST_TIMEOUT;
+use crate::{TEST_TIMEOUT, until};
 
 pub(super) struct Stage {
     pub(super) fake: Fake,
@@ -32,14 +32,6 @@ pub(super) fn stage() -> Stage {
 
 pub(super) fn soon() -> Instant {
     Instant::now() + TEST_TIMEOUT
-}
-
-pub(super) async fn until(what: &str, mut met: impl FnMut() -> bool) {
-    let deadline = soon();
-    while !met() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
 }
 
 #[tokio::test]
