@@ -4,8 +4,10 @@
 //! Runs the machines of real agents, with encoded messages. A failure prints its seed.
 //!
 //! ```text
-//! cargo test -p causeway-agent --lib crowd                                                  short, as part of `cargo test`
-//! NODES=1000 SECONDS=120 cargo test --release -p causeway-agent --lib crowd -- --nocapture  long; SEED=n, ROWS=kill,pauses
+//! # Short, as part of `cargo test`:
+//! cargo test -p causeway-gossip --lib crowd
+//! # Long; it also takes SEED=n and ROWS=kill,pauses:
+//! NODES=1000 SECONDS=120 cargo test --release -p causeway-gossip --lib crowd -- --nocapture
 //! ```
 //!
 //! A single queue holds all events, and each machine is woken only when it needs to be, so idle machines cost nothing. The cost
