@@ -183,6 +183,7 @@ fn dotted(name: &str) -> &str {
     NAMES.iter().find(|known| underscored(known) == name).unwrap_or(&name)
 }
 
+/// The metrics of one interval in Consul's JSON format.
 #[derive(Debug, Default, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MetricsJson {

@@ -212,7 +212,7 @@ impl Table {
         let mut chosen: Vec<Arc<Id>> = Vec::new();
         while chosen.len() < count.min(self.answering) {
             let fits = |index: &usize| {
-                self.all.get(*index).is_some_and(|e| e.answers() && but != Some(&*e.id) && !chosen.contains(&e.id))
+                self.all.get(*index).is_some_and(|e| e.answers() && except != Some(&*e.id) && !chosen.contains(&e.id))
             };
             let len = self.all.len();
             let mut drawn = std::iter::repeat_with(|| rng.random_range(0..len)).take(MAX_RANDOM_DRAWS);

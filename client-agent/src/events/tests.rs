@@ -1,13 +1,10 @@
 //! Tests of events without gossip: ring buffer, index, filters.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use causeway_proto::event::events_client::EventsClient;
 use causeway_proto::event::{Event as Message, FireRequest};
 use causeway_proto::rejection::Reason;
-use futures::future::BoxFuture;
-use tokio::sync::broadcast;
-use tokio_util::sync::CancellationToken;
 
 use super::fake::{Echo, agent};
 use super::ring::{KEPT, index};

@@ -4,13 +4,12 @@
 use std::time::{Duration, Instant};
 
 use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
-use futures::FutureExt as _;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{Failover, FailoverQuery, Selection, Site};
 use crate::views::fake::{Fake, check, instance};
-use crate::views::{Limits, Lookup, Views};
+use crate::views::{Limits, Views};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -230,7 +230,7 @@ mod tests {
         Duration::from_secs(n)
     }
 
-    fn seen(own: Availability, others: &[(&str, Availability, u64)]) -> Vec<Candidate> {
+    fn candidates(own: Availability, others: &[(&str, Availability, u64)]) -> Vec<Candidate> {
         let others =
             others.iter().map(|(dc, fit, cost)| Candidate { site: Some(Arc::from(*dc)), fit: *fit, cost: *cost });
         std::iter::once(Candidate { site: None, fit: own, cost: 0 }).chain(others).collect()

@@ -5,17 +5,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
 use causeway_proto::rejection::Reason;
 use futures::FutureExt as _;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
+use super::FailoverQuery;
 use super::fake::{at, entry, plain, site, stage};
-use super::{Failover, FailoverQuery, Selection, Site};
 use crate::TEST_TIMEOUT;
-use crate::views::fake::{Fake, check, instance};
-use crate::views::{Limits, Lookup, Views};
+use crate::views::Lookup;
+use crate::views::fake::instance;
 
 #[tokio::test]
 async fn nothing_defined_stays_here() {

@@ -175,7 +175,7 @@ impl SendHalf {
         let taken = chunk.slice(self.chunk_offset..end);
         self.chunk_offset = end;
         if end == chunk.len() {
-            self.chunk_index = self.chunk_index + 1;
+            self.chunk_index += 1;
             self.chunk_offset = 0;
         }
         self.advance(taken.len() as u64);

@@ -48,19 +48,17 @@ impl WindowTuning {
     /// Bytes up to this offset have arrived.
     // rename: on_received
     pub fn receive(&mut self, end: u64) {
-        if let Some(pending_update) =
-            self.pending_update.as_mut().filter(|pending_update| pending_update.old_limit < end)
-        {
-            pending_update.waited.get_or_insert(self.blocked_at == Some(pending_update.old_limit));
+        if let Some(update) = self.pending_update.as_mut().filter(|update| update.old_limit < end) {
+            update.waited.get_or_insert(self.blocked_at == Some(update.old_limit));
         }
     }
 
     /// The window that would increase throughput; 0: no change. `consumed`: bytes consumed by the program so far; `now`: time
     /// since a fixed moment.
     pub fn desired_window(&mut self, now: Duration, consumed: u64) -> u64 {
-        if let Some(pending_update) = &mut self.pending_update {
-            let at = *pending_update.at.get_or_insert(now);
-            if let Some(waited) = pending_update.waited {
+        if let Some(update) = &mut self.pending_update {
+            let at = *update.at.get_or_insert(now);
+            if let Some(waited) = update.waited {
                 let took = now.saturating_sub(at);
                 if waited && !took.is_zero() {
                     self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));

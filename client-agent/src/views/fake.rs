@@ -55,6 +55,12 @@ pub fn check(status: &str) -> Check {
     Check { status: status.into(), ..Check::default() }
 }
 
+impl Default for Fake {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Fake {
     pub fn new() -> Self {
         Self {

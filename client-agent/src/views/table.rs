@@ -64,6 +64,7 @@ pub struct ViewVersion {
 }
 
 impl ViewVersion {
+    /// Version 0 of something without a stream. Times of use and of events count from `started`.
     pub fn new(started: Instant) -> Self {
         let heard = AtomicU64::new(NO_STREAM);
         Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, suspended: || Duration::ZERO }

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_util::tasks::Tasks;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;

@@ -231,7 +231,7 @@ mod tests {
         if servers.is_down.load(Ordering::SeqCst) {
             return Ok(Reason::Unreachable.status("down").into_http());
         }
-        if servers.is_deleted.load(Ordering::SeqCst) || requests != (Some("dc2".into()), Some("db".into()), "db".into())
+        if servers.is_deleted.load(Ordering::SeqCst) || question != (Some("dc2".into()), Some("db".into()), "db".into())
         {
             return Ok(Reason::Denied.status("Permission denied").into_http());
         }

@@ -1,5 +1,6 @@
 //! Both ends of flows in one process, connected by a path that the test can break.
 
+use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use causeway_proto::channel::Request;
@@ -10,7 +11,7 @@ use causeway_proto::status::*;
 use futures::FutureExt;
 use http_body_util::{BodyExt, StreamBody};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::sleep;
 use tonic::body::Body;
 use tonic::{Response, Status};
@@ -178,7 +179,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     let gateways = gateways(services.channel(), cut.clone());
     let local: Arc<Mutex<LocalPorts>> = Arc::default();
     // The service listens only on its own address, so the agent can use the same port.
-    local.lock().unwrap().insert(port, vec![Ipv4Addr::LOCALHOST.into()]);
+    local.lock().insert(port, vec![Ipv4Addr::LOCALHOST.into()]);
 
     let local_ports = local.clone();
     let parts = Parts {
@@ -188,7 +189,7 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
         node: "app-1".to_owned(),
         routed: vec!["dc9".to_owned()],
         names_file: None,
-        local_ports: Arc::new(move || local_ports.lock().unwrap().clone()),
+        local_ports: Arc::new(move || local_ports.lock().clone()),
     };
     let tunnel = Reach::start(parts, stop.clone());
     let host = |name| Host::new("dc2", Kind::Service, name);
@@ -270,21 +271,21 @@ async fn a_connection_outlives_its_way_and_ends_with_its_export() {
     // The reset may arrive before the connection is established.
     let one_more = async { TcpStream::connect((at, port)).await?.read_u8().await };
     let end = timeout(TEST_TIMEOUT, one_more).await.unwrap().unwrap_err();
-    assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|reason| reason.contains("reached its limit"));
     until(&tunnel, async || tunnel.list().iter().any(is_limited)).await;
     drop((member, other));
 
     // A local service that is about to start finds its port free.
     drop(further);
-    local.lock().unwrap().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
+    local.lock().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
     let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, reason)| reason.contains("is left to a service"));
     until(&tunnel, async || tunnel.list().iter().any(is_left)).await;
     until(&tunnel, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
 
     servers.exported.store(false, Ordering::SeqCst);
     let end = timeout(TEST_TIMEOUT, socket.read_u8()).await.unwrap().unwrap_err();
-    assert_eq!(end.kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     until(&tunnel, async || tunnel.look("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
     // The listener's own task closes it, which may be after the name has its real address again.
     let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
@@ -354,7 +355,7 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     };
     let tunnel = Reach::start(parts, stop.clone());
     // As with the firewall rule, where no listener stands in the way of the second name.
-    tunnel.0.rule_looked_for.set(()).unwrap();
+    tunnel.0.redirect_rule_detected.set(()).unwrap();
     tunnel.0.redirected.send_replace(true);
     tunnel.0.read_exports("dc2", false).await;
 

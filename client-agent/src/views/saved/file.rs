@@ -169,7 +169,7 @@ mod tests {
         let saved = SavedFile::default();
         let is_saved_after = |token_version| {
             let kind = TopicKind::ServiceHealth;
-            let content = ServiceContent::whole(&ServiceView::default());
+            let content = ServiceContent::to_snapshot(&ServiceView::default());
             saved.learn(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
             saved.recall(kind, "dc2/web", Duration::from_secs(3600)).is_some()
         };
@@ -188,7 +188,7 @@ mod tests {
         let path = dir.join("views");
         let saved = SavedFile::default();
         saved.open(path.clone(), None);
-        let content = ServiceContent::whole(&ServiceView::default());
+        let content = ServiceContent::to_snapshot(&ServiceView::default());
         saved.learn(
             TopicKind::ServiceHealth,
             "dc2/web",

@@ -272,9 +272,9 @@ enum Input {
 
 /// Any input, whether or not a correct server would cause it.
 fn any_input() -> impl Strategy<Value = Input> {
-    let millis = || prop_oneof![3 => Just(0), 1 => 0..10_000_u64];
+    let millis = || prop_oneof![3 => Just(0_u64), 1 => 0..10_000_u64];
     let change = prop_oneof![
-        4 => (0..3, 0..100).prop_map(|(node, port)| upsert(&format!("n{node}"), port)),
+        4 => (0..3_u8, 0..100_i32).prop_map(|(node, port)| upsert(&format!("n{node}"), port)),
         1 => Just(Change::ServiceHealth(ServiceHealthChange::default())),
         4 => millis().prop_map(|last_contact_ms| Change::Heartbeat(Heartbeat { last_contact_ms })),
         1 => Just(Change::Names(NamesChange::default())),
