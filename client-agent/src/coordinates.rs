@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_members_tell_less_often() {
+    fn many_members_send_coordinates_less_often() {
         let pace = Pace::default();
         let s = Duration::from_secs_f64;
         assert_eq!([pace.next(3, 0.0), pace.next(3, 1.0), pace.next(960, 0.5)], [s(15.0), s(30.0), s(22.5)]);

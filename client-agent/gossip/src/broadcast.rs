@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_told_so_often_and_the_least_told_first() {
+    fn transmissions_are_bounded_and_the_least_transmitted_update_goes_first() {
         let mut queue = BroadcastQueue::default();
         queue.add(liveness("a"), vec![b'a'; 4], 3);
         queue.add(liveness("b"), vec![b'b'; 4], 3);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_proven_and_not_told() {
+    fn a_key_is_proven_without_being_revealed() {
         let ours = key(7, 32);
         let other = key(8, 32);
         let proof = ours.sign(b"about this");

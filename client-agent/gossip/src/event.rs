@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn heard_once() {
+    fn an_event_is_delivered_once() {
         let mut history = EventHistory::default();
         assert_eq!(history.next(), 1);
         assert!(history.learn(event(7, 5)));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_hears_only_what_comes_after() {
+    fn a_joining_node_receives_only_later_events() {
         let mut history = EventHistory::default();
         history.witness(50);
         assert!(!history.learn(event(1, 50)));

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn only_news_spreads() {
+    fn only_new_intents_spread() {
         let mut intents = Intents::default();
         let a = Arc::from("a");
         assert!(intents.keep_record(&record("a", 2)));

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_is_for_who_has_the_old_secret() {
+    fn a_successor_can_be_read_only_with_the_old_secret() {
         let [old, new, other] = ["old", "new", "other"].map(|text| Secret(text.to_owned()));
         let sealed = seal(&old, &new, [7; NONCE_LEN]).unwrap();
         // A file may end with a line break.

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_known_goes_on_while_the_servers_are_down_and_nobody_else_does() {
+    async fn only_cached_tokens_work_while_the_servers_are_down() {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::ZERO);
         assert!(acls.resolve(Some("good")).await.unwrap().authorizer.agent("n1", Access::Write));
         servers.down.store(1, Ordering::SeqCst);

@@ -122,7 +122,7 @@ async fn only_what_is_meant_for_the_node_is_kept() {
 }
 
 #[tokio::test]
-async fn another_site_fires_by_the_door() {
+async fn another_datacenter_fires_through_the_channel() {
     let echo = Echo::new();
     let events = agent(&echo);
     let mut client = EventsClient::new(events.channel());

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_lose_nothing() {
+    fn chunks_lose_nothing() {
         let text: Vec<u8> = (0..10_000_u32).map(|i| (i % 251) as u8).collect();
         for step in [1, 7, 4095, 4096, 4097, 10_000] {
             let mut buffer = OutputBuffer::default();

@@ -58,7 +58,7 @@ async fn the_nearest_takes_over_and_gives_back() {
 }
 
 #[tokio::test]
-async fn a_question_falls_over_when_nothing_would_do_for_it() {
+async fn a_lookup_fails_over_when_no_instance_suits_it() {
     let s = stage();
     s.failover.define(&[entry("*", &["dc2"], false, "")]);
     let mut tagged = instance("n1", "10.0.0.1", "w", "web", 82);
@@ -80,7 +80,7 @@ async fn a_question_falls_over_when_nothing_would_do_for_it() {
 
 /// As DNS and HTTP do, when one of them requires passing checks.
 #[tokio::test]
-async fn questions_for_one_service_are_answered_from_one_datacenter() {
+async fn lookups_of_one_service_are_answered_from_one_datacenter() {
     let s = stage();
     s.failover.learn_sites(vec![site("dc2", 5_000), site("dc3", 5_100)]);
     s.failover.define(&[entry("web", &[], true, "")]);
@@ -179,7 +179,7 @@ async fn a_view_older_than_the_response_is_waited_for() {
 }
 
 #[tokio::test]
-async fn who_waits_is_told() {
+async fn a_waiter_is_woken_by_a_change() {
     let s = stage();
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     let selection = s.decide(plain("web")).await;

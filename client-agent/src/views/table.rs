@@ -399,7 +399,7 @@ mod tests {
 
     /// Readers may run before the timer that reports the silence.
     #[test]
-    fn content_tells_its_age_at_once_after_a_pause() {
+    fn content_has_an_age_at_once_after_a_pause() {
         let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
         let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);

@@ -35,7 +35,7 @@ pub(super) fn soon() -> Instant {
 }
 
 #[tokio::test]
-async fn first_question_then_warm_then_changes() {
+async fn first_lookup_then_warm_then_changes() {
     let s = stage();
     assert!(s.views.peek_service("dc1", "web").is_none());
     let fresh = s.views.service(None, "web", soon()).await.unwrap();

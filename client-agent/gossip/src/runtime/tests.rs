@@ -362,7 +362,7 @@ fn what_callers_spawn_can_be_spawned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_outside_of_the_allowed_networks_is_not_heard() {
+async fn nodes_outside_the_allowed_networks_are_ignored() {
     let network = |text: &str| causeway_util::network::parse(text).unwrap();
     let closed = Node::start(Config { allowed: vec![network("10.0.0.0/8")], ..config("closed") }).await;
     let open =
@@ -534,7 +534,7 @@ async fn a_call_that_comes_twice_rotates_once() {
 
 /// A stopped agent returns with the old key and the old CA. Both stay until it is back or pruned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_left_holds_up_a_rotation_until_it_is_forgotten() {
+async fn a_member_that_left_blocks_a_rotation_until_it_is_pruned() {
     let stays = Node::start(Config { keys: vec![Key::new(&[7; 32]).unwrap()], ..config("stays") }).await;
     stays.gossip.set_settings(Arc::new(NoFiles));
     let rotate =
@@ -577,7 +577,7 @@ async fn who_left_holds_up_a_rotation_until_it_is_forgotten() {
 
 /// An agent of release 0.1.0 cannot say whether it uses a token that ends. It is reported with what to do, and not waited for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_cannot_take_part_in_a_rotation_is_named() {
+async fn members_that_cannot_take_part_in_a_rotation_are_named() {
     let mut old = config("old");
     old.tags.insert(tag::BUILD.to_owned(), "1.8.7:causeway-0.1.0".to_owned());
     let nodes = [Node::start(config("new")).await, Node::start(old).await, Node::start(config("other")).await];

@@ -18,7 +18,7 @@ impl World {
 }
 
 #[test]
-fn an_event_is_heard_once_by_all_that_are_up() {
+fn every_live_member_receives_an_event_once() {
     for seed in 0..3 {
         // With so much packet loss some members miss an event, and get it in a state exchange.
         let mut world = World::cluster(seed, 0.3, 15);
@@ -75,7 +75,7 @@ fn a_flood_of_events_is_bounded_and_nobody_fails_by_it() {
 }
 
 #[test]
-fn who_was_cut_off_hears_it_afterwards_and_who_restarts_does_not() {
+fn a_partitioned_member_receives_an_event_later_and_a_restarted_one_does_not() {
     let mut world = World::cluster(12, 0.0, 6);
     for n in 4..6 {
         world.sides.insert(addr(n), 1);

@@ -64,7 +64,7 @@ fn loss_makes_no_false_failure() {
 
 /// An update may miss a member. If that probes the old generation of a restarted one, it must get an answer.
 #[test]
-fn who_missed_a_new_life_hears_of_it_by_asking_the_old_one() {
+fn a_member_that_missed_a_new_generation_learns_it_by_probing_the_old_one() {
     let mut world = World::cluster(1, 0.0, 40);
     let id = |world: &World, n| world.nodes[&addr(n)].id().clone();
     let old = id(&world, 1);
@@ -326,7 +326,7 @@ fn time_in_which_we_did_not_run_does_not_count() {
 
 /// A suspect can refute the suspicion only if it learns of it.
 #[test]
-fn a_suspect_is_told_that_it_is_suspected() {
+fn a_suspect_is_notified() {
     let (_, effects, _) = alone_with_a_mute(s(50), Duration::ZERO);
     let tells = |packet: &[u8]| {
         let packet = Packet::decode(packet).unwrap();

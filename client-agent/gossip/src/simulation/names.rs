@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn who_leaves_is_left_everywhere_and_never_failed() {
+fn a_leaving_member_is_left_everywhere_and_never_failed() {
     for seed in 0..20 {
         let mut world = World::cluster(seed, 0.05, 8);
         world.nodes.get_mut(&addr(4)).unwrap().begin_leave();
@@ -171,7 +171,7 @@ fn failed_members_are_forgotten_in_the_end() {
 }
 
 #[test]
-fn another_datacenter_is_told_so() {
+fn a_node_of_another_datacenter_is_refused_with_the_reason() {
     let mut world = World::cluster(9, 0.0, 1);
     let in_dc = |dc: &str| -> BTreeMap<String, String> { [("dc".to_owned(), dc.to_owned())].into() };
     world.start_at("m0", addr(9), 1);
@@ -184,7 +184,7 @@ fn another_datacenter_is_told_so() {
 /// A pruned member that rejoins does not learn of its earlier generation. With a clock that is behind, it must not approach that
 /// generation one step at a time, notifying all members each time.
 #[test]
-fn who_was_pruned_comes_back_with_a_clock_that_is_behind() {
+fn a_pruned_member_comes_back_with_a_clock_that_is_behind() {
     for behind in [10, 1000, 3_600_000] {
         let mut world = World::new(1, 0.0);
         for i in 0..5 {

@@ -17,7 +17,7 @@ fn tapped(world: &mut World, time: Duration, received: &mut Vec<Vec<u8>>) {
 }
 
 #[test]
-fn what_was_heard_once_and_is_sent_again_to_all_changes_nothing() {
+fn replayed_packets_change_nothing() {
     for seed in 0..4 {
         let mut world = World::cluster(seed, 0.0, 5);
         let mut tape = Vec::new();

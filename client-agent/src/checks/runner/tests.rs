@@ -72,7 +72,7 @@ async fn a_tcp_check_follows_its_server() {
 }
 
 #[tokio::test]
-async fn a_check_is_run_at_once_for_who_asks() {
+async fn a_check_is_run_at_once_on_request() {
     let bench = bench(Settings::new("n1"));
     let script = every_second("script", CheckKind::Script(ScriptCheck::Shell("echo hm; exit 1".into())));
     let ttl_check = CheckDefinition { interval: Duration::ZERO, ttl: SECOND, ..every_second("told", CheckKind::Ttl) };
@@ -88,7 +88,7 @@ async fn a_check_is_run_at_once_for_who_asks() {
 }
 
 #[tokio::test]
-async fn a_check_that_is_redefined_during_its_run_is_run_again_for_who_asked() {
+async fn a_check_that_is_redefined_during_a_requested_run_is_run_again() {
     let bench = bench(Settings::new("n1"));
     let file = tempfile::NamedTempFile::new().unwrap();
     let hourly = |text: &str| {

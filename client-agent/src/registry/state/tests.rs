@@ -83,7 +83,7 @@ fn refusals_change_nothing() {
 }
 
 #[test]
-fn a_ttl_check_lives_on_what_it_is_told() {
+fn a_ttl_check_lives_on_its_updates() {
     let mut s = state();
     let t0 = Instant::now();
     s.add_check(ttl("c"), Source::Api, t0).unwrap();
@@ -106,7 +106,7 @@ fn a_ttl_check_lives_on_what_it_is_told() {
 }
 
 #[test]
-fn a_ttl_check_nobody_tells_anything_expires_too() {
+fn a_ttl_check_without_any_update_expires_too() {
     let mut s = state();
     let t0 = Instant::now();
     s.add_check(CheckDefinition { status: Some(Status::Passing), ..ttl("c") }, Source::Api, t0).unwrap();

@@ -396,7 +396,7 @@ fn server(id: &str) -> causeway_proto::member::Member {
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_lost_everything_are_told_at_once() {
+async fn servers_that_lost_everything_are_synced_at_once() {
     let members = watch::Sender::new(Members::from(vec![server("1")]));
     let bench = bench_with(Fake::default(), Settings { members: Some(members.subscribe()), ..Settings::default() });
     bench.registry.add_service(web("w"), Source::Api, false).await.unwrap();

@@ -140,7 +140,7 @@ fn until<'a>(tunnel: &'a Reach, holds: impl AsyncFn() -> bool + 'a) -> impl Futu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_outlives_its_way_and_ends_with_its_export() {
+async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(echo(listener));

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_spreads_those_who_wait_and_shortens_no_pause() {
+    async fn an_answer_spreads_the_waiting_views_and_shortens_no_delay() {
         let outages = Outages::default();
         let delay = Duration::from_secs(1);
         let answer = async {

@@ -62,7 +62,7 @@ fn old_content_stays_until_the_new_snapshot_is_whole() {
 }
 
 #[test]
-fn the_age_counts_from_what_was_last_heard() {
+fn the_age_counts_from_the_last_confirmation() {
     let t = Instant::now();
     let at = |s| t + Duration::from_secs(s);
     let age = |m: &Machine<ServiceContent>, s| m.state().age(at(s)).map(|age| age.as_secs());
