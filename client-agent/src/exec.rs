@@ -31,8 +31,6 @@ enum JobError {
 mod tests {
     use causeway_api::exec_job::{Call, join};
 
-    use super::*;
-
     #[test]
     fn keys_are_joined_as_go_does() {
         for (parts, joined) in [

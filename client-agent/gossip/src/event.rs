@@ -163,16 +163,14 @@ impl EventHistory {
     }
 
     /// Whether an event is new.
-    // rename: is_new
-    pub fn is_news(&self, event: &Event) -> bool {
+    pub fn is_new(&self, event: &Event) -> bool {
         event.ltime > self.floor
             && event.ltime <= self.clock.saturating_add(MAX_LAMPORT_LEAP)
             && !self.ids.contains(&event.id)
     }
 
     /// Records an event. Returns whether it is new.
-    // rename: record
-    pub fn learn(&mut self, event: Event) -> bool {
+    pub fn record(&mut self, event: Event) -> bool {
         let is_new = event.ltime > self.floor
             && event.ltime <= self.clock.saturating_add(MAX_LAMPORT_LEAP)
             && !self.ids.contains(&event.id);
@@ -204,8 +202,7 @@ impl EventHistory {
     }
 
     /// Slot of the latest event among those in retransmission.
-    // rename: slot
-    pub fn place(&self) -> u64 {
+    pub fn slot(&self) -> u64 {
         self.count % MAX_RETRANSMITTED_EVENTS
     }
 
@@ -262,14 +259,14 @@ mod tests {
     fn an_event_is_delivered_once() {
         let mut history = EventHistory::default();
         assert_eq!(history.next(), 1);
-        assert!(history.learn(event(7, 5)));
-        assert!(!history.learn(event(7, 5)));
-        assert!(!history.learn(event(7, 9)), "the same event, fired by two servers");
-        assert!(history.learn(event(8, 5)), "two at the same time");
-        assert!(history.learn(event(9, 2)), "late, and never heard");
+        assert!(history.record(event(7, 5)));
+        assert!(!history.record(event(7, 5)));
+        assert!(!history.record(event(7, 9)), "the same event, fired by two servers");
+        assert!(history.record(event(8, 5)), "two at the same time");
+        assert!(history.record(event(9, 2)), "late, and never heard");
         assert_eq!((history.next(), history.take().len(), history.take().len()), (6, 3, 0));
-        assert!(!history.learn(event(10, 0)), "not fired");
-        assert!(!history.learn(event(11, u64::MAX)), "from the end of time");
+        assert!(!history.record(event(10, 0)), "not fired");
+        assert!(!history.record(event(11, u64::MAX)), "from the end of time");
         assert_eq!(history.next(), 6);
     }
 
@@ -278,14 +275,14 @@ mod tests {
         let mut history = EventHistory::default();
         let all = MAX_REMEMBERED_IDS as u128 * 2;
         for id in 1..=all {
-            assert!(history.learn(event(id, id as u64)));
+            assert!(history.record(event(id, id as u64)));
         }
         assert_eq!(
             (history.ids.len(), history.order.len(), history.waiting.len()),
             (MAX_REMEMBERED_IDS, MAX_REMEMBERED_IDS, MAX_WAITING_EVENTS)
         );
         for id in 1..=all {
-            assert!(!history.learn(event(id, id as u64)), "{id}");
+            assert!(!history.record(event(id, id as u64)), "{id}");
         }
     }
 
@@ -293,10 +290,10 @@ mod tests {
     fn a_joining_node_receives_only_later_events() {
         let mut history = EventHistory::default();
         history.witness(50);
-        assert!(!history.learn(event(1, 50)));
-        assert!(history.learn(event(2, 51)));
+        assert!(!history.record(event(1, 50)));
+        assert!(history.record(event(2, 51)));
         history.witness(90);
-        assert!(history.learn(event(3, 60)), "missed until states were exchanged");
+        assert!(history.record(event(3, 60)), "missed until states were exchanged");
         history.witness(u64::MAX);
         assert_eq!(history.next(), 91);
     }
@@ -305,7 +302,7 @@ mod tests {
     fn the_recent_is_bounded_in_time_and_number() {
         let mut history = EventHistory::default();
         for id in 1..=1000 {
-            history.learn(event(id, id as u64));
+            history.record(event(id, id as u64));
         }
         assert_eq!(
             (history.recent().len() as u64, history.recent()[0].id),
@@ -314,7 +311,7 @@ mod tests {
         for _ in 0..EXCHANGE_RETENTION_TICKS {
             history.tick();
         }
-        history.learn(event(2000, 2000));
+        history.record(event(2000, 2000));
         assert_eq!(history.recent().len() as u64, MAX_RETRANSMITTED_EVENTS);
         history.tick();
         assert_eq!(history.recent().iter().map(|e| e.id).collect::<Vec<_>>(), [2000]);
@@ -325,8 +322,8 @@ mod tests {
         let mut history = EventHistory::default();
         let places: HashSet<u64> = (1..=3 * u128::from(MAX_RETRANSMITTED_EVENTS))
             .map(|id| {
-                history.learn(event(id, id as u64));
-                history.place()
+                history.record(event(id, id as u64));
+                history.slot()
             })
             .collect();
         assert_eq!(places.len() as u64, MAX_RETRANSMITTED_EVENTS);

@@ -306,7 +306,7 @@ impl Machine {
 
     /// Number of other members that are not down.
     pub fn active(&self) -> usize {
-        self.table.answering()
+        self.table.active_count()
     }
 
     /// Local health score. 0: timers are on time; up to 3: this process gets too little CPU time.
@@ -336,7 +336,7 @@ impl Machine {
 
     /// Latest time for the next call of [`Self::handle_timeout`].
     pub fn next_wakeup(&self) -> Duration {
-        self.due().min(self.tick_at).min(self.exchange_at).min(self.reconnect_at)
+        self.next_protocol_timer().min(self.tick_at).min(self.exchange_at).min(self.reconnect_at)
     }
 
     /// Handles a packet, without envelope. Invalid packets are refused.
@@ -440,7 +440,7 @@ impl Machine {
         self.discount_pauses(now);
         self.probe_indirectly(now);
         if self.probe_at <= now {
-            self.probe_at = now + self.slowed(self.timing.probe_interval);
+            self.probe_at = now + self.scaled_by_health(self.timing.probe_interval);
             self.probe_next(now);
         }
         self.end_suspicions(now);
@@ -530,7 +530,7 @@ impl Machine {
             return Err(ForceLeaveError::Itself(name.to_owned()));
         }
         let known = self.table.get(name).ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
-        if !known.answers() {
+        if !known.is_active() {
             let name = Arc::clone(&known.id.name);
             let generation = known.id.generation;
             self.apply_item(now, Item::Forced { name, generation, prune });
@@ -642,8 +642,7 @@ impl Machine {
     }
 
     /// Number of times that each member transmits an update.
-    // rename: transmissions
-    fn times(&self) -> u8 {
+    fn transmissions(&self) -> u8 {
         // If each of n members transmits an update t times, a share of e^-t misses it. The plain logarithm would leave out one in
         // a thousand now and then.
         let log = ((self.active() + 2) as f64).log10().ceil() + 1.0;

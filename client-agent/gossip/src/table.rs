@@ -33,8 +33,7 @@ pub struct Entry {
 
 impl Entry {
     /// Whether it is not down.
-    // rename: is_active
-    pub fn answers(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.state != State::Down
     }
 
@@ -87,8 +86,7 @@ fn hash(name: &str) -> u32 {
 #[derive(Debug, Default)]
 pub struct Table {
     all: Vec<Entry>,
-    // rename: active_count
-    answering: usize,
+    active_count: usize,
     /// Positions still to be probed in this round.
     round: Vec<u16>,
 }
@@ -100,9 +98,8 @@ impl Table {
     }
 
     /// Number of members that are not down.
-    // rename: active_count
-    pub fn answering(&self) -> usize {
-        self.answering
+    pub fn active_count(&self) -> usize {
+        self.active_count
     }
 
     /// Reserves memory for more members.
@@ -112,11 +109,10 @@ impl Table {
 
     /// Position of a name.
     pub fn find(&self, name: &str) -> Option<usize> {
-        self.place(name).ok()
+        self.search(name).ok()
     }
 
-    // rename: search
-    fn place(&self, name: &str) -> Result<usize, usize> {
+    fn search(&self, name: &str) -> Result<usize, usize> {
         let hash = hash(name);
         self.all.binary_search_by(|entry| entry.hash.cmp(&hash).then_with(|| (*entry.id.name).cmp(name)))
     }
@@ -138,13 +134,13 @@ impl Table {
 
     /// Applies an update about a member. `record` is called if the member is new.
     pub fn learn(&mut self, update: &Update, record: impl FnOnce() -> Option<Arc<Record>>) -> UpdateOutcome {
-        match self.place(&update.id.name) {
+        match self.search(&update.id.name) {
             Ok(index) => {
                 let Some(entry) = self.all.get_mut(index) else { return UpdateOutcome::Ignored };
-                let answered = entry.answers();
+                let answered = entry.is_active();
                 let is_newer = entry.learn(update);
-                self.answering += usize::from(entry.answers());
-                self.answering -= usize::from(answered);
+                self.active_count += usize::from(entry.is_active());
+                self.active_count -= usize::from(answered);
                 match (is_newer, entry.id == update.id) {
                     (true, _) => UpdateOutcome::Changed(index),
                     (false, true) => UpdateOutcome::Known(index),
@@ -161,7 +157,7 @@ impl Table {
                     state: update.state,
                     listed: None,
                 };
-                self.answering += usize::from(entry.answers());
+                self.active_count += usize::from(entry.is_active());
                 self.all.insert(index, entry);
                 UpdateOutcome::Changed(index)
             }
@@ -172,14 +168,14 @@ impl Table {
     pub fn remove(&mut self, name: &str) {
         if let Some(index) = self.find(name) {
             let entry = self.all.remove(index);
-            self.answering -= usize::from(entry.answers());
+            self.active_count -= usize::from(entry.is_active());
         }
     }
 
     /// The next member to probe. Each has one turn in a round, in random order. Insertions and removals shift positions, so that
     /// a member may get two turns, or none until the next round.
     pub fn next(&mut self, rng: &mut SmallRng) -> Option<&Entry> {
-        if self.answering == 0 {
+        if self.active_count == 0 {
             return None;
         }
         loop {
@@ -189,7 +185,7 @@ impl Table {
                 self.round.shuffle(rng);
                 continue;
             };
-            if self.all.get(usize::from(index)).is_some_and(Entry::answers) {
+            if self.all.get(usize::from(index)).is_some_and(Entry::is_active) {
                 return self.all.get(usize::from(index));
             }
         }
@@ -197,9 +193,9 @@ impl Table {
 
     /// The next live member behind this name. The order by hash forms a ring, in which each member has one successor.
     pub fn successor(&self, name: &str) -> Option<&Entry> {
-        let index = self.place(name).unwrap_or_else(|index| index);
+        let index = self.search(name).unwrap_or_else(|index| index);
         let (before, behind) = self.all.split_at_checked(index)?;
-        behind.iter().chain(before).find(|entry| entry.answers())
+        behind.iter().chain(before).find(|entry| entry.is_active())
     }
 
     /// Gives a member the next turn.
@@ -210,9 +206,9 @@ impl Table {
     /// Random live members, without `except`.
     pub fn sample(&self, rng: &mut SmallRng, count: usize, except: Option<&Id>) -> Vec<Arc<Id>> {
         let mut chosen: Vec<Arc<Id>> = Vec::new();
-        while chosen.len() < count.min(self.answering) {
+        while chosen.len() < count.min(self.active_count) {
             let fits = |index: &usize| {
-                self.all.get(*index).is_some_and(|e| e.answers() && except != Some(&*e.id) && !chosen.contains(&e.id))
+                self.all.get(*index).is_some_and(|e| e.is_active() && except != Some(&*e.id) && !chosen.contains(&e.id))
             };
             let len = self.all.len();
             let mut drawn = std::iter::repeat_with(|| rng.random_range(0..len)).take(MAX_RANDOM_DRAWS);
@@ -232,8 +228,8 @@ impl Table {
         assert!(is_sorted, "the table is not sorted, or has a name twice");
         assert!(self.all.len() <= MAX_MEMBERS as usize, "the table has too many members");
 
-        let active = self.all.iter().filter(|entry| entry.answers()).count();
-        assert_eq!(self.answering, active, "the table miscounts its active members");
+        let active = self.all.iter().filter(|entry| entry.is_active()).count();
+        assert_eq!(self.active_count, active, "the table miscounts its active members");
     }
 }
 
@@ -282,7 +278,7 @@ mod tests {
             };
             assert_eq!(learned, expected, "{is:?} {generation} {incarnation} {state:?}");
             let answers = if is_newer { state != Down } else { is != Down };
-            assert_eq!(table.answering(), usize::from(answers));
+            assert_eq!(table.active_count(), usize::from(answers));
         }
     }
 
@@ -310,7 +306,7 @@ mod tests {
         table.probe_next("n7");
         assert_eq!(&*table.next(&mut rng).unwrap().id.name, "n7");
         table.remove("n1");
-        assert_eq!((table.answering(), table.get("n1").is_none()), (74, true));
+        assert_eq!((table.active_count(), table.get("n1").is_none()), (74, true));
     }
 
     #[test]

@@ -64,7 +64,7 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
         Some((tls, with)) => {
             let connector = tls.connector(with.skip_verify, true);
             let to = address.to_owned();
-            let name = tls.name(&with.server_name, address)?;
+            let name = tls.server_name(&with.server_name, address)?;
             let connect = tower::service_fn(move |_: Uri| {
                 let connector = connector.clone();
                 let to = to.clone();

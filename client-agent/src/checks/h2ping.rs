@@ -43,7 +43,7 @@ async fn connect_and_ping(address: &str, tls: Option<(&Tls, bool)>, name: &str) 
     match tls {
         None => ping(tcp).await.map_err(PingError::Io),
         Some((tls, skip_verify)) => {
-            let name = tls.name(name, address).map_err(ConnectError::from)?;
+            let name = tls.server_name(name, address).map_err(ConnectError::from)?;
             let io = tls.connector(skip_verify, true).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
             ping(io).await.map_err(PingError::Io)
         }

@@ -215,7 +215,7 @@ async fn exchange(
     if !to.https {
         return send_over(tcp, request, limit).await;
     }
-    let name = tls.name(&check.tls_server_name, &to.host).map_err(ConnectError::from)?;
+    let name = tls.server_name(&check.tls_server_name, &to.host).map_err(ConnectError::from)?;
     let tls = tls.connector(check.tls_skip_verify, false).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
     send_over(tls, request, limit).await
 }

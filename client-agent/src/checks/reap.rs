@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use crate::registry::Local;
 
 /// Minimum time a check must have been critical, as in Consul.
-// rename: MIN_CRITICAL_TIME
-pub const MINIMUM: Duration = Duration::from_secs(60);
+pub const MIN_CRITICAL_TIME: Duration = Duration::from_secs(60);
 /// Interval of the search, as in Consul.
 // rename-later: REAP_INTERVAL
 pub const EVERY: Duration = Duration::from_secs(30);
@@ -53,7 +52,7 @@ mod tests {
         }
 
         let ids = |state: &State, s: u32| {
-            due(state.local(), MINIMUM, t0 + s * second).into_iter().map(|d| d.0).collect::<Vec<_>>()
+            due(state.local(), MIN_CRITICAL_TIME, t0 + s * second).into_iter().map(|d| d.0).collect::<Vec<_>>()
         };
         assert!(ids(&state, 59).is_empty(), "five seconds count as a minute");
         assert_eq!(ids(&state, 60), ["short"]);

@@ -70,7 +70,7 @@ impl Settings {
             docker: PathBuf::from("/var/run/docker.sock"),
             at_once: 128,
             reap_every: reap::EVERY,
-            reap_minimum: reap::MINIMUM,
+            reap_minimum: reap::MIN_CRITICAL_TIME,
         }
     }
 }
@@ -123,7 +123,7 @@ impl TlsInUse {
                 };
                 let cert = read(&own.cert)?;
                 let key = read(&own.key)?;
-                Tls::showing(&authorities, Some((&cert, &key)), own.server_name.clone())
+                Tls::with_client_certificate(&authorities, Some((&cert, &key)), own.server_name.clone())
             }
         };
         tls.map(StagedTls).map_err(|e| StartError(e.to_string()))

@@ -12,7 +12,7 @@ pub(super) async fn run(address: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     let result = match TcpStream::connect(address).await {
         Err(error) => Err(ConnectError::dial(address, error)),
         Ok(_) if !with.on => Ok(()),
-        Ok(tcp) => match tls.name(&with.server_name, address) {
+        Ok(tcp) => match tls.server_name(&with.server_name, address) {
             Err(error) => Err(error.into()),
             Ok(name) => {
                 let result = tls.connector(with.skip_verify, false).connect(name, tcp).await;

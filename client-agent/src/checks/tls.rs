@@ -24,12 +24,11 @@ pub(crate) struct Tls {
 impl Tls {
     /// Trusts the CAs in these PEM texts.
     pub(crate) fn new(authorities: &[Vec<u8>]) -> Result<Self, rustls::Error> {
-        Self::showing(authorities, None, String::new())
+        Self::with_client_certificate(authorities, None, String::new())
     }
 
     /// As [`Tls::new`], with a client certificate (PEM of the chain and its key) and a default `name` to verify.
-    // rename: with_client_certificate
-    pub(crate) fn showing(
+    pub(crate) fn with_client_certificate(
         authorities: &[Vec<u8>],
         own: Option<(&[u8], &[u8])>,
         name: String,
@@ -54,8 +53,7 @@ impl Tls {
     }
 
     /// The name to verify for `host` or `host:port`.
-    // rename: server_name
-    pub(super) fn name(&self, configured: &str, address: &str) -> Result<ServerName<'static>, ServerNameError> {
+    pub(super) fn server_name(&self, configured: &str, address: &str) -> Result<ServerName<'static>, ServerNameError> {
         let with_port = address
             .rsplit_once(':')
             .filter(|(host, port)| port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')));

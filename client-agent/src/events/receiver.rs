@@ -63,13 +63,12 @@ impl Events {
         }));
         let keeper = events.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(keeper.keep(received, meant)).await;
+            stop.run_until_cancelled(keeper.receive_events(received, meant)).await;
         });
         events
     }
 
-    // rename: receive_events
-    async fn keep(self, mut received: broadcast::Receiver<Arc<Event>>, meant: Services) {
+    async fn receive_events(self, mut received: broadcast::Receiver<Arc<Event>>, meant: Services) {
         loop {
             let event = match received.recv().await {
                 Ok(event) => event,

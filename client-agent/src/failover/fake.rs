@@ -36,7 +36,7 @@ pub fn stage() -> Stage {
     let stop = CancellationToken::new();
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let failover = Failover::idle(fake.channel(), views.clone(), stop.clone());
-    failover.learn_sites(vec![site("dc2", 80_000), site("dc3", 5_000)]);
+    failover.set_datacenters(vec![site("dc2", 80_000), site("dc3", 5_000)]);
     for (dc, port) in [("dc1", 81), ("dc2", 82), ("dc3", 83)] {
         fake.put(dc, instance("n1", "10.0.0.1", "w", "web", port));
     }
@@ -61,7 +61,7 @@ impl Stage {
         let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let now = Instant::now();
-            self.failover.look_around(now);
+            self.failover.reevaluate(now);
             let selection = self.decide(query).await;
             self.failover.check_invariants();
             if at(&selection) == datacenter {

@@ -155,25 +155,24 @@ impl Machine {
             self.current = best.and_then(|c| c.site.clone());
             // Starts the hysteresis of preferred datacenters.
             let current = candidates.iter().find(|c| c.site == self.current)?;
-            return self.watch(now, hysteresis, measured, candidates, current);
+            return self.track_preferred(now, hysteresis, measured, candidates, current);
         };
 
-        let wakeup = self.watch(now, hysteresis, measured, candidates, current);
+        let wakeup = self.track_preferred(now, hysteresis, measured, candidates, current);
         let due = |c: &&Candidate| {
             let since = self.better_since.get(&c.site);
             since.is_some_and(|since| now.saturating_duration_since(*since) >= hysteresis)
         };
         if let Some(next) = candidates.iter().filter(due).min_by_key(order) {
             self.current = next.site.clone();
-            return self.watch(now, hysteresis, measured, candidates, next);
+            return self.track_preferred(now, hysteresis, measured, candidates, next);
         }
 
         wakeup
     }
 
     /// Records since when preferred datacenters have been available. Returns when the first one may take over.
-    // rename: track_preferred
-    fn watch(
+    fn track_preferred(
         &mut self,
         now: Instant,
         hysteresis: Duration,

@@ -36,7 +36,7 @@ async fn the_nearest_takes_over_and_gives_back() {
     // Meanwhile the views of the other datacenters stay open.
     let end = Instant::now() + TEST_TIMEOUT;
     while s.views.peek_service("dc3", "web").is_none() || s.views.peek_service("dc2", "web").is_none() {
-        s.failover.look_around(Instant::now());
+        s.failover.reevaluate(Instant::now());
         assert!(Instant::now() < end);
         sleep(Duration::from_millis(5)).await;
     }
@@ -82,12 +82,12 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
 #[tokio::test]
 async fn lookups_of_one_service_are_answered_from_one_datacenter() {
     let s = stage();
-    s.failover.learn_sites(vec![site("dc2", 5_000), site("dc3", 5_100)]);
+    s.failover.set_datacenters(vec![site("dc2", 5_000), site("dc3", 5_100)]);
     s.failover.define(&[entry("web", &[], true, "")]);
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
     // Round trip times fluctuate.
-    s.failover.learn_sites(vec![site("dc2", 5_000), site("dc3", 4_900)]);
+    s.failover.set_datacenters(vec![site("dc2", 5_000), site("dc3", 4_900)]);
     assert_eq!(at(&s.decide(plain("web")).await), "dc2");
     assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
 }
@@ -99,7 +99,7 @@ async fn any_asks_the_own_first_then_the_nearest() {
     assert_eq!(at(&s.decide(any).await), "own");
     s.set("dc1", 81, "critical");
     s.until(any, "dc3").await;
-    s.failover.learn_sites(vec![site("dc2", 1_000), site("dc3", 5_000)]);
+    s.failover.set_datacenters(vec![site("dc2", 1_000), site("dc3", 5_000)]);
     s.until(any, "dc2").await;
     s.set("dc1", 81, "passing");
     s.until(any, "own").await;
@@ -131,7 +131,7 @@ async fn looking_at_failover_leaves_other_datacenters_alone() {
     for _ in 0..3 {
         let shown = s.failover.elsewhere(Instant::now() + TEST_TIMEOUT).await;
         assert_eq!((shown.found.len(), shown.unasked.len(), open()), (32, 68, 32));
-        s.failover.look_around(Instant::now());
+        s.failover.reevaluate(Instant::now());
     }
     // A service that was looked up is always reported.
     s.until(plain("s99"), "dc2").await;

@@ -171,10 +171,8 @@ impl Selection {
 /// A decision, and the versions of its inputs.
 #[derive(Debug, Default)]
 struct Decision {
-    // rename: datacenter
-    site: Option<Arc<str>>,
-    // rename: change_count
-    turn: u64,
+    datacenter: Option<Arc<str>>,
+    change_count: u64,
     /// The views and their versions.
     from: Vec<(Arc<ViewVersion>, u64)>,
     /// Version of definitions and datacenters.
@@ -228,8 +226,7 @@ struct Inner {
     definitions: Arc<ArcSwap<Definitions>>,
     /// Whether the servers have sent the definitions and imports. Until then nothing is imported.
     has_definitions: watch::Sender<bool>,
-    // rename: datacenters
-    sites: Arc<ArcSwap<Datacenters>>,
+    datacenters: Arc<ArcSwap<Datacenters>>,
     choices: RwLock<HashMap<Box<str>, Arc<Choice>>>,
     /// Wakes the re-evaluation of choices, which rests while there are none.
     chosen: Notify,
@@ -283,7 +280,7 @@ impl Failover {
             own,
             definitions: Arc::default(),
             has_definitions: watch::Sender::new(true),
-            sites: Arc::default(),
+            datacenters: Arc::default(),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
@@ -318,12 +315,12 @@ impl Failover {
     /// The datacenter for a lookup, if known from memory.
     // rename-later: cached_selection
     pub fn look(&self, query: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
-        self.pick(query, now, false)
+        self.select(query, now, false)
     }
 
     /// As [`Failover::cached_selection`], but waits for the first snapshots of the views until the deadline.
     pub async fn decide(&self, query: FailoverQuery<'_>, deadline: Instant) -> Selection {
-        if let Some(selection) = self.pick(query, Instant::now(), false) {
+        if let Some(selection) = self.select(query, Instant::now(), false) {
             return selection;
         }
         let inner = &*self.0;
@@ -337,14 +334,14 @@ impl Failover {
         if !self.is_available_locally(query, definition.only_passing) {
             self.query_candidates(query, &definition, deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT)).await;
         }
-        self.pick(query, Instant::now(), true).unwrap_or_else(|| Selection::own(None))
+        self.select(query, Instant::now(), true).unwrap_or_else(|| Selection::own(None))
     }
 
     /// Waits for the first snapshots of the other datacenters that may answer. Returns whether one of them can: it has a suitable instance, or
     /// it neither answered nor refused.
     async fn query_candidates(&self, query: FailoverQuery<'_>, definition: &Definition, deadline: Instant) -> bool {
         let inner = &*self.0;
-        if definition.is_measured() && !inner.sites.load().known {
+        if definition.is_measured() && !inner.datacenters.load().known {
             let _ = timeout_at(deadline.into(), inner.fetch_datacenters(0)).await;
         }
         let candidates = inner.candidates(definition, query.name);
@@ -423,7 +420,7 @@ impl Failover {
         let mut names = BTreeSet::new();
         for choice in inner.choices.read().values() {
             known.insert(choice.name.to_string());
-            if choice.decided.load().site.is_some() {
+            if choice.decided.load().datacenter.is_some() {
                 names.insert(choice.name.to_string());
             }
         }
@@ -489,8 +486,7 @@ impl Failover {
     }
 
     /// `has_waited`: the caller has waited already, so missing content counts as unavailable.
-    // rename: select
-    fn pick(&self, query: FailoverQuery<'_>, now: Instant, has_waited: bool) -> Option<Selection> {
+    fn select(&self, query: FailoverQuery<'_>, now: Instant, has_waited: bool) -> Option<Selection> {
         let inner = &*self.0;
         let guard =
             Guard { version: inner.definitions_version.version(), view_version: inner.definitions_version.clone() };
@@ -519,7 +515,7 @@ impl Failover {
             Lookup::Cold => return None,
         };
         if !own.as_ref().is_some_and(|live| has_suitable_instance(live, query.tags, strict)) {
-            if definition.is_measured() && !inner.sites.load().known && !has_waited {
+            if definition.is_measured() && !inner.datacenters.load().known && !has_waited {
                 return None;
             }
             let mut exists = own.as_ref().is_some_and(|live| !live.value.instances.is_empty());
@@ -583,12 +579,11 @@ impl Failover {
             if inner.stop.run_until_cancelled(next).await.is_none() {
                 return;
             }
-            self.look_around(Instant::now());
+            self.reevaluate(Instant::now());
         }
     }
 
-    // rename: reevaluate
-    pub(super) fn look_around(&self, now: Instant) {
+    pub(super) fn reevaluate(&self, now: Instant) {
         let inner = &*self.0;
         let all: Vec<_> = {
             let choices = inner.choices.read();
@@ -599,16 +594,16 @@ impl Failover {
             // New definitions drop only the choices for the agent's own token at once.
             let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
             let is_outdated = !is_rule(&inner.any) && !inner.definitions.load().find(&choice.name).is_some_and(is_rule);
-            if is_outdated || choice.view_version.idle(now) > CHOICE_IDLE_TIMEOUT {
+            if is_outdated || choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
                 let mut choices = inner.choices.write();
                 if choices.get(&*key).is_some_and(|stored| Arc::ptr_eq(stored, &choice)) {
                     choices.remove(&*key);
                 }
-                choice.view_version.beat();
+                choice.view_version.invalidate();
                 continue;
             }
 
-            inner.decide(&choice, now);
+            inner.update_decision(&choice, now);
             for (view_version, _) in &choice.decided.load().from {
                 view_version.touch(now);
             }
@@ -627,8 +622,8 @@ impl Failover {
             let machine = choice.machine.lock();
             let decision = choice.decided.load();
             let name = &choice.name;
-            assert_eq!(decision.site.as_ref(), machine.current(), "the decision for {name} is not its machine's");
-            assert_eq!(decision.turn, *choice.changes.borrow(), "waiters for {name} missed a change");
+            assert_eq!(decision.datacenter.as_ref(), machine.current(), "the decision for {name} is not its machine's");
+            assert_eq!(decision.change_count, *choice.changes.borrow(), "waiters for {name} missed a change");
         }
     }
 
@@ -640,9 +635,8 @@ impl Failover {
 
     /// Applies the datacenters known to the gateways.
     #[cfg(any(test, fuzzing, feature = "testing"))]
-    // rename: set_datacenters
-    pub fn learn_sites(&self, list: Vec<Site>) {
-        self.0.learn_sites(list);
+    pub fn set_datacenters(&self, list: Vec<Site>) {
+        self.0.set_datacenters(list);
     }
 }
 
@@ -675,27 +669,27 @@ impl Inner {
     fn candidates(&self, definition: &Definition, service: &str) -> Vec<(Arc<str>, u64, bool)> {
         let definitions = self.definitions.load();
         let has_definitions = *self.has_definitions.borrow();
-        definition
-            .candidates(&self.sites.load().list, &self.own, |dc| has_definitions && definitions.takes(dc, service))
+        definition.candidates(&self.datacenters.load().list, &self.own, |dc| {
+            has_definitions && definitions.takes(dc, service)
+        })
     }
 
     fn selection_of(&self, choice: &Choice, now: Instant) -> Selection {
         choice.view_version.touch(now);
-        self.decide(choice, now);
+        self.update_decision(choice, now);
         // Read before the datacenter, so that any later change invalidates the guard.
         let version = choice.view_version.version();
         let decided = choice.decided.load_full();
         Selection {
-            site: decided.site.clone(),
+            site: decided.datacenter.clone(),
             guard: Some(Guard { view_version: choice.view_version.clone(), version }),
-            turn: Some(decided.turn),
+            turn: Some(decided.change_count),
             changes: Some(choice.changes.subscribe()),
         }
     }
 
     /// Decides again if an input changed.
-    // rename: update_decision
-    fn decide(&self, choice: &Choice, now: Instant) {
+    fn update_decision(&self, choice: &Choice, now: Instant) {
         let inputs_version = self.inputs_version.load(Ordering::Acquire);
         let last = choice.decided.load();
         if !last.unsettled && last.is_current(inputs_version, now) {
@@ -737,11 +731,11 @@ impl Inner {
         let datacenter = machine.current().cloned();
 
         let last = choice.decided.load();
-        let moved = last.site != datacenter;
-        let turn = last.turn + u64::from(moved);
+        let moved = last.datacenter != datacenter;
+        let turn = last.change_count + u64::from(moved);
         choice.decided.store(Arc::new(Decision {
-            site: datacenter.clone(),
-            turn,
+            datacenter: datacenter.clone(),
+            change_count: turn,
             from,
             inputs_version,
             unsettled,
@@ -752,7 +746,7 @@ impl Inner {
             if datacenter.is_some() {
                 choice.shared.lock().clone_from(&datacenter);
             }
-            choice.view_version.beat();
+            choice.view_version.invalidate();
             choice.changes.send_replace(turn);
             if begun || datacenter.is_some() {
                 let to = datacenter.as_deref().unwrap_or(&self.own);
@@ -775,7 +769,7 @@ impl Inner {
             *prefetched_at = Some(now);
         }
 
-        let away = choice.decided.load().site.is_some();
+        let away = choice.decided.load().datacenter.is_some();
         let has = matches!(self.views.look_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
         let max_prefetched = if has && !away { PREFETCHED_DATACENTERS } else { usize::MAX };
         let candidates = self.candidates(&choice.definition, &choice.name);
@@ -817,11 +811,11 @@ impl Inner {
         // Choices hold their definition, so all are dropped, and cached answers are invalidated.
         let old = std::mem::take(&mut *self.choices.write());
         for choice in old.values() {
-            choice.view_version.beat();
+            choice.view_version.invalidate();
             choice.changes.send_modify(|turn| *turn += 1);
         }
         self.inputs_version.fetch_add(1, Ordering::AcqRel);
-        self.definitions_version.beat();
+        self.definitions_version.invalidate();
     }
 
     /// Records that the definitions are those of the servers. Earlier choices are re-evaluated.

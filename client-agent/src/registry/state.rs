@@ -349,7 +349,8 @@ impl State {
             return Err(ChangeError::NoTtl(id.to_owned()));
         };
         let mut check = (**before).clone();
-        let output = self.kept(bounded(output, output_limit(&check.definition, self.policy.output_max_size)));
+        let output =
+            self.retained_output(bounded(output, output_limit(&check.definition, self.policy.output_max_size)));
         let changed = set(&mut check, status, output, now);
         check.ttl_deadline = now.checked_add(check.definition.ttl);
         let check = Arc::new(check);
@@ -387,8 +388,7 @@ impl State {
         self.discard_output = on;
     }
 
-    // rename: retained_output
-    fn kept(&self, output: String) -> String {
+    fn retained_output(&self, output: String) -> String {
         if self.discard_output { String::new() } else { output }
     }
 

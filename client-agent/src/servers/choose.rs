@@ -12,16 +12,13 @@ use rand::seq::SliceRandom;
 use tonic::Status;
 
 /// Attempts of one call in a round, the first included.
-// rename: MAX_ATTEMPTS
-pub const TRIES: usize = 4;
+pub const MAX_ATTEMPTS: usize = 4;
 /// After this time without a response, a non-blocking read is hedged: another server is asked as well.
-// rename: HEDGE_DELAY
-pub const HEDGE_AFTER: Duration = Duration::from_secs(2);
+pub const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Deadline of a call that sets none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Time that a blocking read gets on top of its wait.
-// rename: BLOCKING_READ_MARGIN
-pub const BEYOND_WAIT: Duration = Duration::from_secs(5);
+pub const BLOCKING_READ_MARGIN: Duration = Duration::from_secs(5);
 
 /// Servers in order of preference. Calls stick to the first one until it fails.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,13 +85,13 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
     let requested_timeout = meta::grpc_timeout(headers);
     let deadline = match (requested_timeout, blocking) {
         // The maximum, since the server adds jitter of up to a sixteenth.
-        (None, true) => call_meta.wait_time(1.0) + BEYOND_WAIT,
+        (None, true) => call_meta.wait_time(1.0) + BLOCKING_READ_MARGIN,
         (None, false) => DEFAULT_DEADLINE,
         (Some(requested_timeout), _) => requested_timeout,
     };
     // The silence may be the other datacenter's. Hedging would only multiply its calls.
     let away = call_meta.datacenter.is_some();
-    let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away).then_some(HEDGE_AFTER);
+    let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away).then_some(HEDGE_DELAY);
     Plan { repeatable, hedge, deadline }
 }
 
@@ -164,7 +161,7 @@ mod tests {
         };
         let read = "/causeway.kv.v1.Kv/Get";
         let ten = DEFAULT_DEADLINE;
-        assert_eq!(plan_of(read, &[]), Plan { repeatable: true, hedge: Some(HEDGE_AFTER), deadline: ten });
+        assert_eq!(plan_of(read, &[]), Plan { repeatable: true, hedge: Some(HEDGE_DELAY), deadline: ten });
         let blocking = plan_of(read, &[(meta::INDEX, "7"), (meta::WAIT, "16000")]);
         assert_eq!(blocking, Plan { repeatable: true, hedge: None, deadline: Duration::from_secs(17 + 5) });
         assert_eq!(plan_of(read, &[(meta::GRPC_TIMEOUT, "500m")]).deadline, Duration::from_millis(500));

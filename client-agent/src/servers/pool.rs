@@ -29,7 +29,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::answers::{self, AnswerBytes};
-use super::choose::{self, Order, Plan, TRIES};
+use super::choose::{self, MAX_ATTEMPTS, Order, Plan};
 
 /// Largest request, in bytes. Requests are buffered for retries.
 const MAX_REQUEST_BYTES: usize = 8 << 20;
@@ -196,7 +196,7 @@ impl Inner {
                 parts.headers.get(meta::FROM).map(|from| meta::neighbour(from.to_str().unwrap_or("?")).to_owned());
             // Held until the response, since the request may be sent again.
             let mut quota = None;
-            let body = match self.whole(body, from.as_ref(), &mut quota).await? {
+            let body = match self.buffer_body(body, from.as_ref(), &mut quota).await? {
                 Ok(body) => body,
                 Err(refused) => return Ok(refused.into_http()),
             };
@@ -222,7 +222,7 @@ impl Inner {
     fn candidates(&self) -> Vec<(Option<SocketAddr>, Channel)> {
         let channels = self.channels.load();
         let local = self.local.iter().map(|channel| (None, channel.clone()));
-        local.chain(channels.iter().map(|(addr, channel)| (Some(*addr), channel.clone()))).take(TRIES).collect()
+        local.chain(channels.iter().map(|(addr, channel)| (Some(*addr), channel.clone()))).take(MAX_ATTEMPTS).collect()
     }
 
     /// Tries all servers, and starts over while they are silent, since the only server of a datacenter may be paused for a
@@ -251,8 +251,7 @@ impl Inner {
     }
 
     /// Buffers a request and counts it against the datacenter it comes `from`. The inner error is the response to the caller.
-    // rename: buffer_body
-    async fn whole(
+    async fn buffer_body(
         &self,
         body: Body,
         from: Option<&String>,
@@ -292,7 +291,7 @@ impl Inner {
     ) -> Result<Response, TransportError> {
         let mut candidates = candidates.into_iter();
         let mut running: FuturesUnordered<BoxFuture<'static, Attempt>> = FuturesUnordered::new();
-        let mut tried = Vec::with_capacity(TRIES);
+        let mut tried = Vec::with_capacity(MAX_ATTEMPTS);
         let mut last = Err(TransportError::unsent(NO_SERVERS));
         loop {
             if let Some((addr, channel)) = candidates.next() {

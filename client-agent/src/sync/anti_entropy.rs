@@ -296,7 +296,7 @@ impl Task {
                     let mut until = Instant::now() + delay;
                     loop {
                         if self.shared.writers.load(Ordering::SeqCst) > 0 {
-                            until = until.min(began + pace::RETRY_FIRST);
+                            until = until.min(began + pace::MIN_RETRY_DELAY);
                         }
                         tokio::select! {
                             () = sleep_until(until) => break,
@@ -330,7 +330,7 @@ impl Task {
                         }
                         // Clients see at once that the agent is out of sync.
                         self.set_in_sync(false);
-                        self.debounce(began + pace::DEBOUNCE).await;
+                        self.debounce(began + pace::DEBOUNCE_INTERVAL).await;
                         break;
                     }
                 }

@@ -11,20 +11,15 @@ pub const INTERVAL: Duration = Duration::from_secs(60);
 /// Largest number of members for which [`FULL_SYNC_INTERVAL`] is not scaled.
 const MAX_UNSCALED_MEMBERS: usize = 128;
 /// First delay after a failure.
-// rename: MIN_RETRY_DELAY
-pub const RETRY_FIRST: Duration = Duration::from_millis(250);
+pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest delay after failures, as in Consul.
-// rename: MAX_RETRY_DELAY
-pub const RETRY_LAST: Duration = Duration::from_secs(15);
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// First delay while the catalog does not know this agent yet: its servers are probably starting, too.
-// rename: MIN_JOIN_DELAY
-pub const JOIN_FIRST: Duration = Duration::from_millis(100);
+pub const MIN_JOIN_DELAY: Duration = Duration::from_millis(100);
 /// Longest of those delays.
-// rename: MAX_JOIN_DELAY
-pub const JOIN_LAST: Duration = Duration::from_secs(2);
+pub const MAX_JOIN_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two rounds. A change after a quiet period is sent at once; changes in quick succession are batched.
-// rename: DEBOUNCE_INTERVAL
-pub const DEBOUNCE: Duration = Duration::from_millis(10);
+pub const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval of full comparisons: one minute up to 128 members, one more for each doubling (Consul's table).
 pub fn interval(members: usize) -> Duration {
@@ -75,7 +70,8 @@ impl Retry {
     /// An attempt failed. Returns the delay before the next one: exponential, with jitter.
     pub fn failed(&mut self, rng: &mut impl RngExt) -> Duration {
         self.failures = self.failures.saturating_add(1);
-        let (first, last) = if self.joined { (RETRY_FIRST, RETRY_LAST) } else { (JOIN_FIRST, JOIN_LAST) };
+        let (first, last) =
+            if self.joined { (MIN_RETRY_DELAY, MAX_RETRY_DELAY) } else { (MIN_JOIN_DELAY, MAX_JOIN_DELAY) };
         causeway_util::backoff::pause(first, last, self.failures, rng.random())
     }
 
@@ -123,14 +119,14 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(7);
         let mut retry = Retry::default();
         retry.succeeded();
-        assert!(retry.failed(&mut rng) <= RETRY_FIRST);
+        assert!(retry.failed(&mut rng) <= MIN_RETRY_DELAY);
         for failures in 2..100 {
             let delay = retry.failed(&mut rng);
-            assert!(delay >= RETRY_FIRST && delay <= RETRY_LAST, "{failures}: {delay:?}");
+            assert!(delay >= MIN_RETRY_DELAY && delay <= MAX_RETRY_DELAY, "{failures}: {delay:?}");
         }
         assert!(retry.failed(&mut rng) > Duration::from_secs(7));
         retry.succeeded();
-        assert!(retry.failed(&mut rng) <= RETRY_FIRST, "a new series");
+        assert!(retry.failed(&mut rng) <= MIN_RETRY_DELAY, "a new series");
     }
 
     fn servers(names: &[&str]) -> BTreeSet<String> {
@@ -151,20 +147,23 @@ mod tests {
             let mut rng = StdRng::seed_from_u64(seed);
             let mut retry = Retry::default();
             assert!(!retry.update_servers(servers(&[])));
-            assert!(retry.failed(&mut rng) <= JOIN_FIRST, "seed {seed}");
+            assert!(retry.failed(&mut rng) <= MIN_JOIN_DELAY, "seed {seed}");
             // However long there was no server, the catalog knows the agent soon after the first one appears.
             let longest = (0..100).map(|_| retry.failed(&mut rng)).max().unwrap();
-            assert!(longest <= JOIN_LAST && longest > JOIN_LAST / 2, "seed {seed}: {longest:?}");
+            assert!(longest <= MAX_JOIN_DELAY && longest > MAX_JOIN_DELAY / 2, "seed {seed}: {longest:?}");
             // The server lives but has no leader yet: earlier failures do not count.
             assert!(retry.update_servers(servers(&["a"])) && !retry.update_servers(servers(&["a"])), "seed {seed}");
             let five: Duration = (0..5).map(|_| retry.failed(&mut rng)).sum();
-            assert!(five >= JOIN_FIRST && five <= Duration::from_millis(3100), "seed {seed}: {five:?}");
+            assert!(five >= MIN_JOIN_DELAY && five <= Duration::from_millis(3100), "seed {seed}: {five:?}");
             // A server that leaves triggers nothing, one that returns does.
             assert!(!retry.update_servers(servers(&[])) && retry.update_servers(servers(&["a"])), "seed {seed}");
             // So does a new one during a later outage.
             retry.succeeded();
             (0..20).for_each(|_| _ = retry.failed(&mut rng));
-            assert!(retry.update_servers(servers(&["a", "b"])) && retry.failed(&mut rng) <= RETRY_FIRST, "seed {seed}");
+            assert!(
+                retry.update_servers(servers(&["a", "b"])) && retry.failed(&mut rng) <= MIN_RETRY_DELAY,
+                "seed {seed}"
+            );
         }
     }
 

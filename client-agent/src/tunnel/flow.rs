@@ -143,15 +143,13 @@ impl SendHalf {
         INITIAL_SEND_BUFFER_BYTES + self.extra_buffer
     }
 
-    // rename: capacity
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         let limit = self.limit.min(self.acked.saturating_add(self.buffer_limit()));
         if self.finished { 0 } else { usize::try_from(limit.saturating_sub(self.end)).unwrap_or(usize::MAX) }
     }
 
     /// Doubles the bytes to keep, if only that limits the program.
-    // rename: grow_buffer
-    fn widen(&mut self, reserve: impl FnOnce(u64) -> bool) {
+    fn grow_buffer(&mut self, reserve: impl FnOnce(u64) -> bool) {
         let buffer_limit = self.buffer_limit();
         let is_full = !self.finished && self.end >= self.acked.saturating_add(buffer_limit) && self.limit > self.end;
         if is_full && buffer_limit < MAX_WINDOW && reserve(buffer_limit) {
@@ -167,8 +165,7 @@ impl SendHalf {
         self.finished && self.next == self.end
     }
 
-    // rename: next_chunk
-    fn take(&mut self, max_bytes: usize) -> Option<Bytes> {
+    fn next_chunk(&mut self, max_bytes: usize) -> Option<Bytes> {
         let allowed = usize::try_from(self.end.min(self.limit).saturating_sub(self.next)).unwrap_or(usize::MAX);
         let chunk = self.unacked.get(self.chunk_index).filter(|_| allowed > 0)?;
         let end = chunk.len().min(self.chunk_offset.saturating_add(max_bytes.min(allowed)));
@@ -276,7 +273,7 @@ impl ReceiveHalf {
     fn announce(&mut self) -> Position {
         let position = self.position();
         if position.limit > self.announced.limit {
-            self.tuning.raise(self.announced.limit);
+            self.tuning.on_limit_raised(self.announced.limit);
         }
         self.announced = position;
         position
@@ -288,13 +285,12 @@ impl ReceiveHalf {
             return Err(Violation::Window);
         }
         self.received = end;
-        self.tuning.receive(end);
+        self.tuning.on_received(end);
         self.inbox.push_back(data);
         Ok(())
     }
 
-    // rename: grow_window
-    fn widen(&mut self, now: Duration, reserve: impl FnOnce(u64) -> bool) {
+    fn grow_window(&mut self, now: Duration, reserve: impl FnOnce(u64) -> bool) {
         let desired_window = self.tuning.desired_window(now, self.consumed).min(MAX_WINDOW);
         if desired_window > self.window && reserve(desired_window - self.window) {
             self.window = desired_window;
@@ -386,10 +382,9 @@ impl Flow {
 
     /// Enlarges the receive window and the bytes to keep, if the path can use more. `now`: time since a fixed moment. `reserve`:
     /// reserves memory, and returns whether there is enough.
-    // rename: grow_windows
-    pub fn widen(&mut self, now: Duration, mut reserve: impl FnMut(u64) -> bool) {
-        self.receive.widen(now, &mut reserve);
-        self.send.widen(reserve);
+    pub fn grow_windows(&mut self, now: Duration, mut reserve: impl FnMut(u64) -> bool) {
+        self.receive.grow_window(now, &mut reserve);
+        self.send.grow_buffer(reserve);
     }
 
     /// Number of bytes from both programs so far.
@@ -406,7 +401,7 @@ impl Flow {
     /// Number of bytes that the program may hand over now.
     // rename-later: send_capacity
     pub fn room(&self) -> usize {
-        if self.reset == Reset::No { self.send.room() } else { 0 }
+        if self.reset == Reset::No { self.send.capacity() } else { 0 }
     }
 
     /// Takes bytes from the program.
@@ -480,7 +475,7 @@ impl Flow {
                 self.receive.received += 1;
             }
             (Frame::Ack(at), Reset::No) => self.send.acknowledge(at, self.send.next)?,
-            (Frame::Blocked, _) => self.receive.tuning.block(self.receive.received),
+            (Frame::Blocked, _) => self.receive.tuning.on_blocked(self.receive.received),
             // In flight when this end aborted.
             (Frame::Data(_) | Frame::Fin | Frame::Ack(_), _) => {}
             (
@@ -508,8 +503,7 @@ impl Flow {
     }
 
     /// Number of bytes from the program that may be sent now.
-    // rename: sendable_bytes
-    pub fn sendable(&self) -> usize {
+    pub fn sendable_bytes(&self) -> usize {
         usize::try_from(self.send.end.min(self.send.limit).saturating_sub(self.send.next)).unwrap_or(usize::MAX)
     }
 
@@ -539,7 +533,7 @@ impl Flow {
 
         let begin = out.len();
         while let Some(left) = max_bytes.checked_sub(out.len() - begin).filter(|left| *left > 0)
-            && let Some(data) = self.send.take(left.min(MAX_DATA_BYTES))
+            && let Some(data) = self.send.next_chunk(left.min(MAX_DATA_BYTES))
         {
             Frame::Data(data).encode(out);
         }

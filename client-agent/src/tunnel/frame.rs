@@ -134,8 +134,7 @@ impl Refusal {
         }
     }
 
-    // rename: from_code
-    fn of(code: u32) -> Self {
+    fn from_code(code: u32) -> Self {
         Self::ALL.into_iter().find(|refusal| refusal.code() == code).unwrap_or(Self::Other)
     }
 }
@@ -178,22 +177,19 @@ pub enum FrameError {
     Payload(u8),
 }
 
-// rename: put_header
-fn prefix(out: &mut BytesMut, kind: u8, len: usize) {
+fn put_header(out: &mut BytesMut, kind: u8, len: usize) {
     out.put_u8(kind);
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
 }
 
-// rename: put_control
-fn control(out: &mut BytesMut, kind: u8, message: &impl Message) {
-    prefix(out, kind, message.encoded_len());
+fn put_control(out: &mut BytesMut, kind: u8, message: &impl Message) {
+    put_header(out, kind, message.encoded_len());
     // Fails only for lack of room, and the buffer grows.
     let _ = message.encode(out);
 }
 
-// rename: put_position
-fn position(out: &mut BytesMut, kind: u8, at: Position) {
-    prefix(out, kind, 16);
+fn put_position(out: &mut BytesMut, kind: u8, at: Position) {
+    put_header(out, kind, 16);
     out.put_u64(at.received);
     out.put_u64(at.limit);
 }
@@ -210,36 +206,36 @@ impl Frame {
                     limit: at.limit,
                     holder: String::new(),
                 };
-                control(out, OPEN, &message);
+                put_control(out, OPEN, &message);
             }
             Self::Resume(id, at, holder) => {
                 let holder = holder.clone();
                 let message =
                     OpenMessage { id: id.0.to_vec(), target: None, received: at.received, limit: at.limit, holder };
-                control(out, RESUME, &message);
+                put_control(out, RESUME, &message);
             }
             Self::Holder(node) => {
-                prefix(out, HOLDER, node.len());
+                put_header(out, HOLDER, node.len());
                 out.put_slice(node.as_bytes());
             }
-            Self::Accept(at) => position(out, ACCEPT, *at),
+            Self::Accept(at) => put_position(out, ACCEPT, *at),
             Self::Refuse(refusal, text) => {
                 let max_len = text.char_indices().nth(MAX_CONTROL_BYTES / 8).map_or(text.len(), |(at, _)| at);
                 let text = text.get(..max_len).unwrap_or_default().to_owned();
-                control(out, REFUSE, &RefuseMessage { refusal: refusal.code(), text });
+                put_control(out, REFUSE, &RefuseMessage { refusal: refusal.code(), text });
             }
             Self::Data(bytes) => {
-                prefix(out, DATA, bytes.len());
+                put_header(out, DATA, bytes.len());
                 out.put_slice(bytes);
             }
             Self::Datagram(bytes) => {
-                prefix(out, DATAGRAM, bytes.len());
+                put_header(out, DATAGRAM, bytes.len());
                 out.put_slice(bytes);
             }
-            Self::Ack(at) => position(out, ACK, *at),
-            Self::Blocked => prefix(out, BLOCKED, 0),
-            Self::Fin => prefix(out, FIN, 0),
-            Self::Reset => prefix(out, RESET, 0),
+            Self::Ack(at) => put_position(out, ACK, *at),
+            Self::Blocked => put_header(out, BLOCKED, 0),
+            Self::Fin => put_header(out, FIN, 0),
+            Self::Reset => put_header(out, RESET, 0),
         }
     }
 
@@ -265,7 +261,7 @@ impl Frame {
             }
             REFUSE => {
                 let message = RefuseMessage::decode(payload).map_err(|_| bad)?;
-                Self::Refuse(Refusal::of(message.refusal), message.text)
+                Self::Refuse(Refusal::from_code(message.refusal), message.text)
             }
             HOLDER => Self::Holder(String::from_utf8(payload.to_vec()).map_err(|_| bad)?),
             DATAGRAM => Self::Datagram(payload),
@@ -395,9 +391,9 @@ mod tests {
     #[test]
     fn refusals_keep_their_code() {
         for refusal in Refusal::ALL {
-            assert_eq!(Refusal::of(refusal.code()), refusal);
+            assert_eq!(Refusal::from_code(refusal.code()), refusal);
         }
-        assert_eq!(Refusal::of(77), Refusal::Other, "of a later release");
+        assert_eq!(Refusal::from_code(77), Refusal::Other, "of a later release");
         assert!(!format!("{:?}", FlowId([7; 16])).contains('7'), "a flow's identity is a secret");
     }
 }

@@ -328,7 +328,11 @@ impl Reach {
     /// How to address a service or node, if known. Names are in lower case.
     // rename-later: cached_addressing
     pub fn look(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
-        if self.has_route(datacenter) { Some(Addressing::Direct) } else { self.0.look(datacenter, kind, name) }
+        if self.has_route(datacenter) {
+            Some(Addressing::Direct)
+        } else {
+            self.0.cached_addressing(datacenter, kind, name)
+        }
     }
 
     fn has_route(&self, datacenter: &str) -> bool {
@@ -385,8 +389,7 @@ impl Reach {
 }
 
 impl Inner {
-    // rename: cached_addressing
-    fn look(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
+    fn cached_addressing(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
         let published = self.published.load();
         let remote_names = published.get(datacenter)?;
         if !remote_names.was_queried.load(Ordering::Relaxed) {
@@ -405,7 +408,7 @@ impl Inner {
     }
 
     async fn decide(self: &Arc<Self>, host: &Host, deadline: std::time::Instant) -> Addressing {
-        let known = || self.look(&host.datacenter, host.kind, &host.name);
+        let known = || self.cached_addressing(&host.datacenter, host.kind, &host.name);
         if let Some(addressing) = known() {
             return addressing;
         }
@@ -423,7 +426,7 @@ impl Inner {
                     let _ = self.parts.views.live_service(&host.datacenter, &host.name, first).await;
                     None
                 }
-                Kind::Node => Some(self.registered(host, first).await.unwrap_or_default()),
+                Kind::Node => Some(self.registered_services(host, first).await.unwrap_or_default()),
             };
             self.listen(host, registered);
         }
@@ -433,7 +436,7 @@ impl Inner {
     /// Whether the datacenter's own answer decided this.
     fn is_decided(&self, host: &Host) -> bool {
         self.state.lock().datacenters.get(&host.datacenter).is_some_and(|of| of.has_answered)
-            && self.look(&host.datacenter, host.kind, &host.name).is_some()
+            && self.cached_addressing(&host.datacenter, host.kind, &host.name).is_some()
     }
 
     /// Reads a datacenter's exports; `again`: even if they are known.
@@ -480,8 +483,7 @@ impl Inner {
     }
 
     /// The services on a node; `None`: its datacenter does not answer.
-    // rename: registered_services
-    async fn registered(&self, host: &Host, deadline: std::time::Instant) -> Option<Vec<ServicePorts>> {
+    async fn registered_services(&self, host: &Host, deadline: std::time::Instant) -> Option<Vec<ServicePorts>> {
         match self.parts.views.node_services(&host.datacenter, &host.name, deadline).await {
             Ok(services) => {
                 let of = |service| instances::registered_ports(service).collect();
@@ -519,7 +521,7 @@ impl Inner {
         };
         if published.len() != before.len() || !published.iter().all(same) {
             self.published.store(Arc::new(published));
-            self.view_version.beat();
+            self.view_version.invalidate();
         }
     }
 
@@ -622,7 +624,7 @@ impl Inner {
         let Some(path) = self.parts.names_file.clone() else { return };
         // Held during the write, so that the newest names are written last.
         let mut saved = self.saved.lock().await;
-        let used = self.used();
+        let used = self.advertised_hosts();
         let Some(saved) = saved.as_mut().filter(|saved| saved.is_due(Instant::now().into_std(), &used)) else { return };
         let write = move || {
             let written = names_file::write(&path, &used);
@@ -642,8 +644,7 @@ impl Inner {
     }
 
     /// Names whose virtual addresses programs may have learnt.
-    // rename: advertised_hosts
-    fn used(&self) -> Vec<Host> {
+    fn advertised_hosts(&self) -> Vec<Host> {
         self.state.lock().hosts.iter().filter(|(_, of)| of.is_advertised).map(|(host, _)| host.clone()).collect()
     }
 
@@ -660,7 +661,7 @@ impl Inner {
                     let _ = self.parts.views.live_service(&host.datacenter, &host.name, deadline).await;
                 }
                 Kind::Node => {
-                    if let Some(registered) = self.registered(&host, deadline).await {
+                    if let Some(registered) = self.registered_services(&host, deadline).await {
                         self.listen(&host, Some(registered));
                     }
                 }

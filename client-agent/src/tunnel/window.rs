@@ -33,21 +33,18 @@ pub struct WindowTuning {
 
 impl WindowTuning {
     /// The other end may now send beyond this offset.
-    // rename: on_limit_raised
-    pub fn raise(&mut self, old_limit: u64) {
+    pub fn on_limit_raised(&mut self, old_limit: u64) {
         self.pending_update.get_or_insert(WindowUpdate { old_limit, at: None, waited: None });
     }
 
     /// The other end has used up its window at this offset.
-    // rename: on_blocked
-    pub fn block(&mut self, at: u64) {
+    pub fn on_blocked(&mut self, at: u64) {
         self.blocked_at = Some(at);
         self.was_blocked = true;
     }
 
     /// Bytes up to this offset have arrived.
-    // rename: on_received
-    pub fn receive(&mut self, end: u64) {
+    pub fn on_received(&mut self, end: u64) {
         if let Some(update) = self.pending_update.as_mut().filter(|update| update.old_limit < end) {
             update.waited.get_or_insert(self.blocked_at == Some(update.old_limit));
         }

@@ -26,7 +26,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::follow::{Subject, keep};
+use self::follow::{Subject, run_view};
 use self::outage::Outages;
 use super::expiring_cache::ExpiringCache;
 use super::reverse::{Catalog, Owners, Reverse};
@@ -166,7 +166,7 @@ impl Views {
             home,
         });
 
-        inner.tasks.spawn_on(sweep(inner.clone()), &inner.home);
+        inner.tasks.spawn_on(drop_idle_views(inner.clone()), &inner.home);
         inner.tasks.close();
         Self(inner, None)
     }
@@ -298,7 +298,7 @@ impl Views {
     /// `dc` and `name` are in lower case.
     pub async fn wait_for_service(&self, dc: &str, name: &str, condition: impl Fn(&LiveValue<ServiceView>) -> bool) {
         if let Some(slot) = self.0.services.get(&key(dc, name)) {
-            slot.reached(condition).await;
+            slot.wait_until(condition).await;
         }
     }
 
@@ -325,7 +325,7 @@ impl Views {
                     return Err(error);
                 }
                 let slot = self.open::<NamesContent>(&dc, "", "").ok_or(ViewError::Stopped)?;
-                wait(deadline, slot.ready()).await?
+                with_deadline(deadline, slot.ready()).await?
             }
         };
         live.view_version.touch(now);
@@ -349,7 +349,7 @@ impl Views {
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
         }
-        wait(deadline, self.first_service(dc, &name)).await
+        with_deadline(deadline, self.first_service(dc, &name)).await
     }
 
     /// The first lookup of a name opens its view and the list of all names at the same time.
@@ -422,7 +422,7 @@ impl Views {
             Lookup::Cold => {}
         }
         let slot = self.open::<NodeContent>(dc, &lower, name).ok_or(ViewError::Stopped)?;
-        wait(deadline, slot.ready()).await
+        with_deadline(deadline, slot.ready()).await
     }
 
     /// Nodes or services with this address in the agent's own datacenter. The catalog is read for it and cached for a few
@@ -430,7 +430,7 @@ impl Views {
     pub async fn reverse_lookup(&self, ip: IpAddr, deadline: Instant) -> Result<Owners, ViewError> {
         let (channel, meta) = self.local();
         let catalog = Catalog { channel, meta, datacenter: self.datacenter() };
-        wait(deadline, self.0.reverse.reverse_lookup(ip, &catalog, self.service_names(None, deadline))).await
+        with_deadline(deadline, self.0.reverse.reverse_lookup(ip, &catalog, self.service_names(None, deadline))).await
     }
 
     /// Channel and metadata for calls to the agent's own datacenter.
@@ -456,7 +456,7 @@ impl Views {
         slot.view_version.touch(now);
         if new {
             let subject = Subject { dc: dc.to_owned(), key, spelled: spelled.to_owned() };
-            inner.tasks.spawn_on(keep::<C>(inner.clone(), subject, slot.clone(), self.1), &inner.home);
+            inner.tasks.spawn_on(run_view::<C>(inner.clone(), subject, slot.clone(), self.1), &inner.home);
         }
         Some(slot)
     }
@@ -488,7 +488,7 @@ impl Inner {
             index,
             up: true,
             behind: false,
-            heard: None,
+            confirmed_at: None,
             down: None,
             view_version: self.absent_version.clone(),
             version: u64::MAX,
@@ -502,7 +502,7 @@ fn absent_service(names: &LiveValue<NamesView>) -> LiveValue<ServiceView> {
         index: names.index,
         up: names.up,
         behind: names.behind,
-        heard: names.heard,
+        confirmed_at: names.confirmed_at,
         down: names.down,
         view_version: names.view_version.clone(),
         version: names.version,
@@ -527,14 +527,12 @@ fn fact_key<C: Content>(key: &str) -> String {
     }
 }
 
-// rename: with_deadline
-async fn wait<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {
+async fn with_deadline<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {
     timeout_at(deadline.into(), work).await.unwrap_or(Err(ViewError::Deadline))
 }
 
 /// Drops idle views.
-// rename: drop_idle_views
-async fn sweep(inner: Arc<Inner>) {
+async fn drop_idle_views(inner: Arc<Inner>) {
     let every = (inner.limits.idle / 4).clamp(Duration::from_millis(50), Duration::from_secs(30));
     loop {
         tokio::select! {
@@ -549,14 +547,17 @@ async fn sweep(inner: Arc<Inner>) {
         let limit = inner.stale_limit();
         inner
             .services
-            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
-        inner.nodes.drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
-        inner.names.drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !cut_off(s, now, limit));
+            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
+        inner
+            .nodes
+            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
+        inner
+            .names
+            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
     }
 }
 
-// rename: is_served_stale
-fn cut_off<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
+fn is_served_stale<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
     slot.live().and_then(|live| live.age(now)).is_some_and(|age| age <= limit)
 }
 
@@ -572,9 +573,9 @@ async fn save(inner: Arc<Inner>) {
         let token = token_state.borrow_and_update().clone();
         let inner = inner.clone();
         let write = move || {
-            copy_all::<ServiceContent>(&inner);
-            copy_all::<NodeContent>(&inner);
-            copy_all::<NamesContent>(&inner);
+            save_copies::<ServiceContent>(&inner);
+            save_copies::<NodeContent>(&inner);
+            save_copies::<NamesContent>(&inner);
             inner.saved.discard_unreadable(&token);
             inner.saved.write(Instant::now(), !goes_on);
         };
@@ -585,21 +586,19 @@ async fn save(inner: Arc<Inner>) {
     }
 }
 
-// rename: save_copies
-fn copy_all<C: Topic>(inner: &Inner) {
+fn save_copies<C: Topic>(inner: &Inner) {
     let mut all = Vec::new();
-    C::table(inner).each(|key, slot| {
+    C::table(inner).for_each(|key, slot| {
         let reader = slot.reader();
         all.extend(slot.live().map(|live| (key.to_owned(), live, reader)));
     });
     for (key, live, reader) in all {
-        copy::<C>(inner, &key, &live, reader);
+        save_copy::<C>(inner, &key, &live, reader);
     }
 }
 
 /// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
-// rename: save_copy
-fn copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
+fn save_copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
     if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
         let age = live.age(Instant::now()).unwrap_or_default();
         inner.saved.learn(C::KIND, key, live.index, age, C::to_snapshot(&live.value), reader);
@@ -614,9 +613,9 @@ async fn report_metrics(inner: Arc<Inner>) {
     while inner.stop.run_until_cancelled(sleep(METRICS_INTERVAL)).await.is_some() {
         let now = Instant::now();
         by_datacenter.values_mut().for_each(|seen| *seen = (0, Duration::ZERO));
-        count(&inner.services, now, &mut by_datacenter);
-        count(&inner.nodes, now, &mut by_datacenter);
-        count(&inner.names, now, &mut by_datacenter);
+        count_views(&inner.services, now, &mut by_datacenter);
+        count_views(&inner.nodes, now, &mut by_datacenter);
+        count_views(&inner.names, now, &mut by_datacenter);
         for (dc, (views, oldest)) in &by_datacenter {
             metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
             metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone()).set(oldest.as_secs_f64());
@@ -627,9 +626,8 @@ async fn report_metrics(inner: Arc<Inner>) {
 }
 
 /// Counts only views with content, so that made-up datacenters get no metrics.
-// rename: count_views
-fn count<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
-    table.each(|key, slot| {
+fn count_views<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
+    table.for_each(|key, slot| {
         let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else { return };
         let age = live.age(now).unwrap_or_default();
         match into.get_mut(dc) {

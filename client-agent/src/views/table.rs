@@ -56,8 +56,7 @@ pub struct ViewVersion {
     pub(super) version: AtomicU64,
     pub(super) touched: AtomicU32,
     /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]: it has none.
-    // rename: last_event_ms
-    heard: AtomicU64,
+    last_event_ms: AtomicU64,
     started: Instant,
     /// How far the clock by which the stream dates the content is ahead of the readers', since it counts suspensions of the machine.
     suspended: fn() -> Duration,
@@ -66,8 +65,14 @@ pub struct ViewVersion {
 impl ViewVersion {
     /// Version 0 of something without a stream. Times of use and of events count from `started`.
     pub fn new(started: Instant) -> Self {
-        let heard = AtomicU64::new(NO_STREAM);
-        Self { version: AtomicU64::new(0), touched: AtomicU32::new(0), heard, started, suspended: || Duration::ZERO }
+        let last_event_ms = AtomicU64::new(NO_STREAM);
+        Self {
+            version: AtomicU64::new(0),
+            touched: AtomicU32::new(0),
+            last_event_ms,
+            started,
+            suspended: || Duration::ZERO,
+        }
     }
 
     /// A reader's time by the clock of the stream, which is ahead of the reader's own after a suspension.
@@ -82,14 +87,15 @@ impl ViewVersion {
     /// Records that the stream sent something.
     // rename-later: record_event
     pub fn hear(&self, now: Instant) {
-        self.heard.store(self.millis(now), Ordering::Release);
+        self.last_event_ms.store(self.millis(now), Ordering::Release);
     }
 
     /// How long the stream has been silent, if that is too long for its content to count as current. After a pause of the process, readers
     /// may run before the stream's own timer.
     pub fn silence(&self, now: Instant) -> Option<Duration> {
         let now = self.stream_time(now);
-        let silence = Duration::from_millis(self.millis(now).saturating_sub(self.heard.load(Ordering::Acquire)));
+        let silence =
+            Duration::from_millis(self.millis(now).saturating_sub(self.last_event_ms.load(Ordering::Acquire)));
         (silence >= BEHIND).then_some(silence)
     }
 
@@ -99,14 +105,12 @@ impl ViewVersion {
     }
 
     /// Invalidates everything cached from the view.
-    // rename: invalidate
-    pub(crate) fn beat(&self) {
+    pub(crate) fn invalidate(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Time since the last use, to the second.
-    // rename: idle_time
-    pub(crate) fn idle(&self, now: Instant) -> Duration {
+    pub(crate) fn idle_time(&self, now: Instant) -> Duration {
         let touched = Duration::from_secs(self.touched.load(Ordering::Relaxed).into());
         now.saturating_duration_since(self.started).saturating_sub(touched)
     }
@@ -132,8 +136,7 @@ pub struct LiveValue<T> {
     /// Whether the stream is up but silent.
     pub behind: bool,
     /// When the stream last confirmed the content, by its own clock; updated only while it is down or silent.
-    // rename: confirmed_at
-    pub(super) heard: Option<Instant>,
+    pub(super) confirmed_at: Option<Instant>,
     /// Why the stream is down.
     pub down: Option<Reason>,
     /// Version counter of the view. The content is current while it equals `version`.
@@ -148,7 +151,7 @@ impl<T> LiveValue<T> {
         if self.up && !self.behind {
             return self.view_version.silence(now);
         }
-        Some(view::age(self.view_version.stream_time(now), self.heard))
+        Some(view::age(self.view_version.stream_time(now), self.confirmed_at))
     }
 
     /// The value with its age.
@@ -223,10 +226,10 @@ impl<T> Slot<T> {
     pub(super) fn live(&self) -> Option<LiveValue<T>> {
         let version = self.view_version.version();
         let state = self.state.load();
-        let State { index, up, behind, heard, down, .. } = **state;
+        let State { index, up, behind, heard: confirmed_at, down, .. } = **state;
         let value = state.value.clone()?;
         let view_version = self.view_version.clone();
-        Some(LiveValue { value, index, up, behind, heard, down, view_version, version })
+        Some(LiveValue { value, index, up, behind, confirmed_at, down, view_version, version })
     }
 
     pub(super) fn publish(&self, state: State<T>) {
@@ -245,8 +248,7 @@ impl<T> Slot<T> {
     }
 
     /// Resolves when the content meets the condition, or when the stream is down or silent.
-    // rename: wait_until
-    pub(super) async fn reached(&self, condition: impl Fn(&LiveValue<T>) -> bool) {
+    pub(super) async fn wait_until(&self, condition: impl Fn(&LiveValue<T>) -> bool) {
         let mut progress = self.progress.subscribe();
         loop {
             if matches!(*progress.borrow_and_update(), Progress::Failed(_)) {
@@ -340,8 +342,7 @@ impl<T> Table<T> {
     }
 
     /// Calls `visit` for every view with its key.
-    // rename: for_each
-    pub(super) fn each(&self, mut visit: impl FnMut(&str, &Slot<T>)) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&str, &Slot<T>)) {
         for shard in &self.shards {
             for (key, slot) in shard.read().iter() {
                 visit(key, slot);

@@ -289,20 +289,17 @@ pub(super) fn age(now: Instant, confirmed_at: Option<Instant>) -> Duration {
 #[derive(Debug, Default)]
 pub struct Machine<C> {
     /// The last complete snapshot with its deltas. It stays in use while a new snapshot arrives.
-    // rename: content
-    whole: Option<C>,
+    content: Option<C>,
     /// The snapshot that is arriving.
     partial_snapshot: Option<C>,
     index: u64,
     up: bool,
     behind: bool,
-    // rename: confirmed_at
-    heard: Option<Instant>,
+    confirmed_at: Option<Instant>,
     down: Option<Reason>,
     is_absent: bool,
     /// Age of the snapshot that the stream starts with.
-    // rename: snapshot_age
-    age: Duration,
+    snapshot_age: Duration,
     /// When the stream was opened or last sent an event.
     last_event: Option<Instant>,
     /// While the server of the stream says that it lags behind its leader: the time as of which its data is complete.
@@ -328,15 +325,15 @@ impl<C: Content> Machine<C> {
     /// A view without content.
     pub fn new() -> Self {
         Self {
-            whole: None,
+            content: None,
             partial_snapshot: None,
             index: 0,
             up: false,
             behind: false,
-            heard: None,
+            confirmed_at: None,
             down: None,
             is_absent: false,
-            age: Duration::ZERO,
+            snapshot_age: Duration::ZERO,
             last_event: None,
             lags_since: None,
         }
@@ -346,13 +343,18 @@ impl<C: Content> Machine<C> {
     pub fn restored(event: ViewEvent, confirmed_at: Instant) -> Self {
         let mut content = C::default();
         let whole = event.change.is_some_and(|change| content.apply(change)).then_some(content);
-        Self { index: event.index, heard: whole.is_some().then_some(confirmed_at), whole, ..Self::new() }
+        Self {
+            index: event.index,
+            confirmed_at: whole.is_some().then_some(confirmed_at),
+            content: whole,
+            ..Self::new()
+        }
     }
 
     /// A stream was opened. It starts with a snapshot of this age, from a server that reported a staleness of `contact` then.
     pub fn opened(&mut self, now: Instant, age: Duration, contact: Duration) {
         let then = now.checked_sub(age).unwrap_or(now);
-        self.age = age;
+        self.snapshot_age = age;
         self.last_event = Some(now);
         self.lags_since = lags_since(then, contact, then);
     }
@@ -368,7 +370,7 @@ impl<C: Content> Machine<C> {
             self.partial_snapshot = Some(C::default());
         }
 
-        let target = match (&mut self.partial_snapshot, &mut self.whole) {
+        let target = match (&mut self.partial_snapshot, &mut self.content) {
             (Some(partial_snapshot), _) => partial_snapshot,
             (None, Some(whole)) if self.up => whole,
             _ => return Err(Violation::NoSnapshot),
@@ -377,7 +379,7 @@ impl<C: Content> Machine<C> {
             None => false,
             Some(Change::Heartbeat(beat)) => {
                 let contact = Duration::from_millis(beat.last_contact_ms);
-                self.lags_since = lags_since(now, contact, self.heard.unwrap_or(now));
+                self.lags_since = lags_since(now, contact, self.confirmed_at.unwrap_or(now));
                 false
             }
             Some(change) => {
@@ -392,7 +394,7 @@ impl<C: Content> Machine<C> {
             if !event.complete {
                 return Ok(Effect::Quiet);
             }
-            let age = std::mem::take(&mut self.age);
+            let age = std::mem::take(&mut self.snapshot_age);
             let whole = self.partial_snapshot.take();
             let is_absent = whole.as_ref().is_some_and(C::is_absent);
             // An old snapshot cannot prove that the subject does not exist now.
@@ -400,11 +402,11 @@ impl<C: Content> Machine<C> {
                 return Ok(Effect::Quiet);
             }
 
-            self.whole = whole;
+            self.content = whole;
             self.index = event.index;
             self.up = true;
             self.behind = !age.is_zero() || self.lags_since.is_some();
-            self.heard = self.lags_since.or(now.checked_sub(age));
+            self.confirmed_at = self.lags_since.or(now.checked_sub(age));
             self.down = None;
             self.is_absent = is_absent;
             return Ok(Effect::Publish);
@@ -413,12 +415,12 @@ impl<C: Content> Machine<C> {
         self.index = self.index.max(event.index);
         // A server that catches up sends changes of long ago. Only a heartbeat says that it is current again.
         if let Some(then) = self.lags_since {
-            let age_changed = self.lag(then);
+            let age_changed = self.mark_lagging(then);
             return Ok(if changed || age_changed { Effect::Publish } else { Effect::Quiet });
         }
 
         // Only complete content gets here: a partial snapshot does not confirm what is served meanwhile.
-        self.heard = Some(now);
+        self.confirmed_at = Some(now);
         let was_behind = std::mem::take(&mut self.behind);
         Ok(if changed || was_behind { Effect::Publish } else { Effect::Quiet })
     }
@@ -431,16 +433,15 @@ impl<C: Content> Machine<C> {
     }
 
     /// The content is complete only as of this time, like the data of its server. Returns whether that changes its age for readers.
-    // rename: mark_lagging
-    fn lag(&mut self, then: Instant) -> bool {
-        let is_known = self.heard.is_some_and(|confirmed_at| {
+    fn mark_lagging(&mut self, then: Instant) -> bool {
+        let is_known = self.confirmed_at.is_some_and(|confirmed_at| {
             confirmed_at.max(then).duration_since(confirmed_at.min(then)) < HEARTBEAT_TRANSIT_TOLERANCE
         });
         if self.behind && is_known {
             return false;
         }
         self.behind = true;
-        self.heard = Some(then);
+        self.confirmed_at = Some(then);
         true
     }
 
@@ -462,27 +463,26 @@ impl<C: Content> Machine<C> {
     /// Whether there is content to serve.
     // rename-later: has_content
     pub fn is_whole(&self) -> bool {
-        self.whole.is_some()
+        self.content.is_some()
     }
 
     /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one stream differ by less than
     /// [`STALE_THRESHOLD`].
-    // rename: max_replacement_age
-    pub fn replaceable(&self, now: Instant) -> Option<Duration> {
+    pub fn max_replacement_age(&self, now: Instant) -> Option<Duration> {
         if !self.is_whole() {
             return Some(Duration::MAX);
         }
-        now.saturating_duration_since(self.heard?).checked_sub(BEHIND)
+        now.saturating_duration_since(self.confirmed_at?).checked_sub(BEHIND)
     }
 
     /// The state to publish.
     pub fn state(&self) -> State<C::Value> {
         State {
-            value: self.whole.as_ref().map(|content| Arc::new(content.value())),
+            value: self.content.as_ref().map(|content| Arc::new(content.value())),
             index: self.index,
             up: self.up,
             behind: self.behind,
-            heard: self.heard,
+            heard: self.confirmed_at,
             down: self.down,
         }
     }
@@ -492,13 +492,13 @@ impl<C: Content> Machine<C> {
         if self.up {
             assert!(self.is_whole(), "the stream is up without a complete snapshot");
             assert_eq!(self.down, None, "the stream is up, but has a reason to be down");
-            assert!(self.behind || self.heard.is_some(), "the content is current, but was never confirmed");
+            assert!(self.behind || self.confirmed_at.is_some(), "the content is current, but was never confirmed");
         } else {
             assert!(!self.behind, "a stream that is down counts as behind");
         }
 
         if !self.is_whole() {
-            assert_eq!(self.heard, None, "a view without content has a time of confirmation");
+            assert_eq!(self.confirmed_at, None, "a view without content has a time of confirmation");
             assert!(!self.is_absent, "the subject counts as absent without a snapshot");
         }
         assert!(self.partial_snapshot.is_none() || self.last_event.is_some(), "a partial snapshot outlived its stream");

@@ -33,10 +33,10 @@ impl Machine {
             self.intents.force(name, update.id.generation, false);
         }
 
-        let before = self.table.answering();
+        let before = self.table.active_count();
         let place = match self.table.learn(update, || record.cloned().or_else(|| self.intents.take_record(name))) {
             UpdateOutcome::Changed(place) => place,
-            UpdateOutcome::Known(place) => return self.table.at(place).is_some_and(Entry::answers),
+            UpdateOutcome::Known(place) => return self.table.at(place).is_some_and(Entry::is_active),
             UpdateOutcome::Ignored => return false,
         };
 
@@ -45,7 +45,7 @@ impl Machine {
         if forward {
             self.broadcast_update(update);
         }
-        match self.table.answering() {
+        match self.table.active_count() {
             after if after > before => {
                 tracing::info!(member = %name, addr = %update.id.addr, "member alive");
                 if before == 0 {
@@ -153,13 +153,13 @@ impl Machine {
                 || self.intents.forced(name, generation).is_some()
                 || self.table.get(name).is_some_and(|entry| entry.id == update.id && entry.leaving()));
         let bytes = Update { left, ..update.clone() }.encode();
-        self.liveness_updates.add(Subject::Liveness(Arc::clone(name)), bytes, self.times());
+        self.liveness_updates.add(Subject::Liveness(Arc::clone(name)), bytes, self.transmissions());
     }
 
     fn broadcast_item(&mut self, about: Subject, item: &Item) {
         let item = item.encode();
         let Ok(len) = u16::try_from(item.len()) else { return };
-        self.items.add(about, [&len.to_be_bytes()[..], &item].concat(), self.times());
+        self.items.add(about, [&len.to_be_bytes()[..], &item].concat(), self.transmissions());
     }
 
     /// Applies any other item and forwards it if it is new.
@@ -185,8 +185,8 @@ impl Machine {
                 }
             }
             Item::Event(event) => {
-                if self.event_history.learn(event.clone()) {
-                    self.broadcast_item(Subject::Event(self.event_history.place()), &item);
+                if self.event_history.record(event.clone()) {
+                    self.broadcast_item(Subject::Event(self.event_history.slot()), &item);
                     self.effects.extend(self.event_history.take().into_iter().map(Effect::Event));
                 }
             }

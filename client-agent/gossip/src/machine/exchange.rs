@@ -26,7 +26,7 @@ impl Machine {
 
         let others = self.table.iter().filter_map(|entry| {
             let id = &entry.id;
-            let down = !entry.answers();
+            let down = !entry.is_active();
             let forced = if down { self.intents.forced(&id.name, id.generation) } else { None };
             let age = if down { self.down_for(entry, now) } else { Duration::ZERO };
             if forced == Some(true) || age > self.timing.reconnect_timeout {
@@ -67,7 +67,7 @@ impl Machine {
             return if from.addr == own.addr { StateOffer::Welcome } else { StateOffer::Ours(self.claim()) };
         }
         match self.table.get(&from.name) {
-            Some(entry) if entry.answers() && entry.id.addr != from.addr => StateOffer::Ask((*entry.id).clone()),
+            Some(entry) if entry.is_active() && entry.id.addr != from.addr => StateOffer::Ask((*entry.id).clone()),
             _ => StateOffer::Welcome,
         }
     }
@@ -132,7 +132,7 @@ impl Machine {
         self.event_history.witness(snapshot.clock);
         // Forwards events that we missed, since others may have missed them as well.
         for event in &snapshot.events {
-            if self.event_history.is_news(event) {
+            if self.event_history.is_new(event) {
                 self.apply_item(now, Item::Event((**event).clone()));
             }
         }
@@ -187,11 +187,11 @@ impl Machine {
                 == (id, known.state, known.incarnation, &known.record)
         };
         let entry = self.table.get(&id.name);
-        if entry.is_some_and(|entry| entry.answers() && same(entry)) {
+        if entry.is_some_and(|entry| entry.is_active() && same(entry)) {
             return;
         }
 
-        let live_generation = entry.filter(|entry| entry.answers()).map(|entry| entry.id.generation);
+        let live_generation = entry.filter(|entry| entry.is_active()).map(|entry| entry.id.generation);
         let record = known.record.as_ref().filter(|record| record.name == id.name);
         // A joining node learns thousands of members at once, so it stores the record directly instead of as an intent.
         let fresh = record.filter(|_| entry.is_none() && !forward);

@@ -66,7 +66,7 @@ impl Machine {
     pub(super) fn check_down_times(&self) {
         let mut down = 0;
         for (name, times) in &self.since {
-            let is_down = self.table.get(name).map(|entry| !entry.answers());
+            let is_down = self.table.get(name).map(|entry| !entry.is_active());
             assert_eq!(is_down, Some(times.down.is_some()), "the times of {name} do not fit its entry");
             down += usize::from(times.down.is_some());
         }
@@ -90,7 +90,7 @@ impl Machine {
         if entry.record.is_none() && since.is_some_and(|since| now.saturating_sub(since.seen) < RECORD_GRACE_PERIOD) {
             return None;
         }
-        let down = !entry.answers();
+        let down = !entry.is_active();
         let forced = if down { self.intents.forced(&entry.id.name, entry.id.generation) } else { None };
         let status = match (down, entry.leaving() || forced.is_some()) {
             (false, false) => MemberStatus::Alive,
@@ -108,7 +108,7 @@ impl Machine {
         let Some(entry) = self.table.at(place) else { return };
         let name = Arc::clone(&entry.id.name);
         let generation = entry.id.generation;
-        let down = !entry.answers();
+        let down = !entry.is_active();
         if down || entry.record.is_none() {
             let fresh = MemberTimes { generation, seen: now, down: None, record_requested: false };
             let since = self.since.entry(Arc::clone(&name)).or_insert(fresh);
@@ -150,7 +150,7 @@ impl Machine {
         self.list_at = Duration::MAX;
         let mut to_request = Vec::new();
         for (name, since) in &mut self.since {
-            let lacks = self.table.get(name).filter(|entry| entry.answers() && entry.record.is_none());
+            let lacks = self.table.get(name).filter(|entry| entry.is_active() && entry.record.is_none());
             if let Some(entry) =
                 lacks.filter(|_| !since.record_requested && now.saturating_sub(since.seen) >= RECORD_REQUEST_DELAY)
             {
@@ -171,7 +171,7 @@ impl Machine {
     pub(super) fn reconnect_failed_member(&mut self) {
         let entries = self.since.keys().filter_map(|name| self.table.get(name));
         let failed: Vec<&Entry> = entries.filter(|entry| entry.listed == Some(MemberStatus::Failed)).collect();
-        if failed.is_empty() || self.rng.random_range(0..=self.table.answering()) >= failed.len() {
+        if failed.is_empty() || self.rng.random_range(0..=self.table.active_count()) >= failed.len() {
             return;
         }
         if let Some(entry) = failed.get(self.rng.random_range(0..failed.len())) {

@@ -47,8 +47,7 @@ impl Suspicion {
 
 impl Machine {
     /// When the next protocol timer is due.
-    // rename: next_protocol_timer
-    pub(super) fn due(&self) -> Duration {
+    pub(super) fn next_protocol_timer(&self) -> Duration {
         let otherwise = self.probe.as_ref().and_then(|probe| probe.fallback_at);
         let suspects = self.suspects.values().map(|suspicion| suspicion.until);
         otherwise.into_iter().chain(suspects).fold(self.probe_at.min(self.gossip_at), Duration::min)
@@ -57,7 +56,7 @@ impl Machine {
     /// If our timers are late, this process was not running. Moves all timers, so that the lost time does not count against
     /// anyone.
     pub(super) fn discount_pauses(&mut self, now: Duration) {
-        let late = now.saturating_sub(self.due());
+        let late = now.saturating_sub(self.next_protocol_timer());
         if !self.timing.lifeguard || late <= self.timing.probe_timeout / 2 {
             return;
         }
@@ -73,8 +72,7 @@ impl Machine {
     }
 
     /// Scales a timeout by our local health.
-    // rename: scaled_by_health
-    pub(super) fn slowed(&self, time: Duration) -> Duration {
+    pub(super) fn scaled_by_health(&self, time: Duration) -> Duration {
         time * (1 + self.health)
     }
 
@@ -100,7 +98,7 @@ impl Machine {
         self.number = self.number.checked_add(1).unwrap_or(1);
         let packet = self.packet(&id, Message::Ping(self.number), suspected.as_ref());
         self.effects.push_back(Effect::Send { to: id.addr, packet: packet.clone() });
-        let fallback_at = Some(now + self.slowed(self.timing.probe_timeout));
+        let fallback_at = Some(now + self.scaled_by_health(self.timing.probe_timeout));
         self.probe =
             Some(Probe { id, incarnation, number: self.number, packet, sent: now, fallback_at, answered: false });
     }
@@ -145,12 +143,12 @@ impl Machine {
 
     /// Suspects a member that did not answer. `max_time`: upper limit on its time to refute it.
     fn suspect(&mut self, now: Duration, id: &Arc<Id>, incarnation: u16, max_time: Option<Duration>) {
-        let current = |entry: &&Entry| entry.id == *id && entry.answers() && entry.incarnation == incarnation;
+        let current = |entry: &&Entry| entry.id == *id && entry.is_active() && entry.incarnation == incarnation;
         let Some(entry) = self.table.get(&id.name).filter(current) else { return };
         // If another member got no answer either, the shortest time applies: suspicion shrinks with confirmations.
         let confirmed = entry.state == State::Suspect && self.timing.lifeguard;
-        let time = if confirmed { self.shortest_suspicion() } else { self.suspicion() };
-        let until = now + self.slowed(time).min(max_time.unwrap_or(Duration::MAX));
+        let time = if confirmed { self.shortest_suspicion() } else { self.suspicion_timeout() };
+        let until = now + self.scaled_by_health(time).min(max_time.unwrap_or(Duration::MAX));
         let suspicion = Suspicion { id: Arc::clone(id), incarnation, until, was_extended: false };
         let update = suspicion.update();
         self.apply(now, &update, Duration::ZERO, true);
@@ -177,8 +175,7 @@ impl Machine {
     }
 
     /// How long a suspect has to refute its failure. It grows above 30 members, since updates take longer to spread.
-    // rename: suspicion_timeout
-    fn suspicion(&self) -> Duration {
+    fn suspicion_timeout(&self) -> Duration {
         let log = ((self.active() + 2) as f64).log10();
         self.shortest_suspicion().mul_f64((log - 0.5).max(1.0))
     }
@@ -192,7 +189,7 @@ impl Machine {
         if !self.timing.lifeguard {
             return;
         }
-        let until = now + self.suspicion().mul_f64(PAUSED_SUSPECT_FACTOR);
+        let until = now + self.suspicion_timeout().mul_f64(PAUSED_SUSPECT_FACTOR);
         for suspicion in self.suspects.values_mut().filter(|s| s.id.addr == addr && s.until < until && !s.was_extended)
         {
             suspicion.until = until;

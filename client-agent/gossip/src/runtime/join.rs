@@ -217,7 +217,7 @@ impl JoinOutcome {
         for (addr, advertised) in &self.answers {
             schedule.answered(*addr, *advertised);
         }
-        schedule.pause(has_joined, &link.members.borrow(), rand::random())
+        schedule.next_delay(has_joined, &link.members.borrow(), rand::random())
     }
 }
 

@@ -84,7 +84,7 @@ impl Inner {
             own: Arc::clone(&self.own),
             definitions: Arc::clone(&self.definitions),
             has_definitions: self.has_definitions.clone(),
-            sites: Arc::clone(&self.sites),
+            datacenters: Arc::clone(&self.datacenters),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),

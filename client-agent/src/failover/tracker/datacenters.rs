@@ -21,13 +21,12 @@ const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
 const DATACENTERS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Inner {
-    // rename: set_datacenters
-    pub(super) fn learn_sites(&self, list: Vec<Site>) {
-        let last = self.sites.load();
+    pub(super) fn set_datacenters(&self, list: Vec<Site>) {
+        let last = self.datacenters.load();
         if last.known && last.list == list {
             return;
         }
-        self.sites.store(Arc::new(Datacenters { list, known: true }));
+        self.datacenters.store(Arc::new(Datacenters { list, known: true }));
         self.inputs_version.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -46,7 +45,7 @@ impl Inner {
                     Some(Site { datacenter: datacenter.as_str().into(), rtt_us, linked })
                 };
                 let index = AnswerMeta::of(&reply).index;
-                self.learn_sites(reply.into_inner().sites.into_iter().filter_map(convert).collect());
+                self.set_datacenters(reply.into_inner().sites.into_iter().filter_map(convert).collect());
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.

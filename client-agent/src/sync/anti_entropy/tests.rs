@@ -315,10 +315,10 @@ async fn a_change_after_a_quiet_time_goes_at_once_and_what_follows_it_together()
     sleep(Duration::from_secs(1)).await;
     bench.registry.add_service(web("w"), Source::Api, false).await.unwrap();
     let took = bench.until("the first", |i| i.services.contains_key("w")).await;
-    assert!(took < pace::DEBOUNCE / 2, "{took:?}");
+    assert!(took < pace::DEBOUNCE_INTERVAL / 2, "{took:?}");
     bench.registry.add_service(web("x"), Source::Api, false).await.unwrap();
     let took = bench.until("the next", |i| i.services.contains_key("x")).await;
-    assert!(took >= pace::DEBOUNCE / 2, "what follows at once waits for what may follow it: {took:?}");
+    assert!(took >= pace::DEBOUNCE_INTERVAL / 2, "what follows at once waits for what may follow it: {took:?}");
 }
 
 #[tokio::test]

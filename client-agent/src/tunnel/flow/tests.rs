@@ -70,7 +70,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
     let mut half = 0;
 
     for now in 0..end {
-        a.widen(Duration::from_millis(now as u64), |_| true);
+        a.grow_windows(Duration::from_millis(now as u64), |_| true);
         while a.room() > 0 {
             a.push(Bytes::from(vec![0; a.room().min(MAX_DATA_BYTES)]));
         }
@@ -99,7 +99,7 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
         if reads {
             b.consume(b.inbox().map(Bytes::len).sum());
         }
-        b.widen(Duration::from_millis(now as u64), |_| true);
+        b.grow_windows(Duration::from_millis(now as u64), |_| true);
         a.check_invariants();
         b.check_invariants();
         if now == end / 2 {
@@ -132,9 +132,9 @@ fn without_memory_a_flow_goes_on_with_its_first_windows() {
     let (mut a, mut b) = joined();
     a.receive(Frame::Ack(Position { received: 0, limit: MAX_WINDOW })).unwrap();
     a.push(Bytes::from(vec![0; a.room()]));
-    a.widen(Duration::ZERO, |_| false);
+    a.grow_windows(Duration::ZERO, |_| false);
     assert_eq!((a.held() as u64, a.room()), (INITIAL_SEND_BUFFER_BYTES, 0));
-    a.widen(Duration::ZERO, |_| true);
+    a.grow_windows(Duration::ZERO, |_| true);
     assert_eq!(a.room() as u64, INITIAL_SEND_BUFFER_BYTES);
     pass(&mut a, &mut b);
     b.consume(1000);

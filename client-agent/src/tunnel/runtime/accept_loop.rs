@@ -30,7 +30,7 @@ impl AcceptLoop {
         let this = Arc::new(self);
         loop {
             match causeway_rpc::serve::accept(&listener).await {
-                Ok((socket, _)) => this.clone().take(socket),
+                Ok((socket, _)) => this.clone().spawn_flow(socket),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection to another datacenter");
                     sleep(ACCEPT_RETRY_DELAY).await;
@@ -40,8 +40,7 @@ impl AcceptLoop {
     }
 
     /// Carries a connection unless the limits are reached.
-    // rename: spawn_flow
-    pub(super) fn take(self: Arc<Self>, socket: TcpStream) {
+    pub(super) fn spawn_flow(self: Arc<Self>, socket: TcpStream) {
         let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
             let text = format!("this agent carries {MAX_FLOWS_PER_HOST} connections to it, or {MAX_FLOWS} in all");
             self.metrics.refuse("limit", text);
@@ -49,7 +48,7 @@ impl AcceptLoop {
         };
         let tasks = self.inner.tasks.clone();
         tasks.spawn(async move {
-            self.carry(socket).await;
+            self.run_flow(socket).await;
             drop(place);
         });
     }
@@ -77,8 +76,7 @@ impl AcceptLoop {
         Some((channel, target))
     }
 
-    // rename: run_flow
-    async fn carry(&self, socket: TcpStream) {
+    async fn run_flow(&self, socket: TcpStream) {
         let parts = &self.inner.parts;
         let host = &self.host;
         let program = socket.peer_addr().ok();
@@ -103,7 +101,7 @@ impl AcceptLoop {
             accepted: false,
             withdrawn,
             is_connected: Arc::default(),
-            budget: self.inner.budgets.of(&host.datacenter),
+            budget: self.inner.budgets.for_datacenter(&host.datacenter),
         };
         let ended = Box::pin(end.run(socket, tunnel_stream, &self.metrics)).await;
         tracing::debug!(%host, port = self.port, program, ?ended, "flow ended");

@@ -66,15 +66,14 @@ impl PortRule {
     fn of(grants: &Grants, service: &str, target: &Target) -> Option<Self> {
         let port = u16::try_from(target.port).ok().filter(|port| *port > 0)?;
         match target.udp {
-            true => Some(Self::Udp(port)).filter(|rule| rule.holds(grants, service)),
+            true => Some(Self::Udp(port)).filter(|rule| rule.is_allowed(grants, service)),
             false if grants.ports(service).contains(&port) => Some(Self::Further(port)),
             false => Some(Self::Registered),
         }
     }
 
     /// Whether the rule still allows connections.
-    // rename: is_allowed
-    pub(super) fn holds(self, grants: &Grants, service: &str) -> bool {
+    pub(super) fn is_allowed(self, grants: &Grants, service: &str) -> bool {
         grants.allow(service)
             && match self {
                 Self::Registered => true,
@@ -183,7 +182,7 @@ impl Connector {
             (Refusal::NotExported, text)
         })?;
 
-        let quotas = self.quotas(from, &name, target, &grants)?;
+        let quotas = self.reserve_quotas(from, &name, target, &grants)?;
         let found = self.instances(&name, target, port).await?;
         let mut last = match target.node.as_str() {
             "" => format!("no healthy instance of {name} at port {}", target.port),
@@ -197,9 +196,9 @@ impl Connector {
             let tried = async {
                 let (at, basis) = self.resolve(&instance, &endpoint, &networks).await?;
                 if target.udp {
-                    return Ok((Instance::Udp(udp(at, from, target).await?), basis));
+                    return Ok((Instance::Udp(connect_udp(at, from, target).await?), basis));
                 }
-                let mut socket = tcp(at, from, target).await?;
+                let mut socket = connect_tcp(at, from, target).await?;
                 if wants_header {
                     let port = u16::try_from(target.from_port).unwrap_or(0);
                     let caller = SocketAddrV4::new(address_of(from, target), port);
@@ -290,8 +289,7 @@ impl Connector {
     }
 
     /// Reserves a flow in the caller's quotas.
-    // rename: reserve_quotas
-    fn quotas(
+    fn reserve_quotas(
         &self,
         from: &str,
         service: &str,
@@ -343,22 +341,19 @@ fn is_local(to: SocketAddr) -> bool {
 
 /// Source address for a connection. A service on this machine sees the virtual address of the caller's node, where it can connect
 /// back, and does not mistake a remote caller for a local one.
-// rename: source_address
-fn source(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
+fn source_address(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
     (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)).then(|| (address_of(from, target), 0).into())
 }
 
-// rename: connect_tcp
-async fn tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
-    let Some(source) = source(to, from, target) else { return TcpStream::connect(to).await };
+async fn connect_tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
+    let Some(source) = source_address(to, from, target) else { return TcpStream::connect(to).await };
     let socket = TcpSocket::new_v4()?;
     socket.bind(source)?;
     socket.connect(to).await
 }
 
-// rename: connect_udp
-async fn udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind(source(to, from, target).unwrap_or(any_address(to))).await?;
+async fn connect_udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(source_address(to, from, target).unwrap_or(any_address(to))).await?;
     socket.connect(to).await?;
     Ok(socket)
 }

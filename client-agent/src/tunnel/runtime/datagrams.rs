@@ -62,8 +62,7 @@ impl Local {
     }
 
     /// Delivers a datagram. If the socket cannot take it now, it is lost, as on any network.
-    // rename: deliver
-    async fn give(&self, datagram: &Bytes) {
+    async fn deliver(&self, datagram: &Bytes) {
         let _ = match self {
             Self::Program { socket, at, .. } => socket.send_to(datagram, at).await,
             Self::Service(socket) => socket.send(datagram).await,
@@ -92,7 +91,7 @@ pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, 
                 Ok(Frame::Datagram(datagram)) => {
                     answered = true;
                     metrics.received(datagram.len());
-                    local.give(&datagram).await;
+                    local.deliver(&datagram).await;
                 }
                 Ok(Frame::Refuse(refusal, text)) => return Outcome::Refused(refusal, text),
                 Ok(_) => {
@@ -141,15 +140,14 @@ impl AcceptLoop {
             let (session, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // The queue is empty, so this succeeds.
             let _ = session.try_send(datagram);
-            if this.clone().take_udp(Local::Program { socket: socket.clone(), at: program, queue }) {
+            if this.clone().spawn_session(Local::Program { socket: socket.clone(), at: program, queue }) {
                 sessions.insert(program, session);
             }
         }
     }
 
     /// Starts a session unless the limits are reached.
-    // rename: spawn_session
-    fn take_udp(self: Arc<Self>, local: Local) -> bool {
+    fn spawn_session(self: Arc<Self>, local: Local) -> bool {
         let Some(place) = self.inner.flows.take(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
             self.metrics.refuse("limit", "too many connections are carried already".to_owned());
             return false;

@@ -70,8 +70,7 @@ pub(super) struct Dial {
 }
 
 impl Dial {
-    // rename: open_channel
-    async fn join(
+    async fn open_channel(
         self,
         at: Position,
         accepted: bool,
@@ -97,7 +96,7 @@ impl Dial {
             }
 
             // One failure is excused: the path may have come back during that attempt.
-            let dial_permit = self.path.dial_queue.take(failures.saturating_sub(1), &mut used).await;
+            let dial_permit = self.path.dial_queue.acquire(failures.saturating_sub(1), &mut used).await;
             restored.mark_unchanged();
             let mut refusal = None;
             let mut last_error = ChannelError::NoGateway("none is a live member".to_owned());
@@ -176,7 +175,7 @@ impl Dial {
 
 impl Channels for Dial {
     fn next(&mut self, at: Position, accepted: bool, used: &mut LastUse) -> NextChannel {
-        Box::pin(self.clone().join(at, accepted, used.watch()))
+        Box::pin(self.clone().open_channel(at, accepted, used.watch()))
     }
 
     fn is_passive(&self) -> bool {

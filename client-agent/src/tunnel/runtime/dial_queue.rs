@@ -69,8 +69,7 @@ impl DialQueue {
 
     /// Waits for a turn. A flow that is used meanwhile moves up. `failures`: attempts that failed while those of others succeeded;
     /// such flows go last, so that a machine that hangs does not take all turns.
-    // rename: acquire
-    pub(super) async fn take(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> DialPermit<'_> {
+    pub(super) async fn acquire(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> DialPermit<'_> {
         loop {
             let (wake, woken) = oneshot::channel();
             let last_use = *used.borrow_and_update();
@@ -125,9 +124,9 @@ mod tests {
         let at = |seconds| began + Duration::from_secs(seconds);
         let mut flows = [0, 1, 2, 3].map(|seconds| LastUse::new(at(seconds)));
         let [mut first, mut woken, mut idle, mut busy] = flows.each_mut().map(LastUse::watch);
-        let permit = queue.take(0, &mut first).await;
+        let permit = queue.acquire(0, &mut first).await;
         let [mut woken, mut idle, mut busy] =
-            [&mut woken, &mut idle, &mut busy].map(|used| queue.take(0, used).boxed());
+            [&mut woken, &mut idle, &mut busy].map(|used| queue.acquire(0, used).boxed());
         assert!([&mut woken, &mut idle, &mut busy].into_iter().all(|waits| waits.now_or_never().is_none()));
         drop(permit);
         let permit = busy.now_or_never().expect("an idle flow went first");
@@ -144,9 +143,9 @@ mod tests {
         let queue = DialQueue::new(1);
         let now = Instant::now();
         let [mut idle, mut busy] = [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
-        let permit = queue.take(0, &mut idle).await;
-        let mut failing = queue.take(1, &mut busy).boxed();
-        let mut idle = queue.take(0, &mut idle).boxed();
+        let permit = queue.acquire(0, &mut idle).await;
+        let mut failing = queue.acquire(1, &mut busy).boxed();
+        let mut idle = queue.acquire(0, &mut idle).boxed();
         assert!((&mut failing).now_or_never().is_none() && (&mut idle).now_or_never().is_none());
         drop(permit);
         assert!((&mut failing).now_or_never().is_none() && idle.now_or_never().is_some());
@@ -155,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn flows_that_give_up_keep_no_turn() {
         let (queue, (_, used)) = (DialQueue::new(1), watch::channel(Instant::now()));
-        let take = || async { queue.take(0, &mut used.clone()).await }.boxed();
+        let take = || async { queue.acquire(0, &mut used.clone()).await }.boxed();
         let permit = take().await;
         let mut before = take();
         let mut after = take();

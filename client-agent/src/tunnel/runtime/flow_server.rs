@@ -125,7 +125,7 @@ impl Services {
             tasks: Tasks::new(),
             stop,
         }));
-        services.0.tasks.spawn(services.0.clone().review());
+        services.0.tasks.spawn(services.0.clone().enforce_exports());
         services.0.tasks.close();
         services
     }
@@ -146,14 +146,13 @@ impl Services {
         let inner = self.0.clone();
         Channel::from_fn(move |request| {
             let inner = inner.clone();
-            async move { Ok(inner.take(request)) }
+            async move { Ok(inner.handle_request(request)) }
         })
     }
 }
 
 impl FlowServer {
-    // rename: handle_request
-    fn take(self: &Arc<Self>, request: Request) -> Response {
+    fn handle_request(self: &Arc<Self>, request: Request) -> Response {
         match request.uri().path() {
             tunnel::ATTACH => return self.agents.attach(&request, &self.members.borrow().clone()),
             tunnel::TAKE => return self.agents.hand_out(request, &self.tasks, self.stop.clone()),
@@ -214,7 +213,7 @@ impl FlowServer {
         }
 
         let node = match &first {
-            Frame::Open(_, target, _) => self.agents.beside(Box::pin(self.nodes_of(&from, target)).await),
+            Frame::Open(_, target, _) => self.agents.choose_agent(Box::pin(self.nodes_of(&from, target)).await),
             Frame::Resume(_, _, holder) => Some(holder.clone()),
             _ => None,
         };
@@ -228,7 +227,7 @@ impl FlowServer {
 
         match first {
             Frame::Open(id, target, _) => {
-                self.begin(from, id, target, ReplacementChannel { tunnel_stream, at, announce_as }).await
+                self.start_flow(from, id, target, ReplacementChannel { tunnel_stream, at, announce_as }).await
             }
             // The agent has not registered with this gateway yet. The caller retries.
             Frame::Resume(_, _, holder) if !holder.eq_ignore_ascii_case(&self.node) && self.is_expected(&holder) => {}
@@ -241,7 +240,7 @@ impl FlowServer {
 
     /// Whether the agent of this node may register soon. For a node that never did, the answer must not reveal whether it exists.
     fn is_expected(&self, node: &str) -> bool {
-        self.is_alive(node) && (self.agents.had(node) || self.started.elapsed() < REGISTRATION_GRACE_PERIOD)
+        self.is_alive(node) && (self.agents.was_registered(node) || self.started.elapsed() < REGISTRATION_GRACE_PERIOD)
     }
 
     /// Whether gossip lists a live node of this name.
@@ -277,8 +276,7 @@ impl FlowServer {
         None
     }
 
-    // rename: start_flow
-    async fn begin(self: Arc<Self>, from: String, id: FlowId, target: Target, joined: ReplacementChannel) {
+    async fn start_flow(self: Arc<Self>, from: String, id: FlowId, target: Target, joined: ReplacementChannel) {
         let (arrivals, arriving) = mpsc::channel(2);
         let withdrawn = self.stop.child_token();
         let is_connected = Arc::new(AtomicBool::new(true));
@@ -338,12 +336,12 @@ impl FlowServer {
                 };
                 tracing::debug!(from, node, service, instance, seen_as, ?ended, "flow ended");
                 metrics.end(&ended);
-                self.forget(&from, id);
+                self.remove_flow(&from, id);
             }
             Err((refusal, text)) => {
                 tracing::debug!(from, node = target.from_node, service = target.service, text, "refused a flow");
                 if !is_at_limit {
-                    self.forget(&from, id);
+                    self.remove_flow(&from, id);
                 }
                 self.metrics_of_refused(&from, &target.service).refuse(refusal.as_str(), text.clone());
                 refuse(joined.tunnel_stream, refusal, text).await;
@@ -366,14 +364,13 @@ impl FlowServer {
             return Outcome::Lost(error.to_string());
         }
         joined.tunnel_stream.accept(self.node.clone(), flow.position());
-        let budget = self.budgets.of(from);
+        let budget = self.budgets.for_datacenter(from);
         FlowTask { flow, channels, accepted: true, withdrawn, is_connected, budget }
             .run(socket, joined.tunnel_stream, metrics)
             .await
     }
 
-    // rename: remove_flow
-    fn forget(&self, from: &str, id: FlowId) {
+    fn remove_flow(&self, from: &str, id: FlowId) {
         let mut flows = self.flows.lock();
         if let Some(of) = flows.get_mut(from) {
             of.remove(&id);
@@ -401,8 +398,7 @@ impl FlowServer {
     }
 
     /// Ends flows to services that are no longer exported.
-    // rename: enforce_exports
-    async fn review(self: Arc<Self>) {
+    async fn enforce_exports(self: Arc<Self>) {
         let mut tick = interval(EXPORTS_MAX_AGE);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let datacenters: Vec<String> = self.flows.lock().keys().cloned().collect();
@@ -412,7 +408,7 @@ impl FlowServer {
                 let Ok(grants) = self.exports.grants(&from, EXPORTS_MAX_AGE / 2).await else { continue };
                 for served in self.flows.lock().get(&from).into_iter().flat_map(HashMap::values) {
                     let has_lost_network = matches!(served.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&served.service), ip));
-                    if has_lost_network || !served.port.holds(&grants, &served.service) {
+                    if has_lost_network || !served.port.is_allowed(&grants, &served.service) {
                         served.withdrawn.cancel();
                     }
                 }

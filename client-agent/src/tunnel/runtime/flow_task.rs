@@ -163,8 +163,7 @@ impl Program {
 }
 
 /// Waits for the program's socket; forever if there is none.
-// rename: program_ready
-async fn ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
+async fn program_ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
     match program {
         Some(program) => program.socket.ready(program.interest(flow)).await,
         None => std::future::pending().await,
@@ -176,7 +175,7 @@ async fn read_close_reason(tunnel_stream: &mut Option<TunnelStream>) -> ChannelE
     let close_reason = async {
         loop {
             // Skipped frames are sent again on the next channel.
-            if let Err(reason) = next(tunnel_stream).await {
+            if let Err(reason) = next_frame(tunnel_stream).await {
                 return reason;
             }
         }
@@ -192,8 +191,7 @@ async fn sleep_until_some(at: Option<Instant>) {
     }
 }
 
-// rename: next_frame
-async fn next(tunnel_stream: &mut Option<TunnelStream>) -> Result<Frame, ChannelError> {
+async fn next_frame(tunnel_stream: &mut Option<TunnelStream>) -> Result<Frame, ChannelError> {
     match tunnel_stream {
         Some(tunnel_stream) => tunnel_stream.incoming.next().await,
         None => std::future::pending().await,
@@ -218,7 +216,7 @@ impl<C: Channels> FlowTask<C> {
     pub(super) async fn run(mut self, socket: TcpStream, tunnel_stream: TunnelStream, metrics: &Metrics) -> Outcome {
         let mut program = Some(Program { socket, finished: false, write_shut_down: false });
         let mut tunnel_stream = Some(tunnel_stream);
-        let ended = self.carry(&mut program, &mut tunnel_stream, metrics).await;
+        let ended = self.relay(&mut program, &mut tunnel_stream, metrics).await;
 
         if let Some(Program { socket, .. }) = program {
             match ended {
@@ -234,8 +232,7 @@ impl<C: Channels> FlowTask<C> {
         ended
     }
 
-    // rename: relay
-    async fn carry(
+    async fn relay(
         &mut self,
         program: &mut Option<Program>,
         tunnel_stream: &mut Option<TunnelStream>,
@@ -277,7 +274,7 @@ impl<C: Channels> FlowTask<C> {
                 next_channel = Some(self.channels.next(at, self.accepted, &mut last_use));
             }
 
-            self.flow.widen(now - began, |bytes| share.take(bytes));
+            self.flow.grow_windows(now - began, |bytes| share.reserve(bytes));
             if !self.flow.owes_acknowledgement() {
                 acknowledge_at = None;
             } else if acknowledge_at.is_none() {
@@ -307,7 +304,7 @@ impl<C: Channels> FlowTask<C> {
                     next_channel = None;
                     match replacement {
                         Ok(replacement) => {
-                            if let Err(error) = self.join(replacement, tunnel_stream) {
+                            if let Err(error) = self.switch_channel(replacement, tunnel_stream) {
                                 return Outcome::Lost(error.to_string());
                             }
                             self.accepted = true;
@@ -320,12 +317,12 @@ impl<C: Channels> FlowTask<C> {
                             if self.flow.is_over() {
                                 return aborted.unwrap_or(Outcome::Regular);
                             }
-                            return self.deliver(program, metrics).await;
+                            return self.drain_to_program(program, metrics).await;
                         }
                         Err(ended) => return aborted.unwrap_or(ended),
                     }
                 }
-                frame = next(tunnel_stream) => match frame {
+                frame = next_frame(tunnel_stream) => match frame {
                     Ok(Frame::Accept(at)) if !self.accepted => {
                         self.accepted = true;
                         give_up_at = None;
@@ -347,7 +344,7 @@ impl<C: Channels> FlowTask<C> {
                     },
                     Err(reason) => lost = Some(reason),
                 },
-                ready = ready(program.as_ref(), &self.flow) => {
+                ready = program_ready(program.as_ref(), &self.flow) => {
                     let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
                     let moved = program.as_mut().map_or(Ok(()), transfer);
                     if let Err(error) = moved {
@@ -357,7 +354,7 @@ impl<C: Channels> FlowTask<C> {
                 }
                 permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
                     match permit {
-                        Ok(permit) => permit.send(self.frames(false)),
+                        Ok(permit) => permit.send(self.encode_frames(false)),
                         Err(_) => lost = Some(read_close_reason(tunnel_stream).await),
                     }
                 }
@@ -366,7 +363,7 @@ impl<C: Channels> FlowTask<C> {
                     if let Some(tunnel_stream) = tunnel_stream {
                         // If the queue is full, the acknowledgement follows with the queued data.
                         if let Ok(permit) = tunnel_stream.out.try_reserve() {
-                            permit.send(self.frames(true));
+                            permit.send(self.encode_frames(true));
                         }
                     }
                 }
@@ -402,8 +399,7 @@ impl<C: Channels> FlowTask<C> {
         *give_up_at = Some(Instant::now() + LINGER_TIMEOUT);
     }
 
-    // rename: switch_channel
-    fn join(
+    fn switch_channel(
         &mut self,
         replacement: ReplacementChannel,
         tunnel_stream: &mut Option<TunnelStream>,
@@ -418,17 +414,15 @@ impl<C: Channels> FlowTask<C> {
         Ok(())
     }
 
-    // rename: encode_frames
-    fn frames(&mut self, flush_ack: bool) -> Bytes {
+    fn encode_frames(&mut self, flush_ack: bool) -> Bytes {
         let mut bytes =
-            BytesMut::with_capacity(self.flow.sendable().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES);
+            BytesMut::with_capacity(self.flow.sendable_bytes().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES);
         self.flow.fill(&mut bytes, MAX_BATCH_BYTES, flush_ack);
         bytes.freeze()
     }
 
     /// Delivers the remaining data to the program without the other end.
-    // rename: drain_to_program
-    async fn deliver(&mut self, program: &mut Option<Program>, metrics: &Metrics) -> Outcome {
+    async fn drain_to_program(&mut self, program: &mut Option<Program>, metrics: &Metrics) -> Outcome {
         while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
             let ready = open.socket.ready(open.interest(&self.flow)).await;
             if ready.and_then(|ready| open.transfer(ready, &mut self.flow, metrics)).is_err() {
@@ -479,7 +473,7 @@ mod tests {
             accepted: true,
             withdrawn: CancellationToken::new(),
             is_connected: Arc::default(),
-            budget: Budgets::default().of("dc2"),
+            budget: Budgets::default().for_datacenter("dc2"),
         };
         let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
         (program, tokio::spawn(async move { end.run(socket, tunnel_stream, &metrics).await }))
@@ -540,7 +534,7 @@ mod tests {
         let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
         let withdrawn = CancellationToken::new();
         let is_connected = Arc::default();
-        let budget = Budgets::default().of("dc2");
+        let budget = Budgets::default().for_datacenter("dc2");
         let end = FlowTask { flow, channels, accepted: false, withdrawn, is_connected, budget };
         end.run(socket, tunnel_stream, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
     }

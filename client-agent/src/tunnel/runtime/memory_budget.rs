@@ -18,16 +18,14 @@ pub(super) struct Budget {
     all: Arc<AtomicU64>,
 }
 
-// rename: try_subtract
-fn take(left: &AtomicU64, bytes: u64) -> bool {
+fn try_subtract(left: &AtomicU64, bytes: u64) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
 }
 
 impl Budget {
-    // rename: reserve
-    fn take(&self, bytes: u64) -> bool {
-        let taken = take(&self.left, bytes);
-        if taken && !take(&self.all, bytes) {
+    fn reserve(&self, bytes: u64) -> bool {
+        let taken = try_subtract(&self.left, bytes);
+        if taken && !try_subtract(&self.all, bytes) {
             self.left.fetch_add(bytes, Ordering::Relaxed);
             return false;
         }
@@ -54,8 +52,7 @@ impl Default for Budgets {
 }
 
 impl Budgets {
-    // rename: for_datacenter
-    pub(super) fn of(&self, datacenter: &str) -> Arc<Budget> {
+    pub(super) fn for_datacenter(&self, datacenter: &str) -> Arc<Budget> {
         let mut each = self.each.lock();
         if let Some(budget) = each.get(datacenter).and_then(Weak::upgrade) {
             return budget;
@@ -79,9 +76,8 @@ impl BudgetShare {
     }
 
     /// Reserves more bytes. Returns whether the budget has them.
-    // rename: reserve
-    pub(super) fn take(&mut self, bytes: u64) -> bool {
-        let taken = self.budget.take(bytes);
+    pub(super) fn reserve(&mut self, bytes: u64) -> bool {
+        let taken = self.budget.reserve(bytes);
         self.taken += if taken { bytes } else { 0 };
         taken
     }
@@ -100,20 +96,22 @@ mod tests {
     #[test]
     fn flows_with_one_datacenter_have_their_part_of_the_memory() {
         let budgets = Budgets::default();
-        let greedy = budgets.of("dc2");
-        let other = budgets.of("dc3");
-        assert!(greedy.take(DATACENTER_BUDGET_BYTES) && !greedy.take(1) && !budgets.of("dc2").take(1));
-        assert!(other.take(DATACENTER_BUDGET_BYTES));
+        let greedy = budgets.for_datacenter("dc2");
+        let other = budgets.for_datacenter("dc3");
+        assert!(
+            greedy.reserve(DATACENTER_BUDGET_BYTES) && !greedy.reserve(1) && !budgets.for_datacenter("dc2").reserve(1)
+        );
+        assert!(other.reserve(DATACENTER_BUDGET_BYTES));
         greedy.release(DATACENTER_BUDGET_BYTES);
-        assert!(budgets.of("dc2").take(DATACENTER_BUDGET_BYTES));
+        assert!(budgets.for_datacenter("dc2").reserve(DATACENTER_BUDGET_BYTES));
         // The sum is limited as well.
-        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.of(name)).collect();
+        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.for_datacenter(name)).collect();
         assert_eq!(
-            more.iter().map(|budget| budget.take(DATACENTER_BUDGET_BYTES)).collect::<Vec<_>>(),
+            more.iter().map(|budget| budget.reserve(DATACENTER_BUDGET_BYTES)).collect::<Vec<_>>(),
             [true, true, false]
         );
-        assert!(!more[2].take(1), "what could not be had is not counted either");
+        assert!(!more[2].reserve(1), "what could not be had is not counted either");
         greedy.release(DATACENTER_BUDGET_BYTES);
-        assert!(more[2].take(DATACENTER_BUDGET_BYTES));
+        assert!(more[2].reserve(DATACENTER_BUDGET_BYTES));
     }
 }

@@ -94,7 +94,7 @@ impl Inner {
             return self.set_redirected(true);
         }
         match self.accepting_at(destination) {
-            Some(accepting) => accepting.take(socket),
+            Some(accepting) => accepting.spawn_flow(socket),
             None => flow_task::reset(socket),
         }
     }

@@ -36,15 +36,14 @@ impl Services {
     // rename-later: register_with_gateways
     pub fn offer_flows(&self, local: LocalServices, gateways: GatewaysByName) {
         let server = self.server();
-        server.tasks.spawn(server.clone().offer_flows(local, gateways));
+        server.tasks.spawn(server.clone().register_with_gateways(local, gateways));
     }
 }
 
 impl FlowServer {
     /// Registers with every gateway while a local service is exported with `connect`. Gateways register with each other as well,
     /// for the flows that end at them.
-    // rename: register_with_gateways
-    async fn offer_flows(self: Arc<Self>, local: LocalServices, gateways: GatewaysByName) {
+    async fn register_with_gateways(self: Arc<Self>, local: LocalServices, gateways: GatewaysByName) {
         let mut registrations: HashMap<String, tokio::task::JoinHandle<()>> = HashMap::new();
         while self.stop.run_until_cancelled(sleep(GATEWAY_POLL_INTERVAL)).await.is_some() {
             registrations.retain(|_, task| !task.is_finished());

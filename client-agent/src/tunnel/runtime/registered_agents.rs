@@ -48,8 +48,7 @@ pub(super) struct FlowAgents {
     waiting: Mutex<HashMap<Ticket, PendingStream>>,
 }
 
-// rename: header_text
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
@@ -76,14 +75,13 @@ impl FlowAgents {
     }
 
     /// Whether an agent of this node was ever registered.
-    // rename: was_registered
-    pub(super) fn had(&self, node: &str) -> bool {
+    pub(super) fn was_registered(&self, node: &str) -> bool {
         self.agents().contains_key(&node.to_lowercase())
     }
 
     /// Registers an agent of this datacenter for flows. Its address must be the one that gossip has for its node.
     pub(super) fn attach(&self, request: &Request, members: &[Member]) -> Response {
-        let node = text(request.headers(), tunnel::NODE).unwrap_or_default().to_lowercase();
+        let node = header_text(request.headers(), tunnel::NODE).unwrap_or_default().to_lowercase();
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.addr).map(|addr| addr.ip().to_canonical());
         let is_member =
             members.iter().any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
@@ -128,7 +126,7 @@ impl FlowAgents {
 
     /// Hands a stream to the agent that fetches it, and forwards its data.
     pub(super) fn hand_out(&self, request: Request, tasks: &Tasks, stop: CancellationToken) -> Response {
-        let ticket = text(request.headers(), tunnel::TICKET).and_then(unhex);
+        let ticket = header_text(request.headers(), tunnel::TICKET).and_then(unhex);
         let Some(PendingStream { tunnel_stream, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
         else {
             return Reason::NotFound.status("unknown flow ticket").into_http();
@@ -149,8 +147,7 @@ impl FlowAgents {
     }
 
     /// A random registered agent among the nodes of healthy instances.
-    // rename: choose_agent
-    pub(super) fn beside(&self, nodes: Vec<String>) -> Option<String> {
+    pub(super) fn choose_agent(&self, nodes: Vec<String>) -> Option<String> {
         use rand::seq::IndexedRandom;
         let attached: Vec<String> = nodes.into_iter().filter(|node| self.is_registered(node)).collect();
         attached.choose(&mut rand::rng()).cloned()

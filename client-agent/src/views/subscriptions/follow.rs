@@ -20,7 +20,7 @@ use super::super::view::{BEHIND, Effect, Machine, SILENCE, Violation, backoff};
 use super::super::{MAX_MESSAGE_BYTES, ViewError};
 use super::outage::{MAX_RETRY_INTERVAL, Outage};
 use super::token::recheck;
-use super::{Inner, Topic, copy, fact_key, key};
+use super::{Inner, Topic, fact_key, key, save_copy};
 use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
@@ -34,8 +34,7 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a view without content retries after transient failures.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 
-// rename: StreamEnd
-enum End {
+enum StreamEnd {
     /// No service or node has this name.
     Absent,
     /// The stream broke.
@@ -53,8 +52,7 @@ pub(super) struct Subject {
 }
 
 /// Runs the stream of one view until it is dropped. `trace`: that of the lookup which opened it.
-// rename: run_view
-pub(super) async fn keep<C: Topic>(
+pub(super) async fn run_view<C: Topic>(
     inner: Arc<Inner>,
     subject: Subject,
     slot: Arc<Slot<C::Value>>,
@@ -102,10 +100,19 @@ pub(super) async fn keep<C: Topic>(
         let span =
             tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
         let began = boot_clock::now();
-        let age_then = |machine: &Machine<C>| machine.replaceable(began).unwrap_or_default();
+        let age_then = |machine: &Machine<C>| machine.max_replacement_age(began).unwrap_or_default();
         let age_before = age_then(&machine);
-        let follow =
-            follow(&inner, &dc, &spelled, trace, &slot, &mut machine, &mut attempt, &mut last_event_at, &mut outage);
+        let follow = follow_stream(
+            &inner,
+            &dc,
+            &spelled,
+            trace,
+            &slot,
+            &mut machine,
+            &mut attempt,
+            &mut last_event_at,
+            &mut outage,
+        );
         let end = tokio::select! {
             biased;
             () = slot.cancel.cancelled() => {
@@ -113,7 +120,7 @@ pub(super) async fn keep<C: Topic>(
                 if inner.stop.is_cancelled()
                     && let Some(live) = slot.live()
                 {
-                    copy::<C>(&inner, &key, &live, slot.reader());
+                    save_copy::<C>(&inner, &key, &live, slot.reader());
                 }
                 C::table(&inner).remove(&key, &slot);
                 slot.fail(ViewError::Stopped);
@@ -125,7 +132,7 @@ pub(super) async fn keep<C: Topic>(
         };
 
         let (error, removed) = match end {
-            End::Absent => {
+            StreamEnd::Absent => {
                 inner.absences.lock().learn(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
                 inner.saved.forget(C::KIND, &key);
                 C::table(&inner).remove(&key, &slot);
@@ -133,11 +140,11 @@ pub(super) async fn keep<C: Topic>(
                 slot.view_version.version.fetch_add(1, Ordering::AcqRel);
                 return;
             }
-            End::Removed => {
+            StreamEnd::Removed => {
                 inner.saved.forget(C::KIND, &key);
                 (ViewError::NoPath(dc.clone()), true)
             }
-            End::Broken(error) => (error, false),
+            StreamEnd::Broken(error) => (error, false),
         };
 
         if error == ViewError::Denied {
@@ -200,8 +207,7 @@ pub(super) async fn keep<C: Topic>(
 
 /// Follows one stream to its end. `outage`: the one that this view waited for, which current content ends.
 #[allow(clippy::too_many_arguments, reason = "the state of one stream, which lives in its task")]
-// rename: follow_stream
-async fn follow<C: Topic>(
+async fn follow_stream<C: Topic>(
     inner: &Inner,
     dc: &str,
     spelled: &str,
@@ -211,14 +217,14 @@ async fn follow<C: Topic>(
     attempt: &mut u32,
     last_event_at: &mut Instant,
     outage: &mut Option<Arc<Outage>>,
-) -> End {
+) -> StreamEnd {
     let is_remote = dc != inner.datacenter;
     let takes_copies = is_remote && inner.token_state.borrow().may_read_copies();
     let meta = Meta {
         datacenter: is_remote.then(|| dc.to_owned()),
         // Content cached by the gateways is better than none, and than older content.
         last_known: machine
-            .replaceable(boot_clock::now())
+            .max_replacement_age(boot_clock::now())
             .filter(|_| takes_copies)
             .map(|age| age.min(inner.stale_limit())),
         token: inner.token.load().as_deref().cloned(),
@@ -238,7 +244,7 @@ async fn follow<C: Topic>(
     let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
         // The process was paused: the response, and the snapshot behind it, may be as old as the request.
         Ok(Ok(_)) if boot_clock::now().saturating_duration_since(requested_at) >= SILENCE => {
-            return End::Broken(ViewError::Deadline);
+            return StreamEnd::Broken(ViewError::Deadline);
         }
         Ok(Ok(response)) => {
             tracing::debug!("subscribed");
@@ -251,9 +257,13 @@ async fn follow<C: Topic>(
         }
         Ok(Err(status)) => {
             tracing::debug!(code = ?status.code(), why = status.message(), "cannot subscribe to a view");
-            return if rejection::is_removed(&status) { End::Removed } else { End::Broken(ViewError::of(dc, &status)) };
+            return if rejection::is_removed(&status) {
+                StreamEnd::Removed
+            } else {
+                StreamEnd::Broken(ViewError::of(dc, &status))
+            };
         }
-        Err(_) => return End::Broken(ViewError::Deadline),
+        Err(_) => return StreamEnd::Broken(ViewError::Deadline),
     };
 
     loop {
@@ -267,17 +277,17 @@ async fn follow<C: Topic>(
 
         let event = match event {
             Ok(Ok(Some(event))) => event,
-            Ok(Ok(None)) => return End::Broken(other(Reason::Draining, "the server ended the stream")),
-            Ok(Err(status)) if rejection::is_removed(&status) => return End::Removed,
-            Ok(Err(status)) => return End::Broken(ViewError::of(dc, &status)),
-            Err(_) => return End::Broken(unusable(Violation::Late)),
+            Ok(Ok(None)) => return StreamEnd::Broken(other(Reason::Draining, "the server ended the stream")),
+            Ok(Err(status)) if rejection::is_removed(&status) => return StreamEnd::Removed,
+            Ok(Err(status)) => return StreamEnd::Broken(ViewError::of(dc, &status)),
+            Err(_) => return StreamEnd::Broken(unusable(Violation::Late)),
         };
 
         let now = boot_clock::now();
         *last_event_at = Instant::now();
         let effect = match machine.handle(now, event) {
             Ok(effect) => effect,
-            Err(violation) => return End::Broken(unusable(violation)),
+            Err(violation) => return StreamEnd::Broken(unusable(violation)),
         };
 
         // A stream that ends soon after its snapshot does not make the next one come sooner.
@@ -292,7 +302,7 @@ async fn follow<C: Topic>(
             let absent = machine.is_absent();
             slot.publish(state);
             if absent {
-                return End::Absent;
+                return StreamEnd::Absent;
             }
         }
     }

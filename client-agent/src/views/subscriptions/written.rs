@@ -33,11 +33,11 @@ impl Views {
             }
             // Without a view, the next lookup opens one that is new enough.
             if let Some(slot) = inner.services.get(&key) {
-                slot.reached(|live| live.index >= index).await;
+                slot.wait_until(|live| live.index >= index).await;
             } else if let Some(names) = inner.names.get(&self::key(&inner.datacenter, "")).filter(|_| lower != service)
             {
                 // That lookup needs the registered spelling. ACLs may keep the name out of the list for ever, hence the timeout.
-                let spelled = names.reached(|live| live.index >= index || live.value.find(&lower).is_some());
+                let spelled = names.wait_until(|live| live.index >= index || live.value.find(&lower).is_some());
                 let _ = tokio::time::timeout(SPELLING_TIMEOUT, spelled).await;
             }
         }
