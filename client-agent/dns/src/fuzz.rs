@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use causeway_agent::views::fake::{Fake, check, instance};
 use causeway_agent::views::{Limits, Views};
+use hickory_net::xfer::Protocol;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use rand::SeedableRng;
@@ -18,9 +19,12 @@ use super::lookup::answer::Setup;
 use super::lookup::{answer, recursor};
 use super::message::packet;
 use super::message::packet::Packet;
+use super::message::reply::MAX_UDP;
 use super::response_limit;
 use super::response_limit::ResponseLimiter;
-use super::server::worker::{Outcome, Worker, early_error, parse_query};
+use super::server::request::{self, Handler, ParsedQuery, early_error};
+use super::server::worker::{Outcome, Worker};
+use crate::TEST_CLIENT;
 
 /// Unix time in seconds.
 const UNIX: u64 = 1_700_000_000;
@@ -29,6 +33,7 @@ const UNIX: u64 = 1_700_000_000;
 struct Stage {
     worker: Worker,
     setup: Arc<Setup>,
+    views: Views,
     now: Instant,
     /// Runs the views.
     _runtime: tokio::runtime::Runtime,
@@ -63,8 +68,25 @@ impl Stage {
             }
             views.node(None, "n7", deadline).await.unwrap();
         });
-        let worker = Worker::new(views, Arc::clone(&setup), SmallRng::seed_from_u64(7));
-        Self { worker, setup, now: Instant::now(), _runtime: runtime }
+        let worker = Worker::new(views.clone(), Arc::clone(&setup), SmallRng::seed_from_u64(7));
+        Self { worker, setup, views, now: Instant::now(), _runtime: runtime }
+    }
+
+    /// Parses a packet as the worker does. Exactly the well-formed messages with one question are accepted.
+    fn parse_query(&self, data: &[u8]) -> Option<ParsedQuery> {
+        let handler = Handler {
+            setup: &self.setup,
+            views: &self.views,
+            failover: None,
+            now: self.now,
+            unix: UNIX,
+            max_udp_bytes: MAX_UDP,
+            first_instance: None,
+        };
+        let request = request::parse(data, TEST_CLIENT, Protocol::Udp).ok();
+        let parsed = request.and_then(|request| handler.read_query(&request));
+        assert_eq!(parsed.is_some(), Message::from_vec(data).is_ok_and(|message| message.queries.len() == 1));
+        parsed
     }
 }
 
@@ -75,7 +97,7 @@ thread_local! {
 /// Handles data as a packet from a client, and as a recursor's response.
 pub fn packet(data: &[u8]) {
     STAGE.with_borrow_mut(|stage| {
-        agree(data);
+        agree(stage, data);
         // The second response comes from the cache.
         for _ in 0..2 {
             ask(stage, data);
@@ -89,23 +111,26 @@ pub fn packet(data: &[u8]) {
 }
 
 /// If the fast path accepts a packet, the full parser must agree with it.
-fn agree(data: &[u8]) {
-    let (Packet::FastQuery(plain), Some(full)) = (packet::read(data), parse_query(data, UNIX)) else { return };
+fn agree(stage: &Stage, data: &[u8]) {
+    let (Packet::FastQuery(plain), Some(full)) = (packet::read(data), stage.parse_query(data)) else { return };
     assert_eq!(plain.id, full.head.id);
     assert_eq!(plain.recursion_desired, full.head.recursion_desired);
     assert_eq!(plain.checking_disabled, full.head.checking_disabled);
     assert_eq!(plain.qtype, u16::from(full.ask.qtype));
     assert_eq!(plain.edns.map(|(_, dnssec)| dnssec), full.head.edns.as_ref().map(|e| e.dnssec_ok));
-    assert_eq!(plain.edns.map(|(size, _)| size.max(512)), full.head.edns.as_ref().map(|e| e.payload.max(512)));
-    assert!(early_error(&full.head, &full.query).is_none());
+    assert_eq!(
+        plain.edns.map(|(size, _)| size.clamp(512, MAX_UDP)),
+        full.head.edns.as_ref().map(|e| e.payload.max(512))
+    );
+    assert!(early_error(&stage.setup, &full).is_none());
     let labels: Vec<u8> = full.ask.owner.iter().flat_map(|l| [&[l.len() as u8], l].concat()).chain([0]).collect();
     assert_eq!(plain.name, labels);
 }
 
 fn ask(stage: &mut Stage, data: &[u8]) {
-    let understood = parse_query(data, UNIX);
+    let understood = stage.parse_query(data);
     let most = understood.as_ref().map_or(512, |waiting| waiting.head.most_udp());
-    let answer = match stage.worker.take(data, stage.now, UNIX) {
+    let answer = match stage.worker.take(data, TEST_CLIENT, stage.now, UNIX) {
         Outcome::Ignored => {
             assert!(data.len() < 12 || data[2] & 0x80 != 0, "a question is not left without an answer");
             return;
@@ -129,10 +154,10 @@ fn ask(stage: &mut Stage, data: &[u8]) {
 
 /// Handles data from an untrusted source: the response must respect the size limits.
 fn foreign(stage: &mut Stage, data: &[u8]) {
-    let from = [192, 0, 2, 1].into();
+    let from = TEST_CLIENT.ip();
     let limits = response_limit::Limits { rate: 0, ..response_limit::Limits::default() };
     let (entry, client_limit) = ResponseLimiter::new([1, 2, 3, 4]).admit(data, from, Duration::ZERO, UNIX, &limits);
-    let answer = match stage.worker.admit(entry, &client_limit, data, stage.now, UNIX) {
+    let answer = match stage.worker.admit(entry, &client_limit, data, TEST_CLIENT, stage.now, UNIX) {
         Outcome::Ignored => return,
         Outcome::Wait(waiting) => {
             let reply = answer::missing(&stage.setup, &waiting.ask);

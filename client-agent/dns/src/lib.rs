@@ -33,6 +33,11 @@ pub use self::config::{Config, Encrypted, Recursor, RecursorStrategy, Soa};
 pub use self::listeners::{ConfigError, Dns, Sources, StartError};
 pub use self::reference::page as reference;
 
+/// Source address of packets that tests hand to a worker.
+#[cfg(any(test, fuzzing))]
+const TEST_CLIENT: std::net::SocketAddr =
+    std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 5300);
+
 /// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
 #[cfg(test)]
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);

@@ -2,6 +2,7 @@
 
 mod cache;
 pub mod metrics;
+pub mod request;
 pub mod shared;
 pub mod tcp;
 pub(crate) mod udp;

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::lookup::answer::Setup;
 use super::server::worker::{Outcome, Worker};
 use super::{Config, Dns, Sources, StartError};
-use crate::PATIENCE;
+use crate::{PATIENCE, TEST_CLIENT};
 
 struct Stage {
     fake: Fake,
@@ -615,8 +615,8 @@ async fn ready_made_equals_made_anew() {
             asked.metadata.checking_disabled = rng.random();
             let bytes = asked.to_vec().unwrap();
             let mut cold = Worker::new(views.clone(), setup.clone(), SmallRng::seed_from_u64(rng.random()));
-            assert!(matches!(cold.take(&bytes, now, 7), Outcome::Answered));
-            assert!(matches!(warm.take(&bytes, now, 7), Outcome::Answered));
+            assert!(matches!(cold.take(&bytes, TEST_CLIENT, now, 7), Outcome::Answered));
+            assert!(matches!(warm.take(&bytes, TEST_CLIENT, now, 7), Outcome::Answered));
             assert_eq!(cold.hits, 0);
             // The order of SRV records affects compression, and thus how many TXT records fit.
             let tight = warm.answer().len().max(cold.answer().len()) > 4096 - 256;
@@ -681,7 +681,7 @@ async fn noise() {
                 }
             }
         }
-        match worker.take(&bytes, now, 7) {
+        match worker.take(&bytes, TEST_CLIENT, now, 7) {
             Outcome::Answered => {
                 assert!(bytes[2] & 0x80 == 0, "seed {seed} round {round}");
                 assert_eq!(worker.answer()[..2], bytes[..2], "seed {seed} round {round}");

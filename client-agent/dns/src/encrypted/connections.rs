@@ -4,12 +4,13 @@
 mod https;
 mod quic;
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_certs::material::Material;
 use causeway_certs::tls_config::dns_server;
+use hickory_net::xfer::Protocol;
 pub(crate) use https::serve as serve_https;
 pub(crate) use quic::{accept as accept_quic, listen as listen_quic};
 use tokio::io::AsyncWriteExt;
@@ -49,9 +50,9 @@ pub(crate) async fn handshake(acceptor: &TlsAcceptor, stream: TcpStream) -> Opti
 }
 
 /// Serves a connection of DNS over TLS.
-pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, from: IpAddr, shared: &Shared, slot: &Slot) {
+pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, from: SocketAddr, shared: &Shared, slot: &Slot) {
     let (reader, mut writer) = tokio::io::split(stream);
-    serve_connection(reader, &mut writer, from, shared, slot, true).await;
+    serve_connection(reader, &mut writer, from, shared, slot, Protocol::Tls).await;
     // Tells the client that the data is complete (RFC 8446, section 6.1).
     let _ = timeout(WRITE_TIMEOUT, writer.shutdown()).await;
 }

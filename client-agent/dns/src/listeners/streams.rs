@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_util::tasks::Tasks;
+use hickory_net::xfer::Protocol;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
@@ -74,11 +75,10 @@ async fn serve(
     tasks: Tasks,
 ) {
     let _ = stream.set_nodelay(true);
-    let from = from.ip().to_canonical();
     match transport {
         Transport::Clear => {
             let (reader, writer) = stream.split();
-            serve_connection(reader, writer, from, &shared, &slot, false).await;
+            serve_connection(reader, writer, from, &shared, &slot, Protocol::Tcp).await;
         }
         Transport::Tls(acceptor) => {
             if let Some(stream) = Box::pin(handshake(&acceptor, stream)).await {

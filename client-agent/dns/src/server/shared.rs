@@ -1,6 +1,6 @@
 //! State shared by all DNS workers. Also answers queries over streams: TCP, TLS, HTTPS or QUIC.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use causeway_agent::failover::Failover;
 use causeway_agent::views::Views;
 use causeway_proto::trace::Trace;
+use hickory_net::xfer::Protocol;
 use hickory_proto::op::ResponseCode;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -15,13 +16,12 @@ use tokio::sync::Semaphore;
 use tracing::Instrument;
 
 use super::metrics::DnsMetrics;
-use super::worker::{PendingQuery, early_error, parse_error, parse_query};
+use super::request::{self, Handler, ParsedQuery};
 use crate::lookup::answer::{QueryContext, Setup};
 use crate::lookup::resolve;
 use crate::message::packet;
 use crate::message::packet::Packet;
-use crate::message::padding::{is_padded, pad};
-use crate::message::reply::Reply;
+use crate::message::reply::{MAX_UDP, Reply};
 use crate::response_limit::ResponseLimiter;
 
 /// Sources of time and randomness.
@@ -75,10 +75,8 @@ pub struct Answer {
 /// A query over a stream that must wait.
 #[derive(Debug)]
 pub struct StreamQuery {
-    asked: PendingQuery,
+    parsed: ParsedQuery,
     setup: Arc<Setup>,
-    /// Whether the client padded the query, so that the response is padded too.
-    padded: bool,
 }
 
 /// First result of a message over a stream.
@@ -94,17 +92,20 @@ pub enum StreamOutcome {
 
 impl Shared {
     /// Resolves a question that must wait, under a new trace that all its calls carry.
-    pub async fn resolve(&self, setup: &Setup, ask: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
+    pub async fn resolve(&self, setup: &Setup, ask: &QueryContext, deadline: Instant) -> Reply {
         let chance = self.clock.chance;
         let began = (self.clock.now)();
         let trace = Trace::begin((u128::from(chance()) << 64) | u128::from(chance()), chance());
         let (id, own) = (trace.id(), trace.span());
         let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %ask.owner, kind = %ask.qtype);
+
         let views = self.views.under(trace);
+        let tcp = ask.udp.is_none();
         let work = resolve::resolve(setup, &views, self.failover.as_ref(), ask, tcp, deadline, self.clock.now)
             .instrument(span.clone());
         let late = || Reply::empty(ResponseCode::ServFail);
         let reply = tokio::time::timeout_at(deadline.into(), work).await.unwrap_or_else(|_| late());
+
         let took = (self.clock.now)().saturating_duration_since(began);
         self.metrics.waited(took);
         let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
@@ -119,9 +120,9 @@ impl Shared {
         recursion.min(Duration::from_secs(10)).max(setup.config.patience)
     }
 
-    /// Answers a message over a stream; `None`: it gets no response. `encrypted`: pads the response if the client asks for that.
-    pub async fn over_stream(&self, bytes: &[u8], from: IpAddr, encrypted: bool) -> Option<Answer> {
-        match self.begin(bytes, from, encrypted) {
+    /// Answers a message over a stream; `None`: it gets no response.
+    pub async fn over_stream(&self, bytes: &[u8], client: SocketAddr, protocol: Protocol) -> Option<Answer> {
+        match self.begin(bytes, client, protocol) {
             StreamOutcome::Ignored => None,
             StreamOutcome::Answered(answer) => Some(answer),
             StreamOutcome::Waits(query) => self.finish(*query).await,
@@ -129,35 +130,33 @@ impl Shared {
     }
 
     /// Handles a message over a stream, and answers it if that needs no waiting.
-    pub fn begin(&self, bytes: &[u8], from: IpAddr, encrypted: bool) -> StreamOutcome {
+    pub fn begin(&self, bytes: &[u8], client: SocketAddr, protocol: Protocol) -> StreamOutcome {
         if matches!(packet::read(bytes), Packet::Ignore) {
             return StreamOutcome::Ignored;
         }
+
         let setup = self.setup.load_full();
-        let Some(mut asked) = parse_query(bytes, self.clock.seconds()) else {
-            let code = parse_error(bytes);
-            self.metrics.answered(&[(code.low(), 1)]);
-            let bare = packet::bare(bytes, code.low());
-            return bare.map_or(StreamOutcome::Ignored, |bare| {
-                StreamOutcome::Answered(Answer { message: bare.to_vec(), ttl: 0 })
-            });
+        let handler = Handler {
+            setup: &setup,
+            views: &self.views,
+            failover: self.failover.as_ref(),
+            now: (self.clock.now)(),
+            unix: self.clock.seconds(),
+            max_udp_bytes: MAX_UDP,
+            first_instance: None,
         };
-        asked.ask.local = from.to_canonical().is_loopback();
-        (asked.ask.udp, asked.ask.from) = (None, asked.ask.from.or(Some(from)));
-        let padded = encrypted && is_padded(bytes);
-        let reply = match early_error(&asked.head, &asked.query) {
-            Some(code) => Some(Reply { authoritative: false, ..Reply::empty(code) }),
-            None => {
-                let mut rng = SmallRng::seed_from_u64((self.clock.chance)());
-                let (failover, now) = (self.failover.as_ref(), (self.clock.now)());
-                resolve::cached(&setup, &self.views, failover, &asked.ask, now, None, &mut rng).map(|ready| ready.reply)
+        let mut rng = SmallRng::seed_from_u64((self.clock.chance)());
+        let request = request::parse(bytes, client, protocol);
+
+        let answer = match request.and_then(|request| handler.handle(&request, &mut rng)) {
+            Ok((parsed, None)) => return StreamOutcome::Waits(Box::new(StreamQuery { parsed, setup })),
+            Ok((parsed, Some(ready))) => self.answered(&StreamQuery { parsed, setup }, &ready.reply),
+            Err(code) => {
+                self.metrics.answered(&[(code.low(), 1)]);
+                packet::bare(bytes, code.low()).map(|header| Answer { message: header.to_vec(), ttl: 0 })
             }
         };
-        let query = StreamQuery { asked, setup, padded };
-        match reply {
-            Some(reply) => self.answered(&query, &reply).map_or(StreamOutcome::Ignored, StreamOutcome::Answered),
-            None => StreamOutcome::Waits(Box::new(query)),
-        }
+        answer.map_or(StreamOutcome::Ignored, StreamOutcome::Answered)
     }
 
     /// Answers a query that must wait.
@@ -166,20 +165,15 @@ impl Shared {
             Err(_) => Reply::empty(ResponseCode::ServFail),
             Ok(_permit) => {
                 let deadline = (self.clock.now)() + self.patience(&query.setup);
-                self.resolve(&query.setup, &query.asked.ask, true, deadline).await
+                self.resolve(&query.setup, &query.parsed.ask, deadline).await
             }
         };
         self.answered(&query, &reply)
     }
 
     fn answered(&self, query: &StreamQuery, reply: &Reply) -> Option<Answer> {
-        let StreamQuery { asked, setup, padded } = query;
         self.metrics.answered(&[(reply.code.low(), 1)]);
-        let most = usize::from(u16::MAX);
-        let mut message = reply.encode(&asked.head, Some(&asked.query), setup.style(), most).ok()?;
-        if *padded {
-            pad(&mut message);
-        }
+        let message = query.parsed.encode(&query.setup, reply)?;
         Some(Answer { message, ttl: reply.ttl() })
     }
 }

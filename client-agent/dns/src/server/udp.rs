@@ -14,8 +14,9 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::socket::AnswerSocket;
 use self::socket::{Batch, QueryAddresses};
 use super::metrics::Tally;
+use super::request::ParsedQuery;
 use super::shared::Shared;
-use super::worker::{Outcome, PendingQuery, Worker};
+use super::worker::{Outcome, Worker};
 use crate::response_limit;
 use crate::response_limit::ClientLimit;
 
@@ -48,13 +49,13 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
             if !response_limit::is_client_port(from.port()) {
                 continue;
             }
-            worker.set_local_clients(setup.reach.is_some() && from.ip().to_canonical().is_loopback());
+
             let (outcome, client_limit) = if limits.trusts(from.ip()) {
-                (worker.take(packet, now, unix), None)
+                (worker.take(packet, from, now, unix), None)
             } else {
                 let since = now.saturating_duration_since(shared.began);
                 let (entry, client_limit) = shared.limiter.admit(packet, from.ip(), since, unix, limits);
-                (worker.admit(entry, &client_limit, packet, now, unix), Some(client_limit))
+                (worker.admit(entry, &client_limit, packet, from, now, unix), Some(client_limit))
             };
             if let Outcome::Limited(reason) = outcome {
                 shared.metrics.limited(reason);
@@ -62,10 +63,8 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
             match outcome {
                 Outcome::Answered | Outcome::Limited(_) => {}
                 Outcome::Ignored => continue,
-                Outcome::Wait(mut waiting) => match shared.waiting.clone().try_acquire_owned() {
+                Outcome::Wait(waiting) => match shared.waiting.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        let client = waiting.ask.from.get_or_insert(from.ip());
-                        *client = client.to_canonical();
                         let (socket, shared, stop) = (socket.clone(), shared.clone(), stop.clone());
                         let client_limit = client_limit.map(|client_limit| (client_limit, packet.to_vec()));
                         tasks.spawn(async move {
@@ -101,7 +100,7 @@ async fn wait(
     socket: &AnswerSocket,
     shared: &Shared,
     ends: QueryAddresses,
-    waiting: &PendingQuery,
+    waiting: &ParsedQuery,
     client_limit: Option<(ClientLimit, Vec<u8>)>,
     stop: &CancellationToken,
 ) {
@@ -109,7 +108,7 @@ async fn wait(
     let deadline = Instant::now() + shared.patience(&setup);
     let reply = tokio::select! {
         () = stop.cancelled() => return,
-        reply = Box::pin(shared.resolve(&setup, &waiting.ask, false, deadline)) => reply,
+        reply = Box::pin(shared.resolve(&setup, &waiting.ask, deadline)) => reply,
     };
     shared.metrics.answered(&[(reply.code.low(), 1)]);
     if let Some(mut message) = waiting.encode(&setup, &reply) {

@@ -1,11 +1,12 @@
 //! Serves connections of DNS over HTTPS: HTTP/2, and HTTP/1.1 for clients that support nothing else.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use causeway_util::tasks::Tasks;
+use hickory_net::xfer::Protocol;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
@@ -37,7 +38,13 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Streams {
 }
 
 /// Serves a connection until it ends or has been idle for too long.
-pub(crate) async fn serve(stream: TlsStream<TcpStream>, client: IpAddr, shared: Arc<Shared>, slot: Slot, tasks: Tasks) {
+pub(crate) async fn serve(
+    stream: TlsStream<TcpStream>,
+    client: SocketAddr,
+    shared: Arc<Shared>,
+    slot: Slot,
+    tasks: Tasks,
+) {
     let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
     let traffic = Traffic::new(slot);
     let asked = traffic.clone();
@@ -66,7 +73,7 @@ pub(crate) async fn serve(stream: TlsStream<TcpStream>, client: IpAddr, shared: 
 
 async fn answer(
     request: Request<Incoming>,
-    client: IpAddr,
+    client: SocketAddr,
     shared: &Shared,
     traffic: &Arc<Traffic>,
 ) -> Response<Full<Bytes>> {
@@ -87,7 +94,7 @@ async fn answer(
         Err(reason) => return refused(&reason),
     };
     let _in_flight = traffic.begin();
-    match shared.over_stream(&bytes, client, true).await {
+    match shared.over_stream(&bytes, client, Protocol::Https).await {
         Some(answer) => answered(answer),
         None => refused(&QueryError(StatusCode::BAD_REQUEST, "the message is no query")),
     }

@@ -1,7 +1,7 @@
 //! DNS over QUIC (RFC 9250): one stream for each query.
 
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use causeway_certs::material::Material;
@@ -9,6 +9,7 @@ use causeway_certs::tls_config::dns_server;
 use causeway_util::tasks::Tasks;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use hickory_net::xfer::Protocol;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Connection, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TransportConfig, VarInt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,6 +22,9 @@ use crate::server::tcp::connections::ConnectionLimit;
 use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY, QUERY_TIMEOUT, WRITE_TIMEOUT};
 
 const ALPN: &[&[u8]] = &[b"doq"];
+/// The protocol of requests. hickory has a variant for QUIC only together with its own QUIC transport, which is not built. Responses are
+/// the same as over TLS.
+const PROTOCOL: Protocol = Protocol::Tls;
 /// Maximum number of handshakes with clients that have not proven their address. Further clients must prove it first, which takes a round
 /// trip.
 const UNPROVEN: usize = 64;
@@ -83,10 +87,10 @@ async fn connection(
     limit: Arc<ConnectionLimit>,
     stop: CancellationToken,
 ) {
-    let client = incoming.remote_address().ip();
+    let client = incoming.remote_address();
     let early = match unproven {
         Some(_) => None,
-        None => match limit.admit(&shared, client, &stop) {
+        None => match limit.admit(&shared, client.ip(), &stop) {
             Some(slot) => Some(slot),
             None => return incoming.refuse(),
         },
@@ -94,7 +98,7 @@ async fn connection(
     let Ok(connecting) = incoming.accept() else { return };
     let Some(Ok(Ok(connection))) = stop.run_until_cancelled(timeout(HANDSHAKE, connecting)).await else { return };
     drop(unproven);
-    let Some(slot) = early.or_else(|| limit.admit(&shared, client, &stop)) else {
+    let Some(slot) = early.or_else(|| limit.admit(&shared, client.ip(), &stop)) else {
         return connection.close(EXCESSIVE_LOAD, b"all connections are in use");
     };
     let end = slot.end();
@@ -103,8 +107,12 @@ async fn connection(
 }
 
 /// Answers the queries of a connection until it ends or has been idle for too long. Returns the code to close it with.
-async fn serve_connection(connection: &Connection, client: IpAddr, shared: &Shared, traffic: &Arc<Traffic>) -> VarInt {
-    let client = client.to_canonical();
+async fn serve_connection(
+    connection: &Connection,
+    client: SocketAddr,
+    shared: &Shared,
+    traffic: &Arc<Traffic>,
+) -> VarInt {
     let mut queries = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -125,7 +133,7 @@ async fn serve_connection(connection: &Connection, client: IpAddr, shared: &Shar
 async fn exchange(
     mut send: SendStream,
     mut receive: RecvStream,
-    client: IpAddr,
+    client: SocketAddr,
     shared: &Shared,
     traffic: &Arc<Traffic>,
 ) -> Result<(), VarInt> {
@@ -139,7 +147,7 @@ async fn exchange(
         return Err(PROTOCOL_ERROR);
     }
     let _in_flight = traffic.begin();
-    let answer = shared.over_stream(&query, client, true).await.ok_or(PROTOCOL_ERROR)?;
+    let answer = shared.over_stream(&query, client, PROTOCOL).await.ok_or(PROTOCOL_ERROR)?;
     let length = u16::try_from(answer.message.len()).unwrap_or_default();
     let bytes = [&length.to_be_bytes()[..], &answer.message].concat();
     // Fails if the client has disconnected.

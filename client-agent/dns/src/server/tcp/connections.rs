@@ -2,12 +2,13 @@
 #![allow(clippy::disallowed_methods, reason = "reads the clock for the deadlines of connections")]
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use hickory_net::xfer::Protocol;
 use metrics::{Counter, Gauge, counter, gauge};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep_until, timeout};
@@ -102,10 +103,10 @@ impl Drop for Slot {
 pub(crate) async fn serve_connection(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
-    from: IpAddr,
+    client: SocketAddr,
     shared: &Shared,
     slot: &Slot,
-    encrypted: bool,
+    protocol: Protocol,
 ) {
     let mut came: Vec<u8> = Vec::with_capacity(512);
     // Immediate responses are sent together: a system call for each would cost more than the responses.
@@ -116,7 +117,7 @@ pub(crate) async fn serve_connection(
         while working.len() < MAX_IN_FLIGHT {
             let Ok(next) = next_query(&came) else { return };
             let Some((asked, taken)) = next else { break };
-            match shared.begin(asked, from, encrypted) {
+            match shared.begin(asked, client, protocol) {
                 // After a message that gets no response, no further queries are read. Earlier ones are still answered.
                 StreamOutcome::Ignored => {
                     heard_all = true;
