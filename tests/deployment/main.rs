@@ -14,3 +14,4 @@ mod manual;
 mod permissions;
 mod programs;
 mod tokens;
+mod zones;

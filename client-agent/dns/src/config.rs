@@ -6,11 +6,13 @@ mod recursor;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::encrypted::Encrypted;
 pub use self::recursor::{Recursor, RecursorError, Transport};
 use super::response_limit;
+use super::zones::StaticZones;
 
 /// Limits of connections over TCP and QUIC. A reload may change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl Default for Soa {
 }
 
 /// `dns_config` and related options, with Consul's defaults.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Config {
     /// Datacenter of the agent.
     pub datacenter: String,
@@ -85,6 +87,8 @@ pub struct Config {
     pub enable_truncate: bool,
     /// Timeout of a query. If recursors may take longer, it is extended, up to 10 s.
     pub patience: Duration,
+    /// The operator's own zones, already loaded.
+    pub zones: Arc<StaticZones>,
     /// Upstream resolvers for names outside the zone.
     pub recursors: Vec<Recursor>,
     /// Certificate authorities for encrypted recursors; `None`: those of the operating system.
@@ -128,6 +132,7 @@ impl Default for Config {
             a_record_limit: 0,
             enable_truncate: false,
             patience: Duration::from_secs(2),
+            zones: Arc::default(),
             recursors: Vec::new(),
             recursor_ca_file: None,
             recursor_timeout: Duration::from_secs(2),

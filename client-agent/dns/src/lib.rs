@@ -1,13 +1,14 @@
 //! The agent's DNS interface: names of services and nodes, answered from views.
 //!
 //! ```text
-//! driver           binds the listeners and owns their tasks
+//! listeners        binds the sockets and owns their tasks
 //! encrypted/       DNS over TLS, HTTPS and QUIC
-//! server/          workers of UDP with their cache of responses; connections
-//! lookup/          from a question to records, or to an upstream resolver    never names a listener
-//! config/          what `dns_config` says
-//! response_limit/  response rate limiting and cookies                        never sees a view
-//! message/         the bytes of messages                                     never sees configuration
+//! server/          requests, connections, and UDP workers with their cache
+//! lookup/          from a question to records, or to a recursor   never names a listener
+//! config/          the settings of `dns_config`
+//! zones/           the operator's zone files                      never sees a view
+//! response_limit/  response rate limiting and cookies             never sees a view
+//! message/         the bytes of messages                          never sees configuration
 //! ```
 
 pub mod config;
@@ -21,6 +22,7 @@ pub mod message;
 mod reference;
 pub mod response_limit;
 pub mod server;
+pub mod zones;
 
 #[cfg(test)]
 mod failover_tests;
@@ -28,6 +30,8 @@ mod failover_tests;
 mod golden_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod zone_tests;
 
 pub use self::config::{Config, Encrypted, Recursor, RecursorStrategy, Soa};
 pub use self::listeners::{ConfigError, Dns, Sources, StartError};

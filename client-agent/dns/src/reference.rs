@@ -14,7 +14,10 @@ const CODES: &[(&str, &str)] = &[
         "SERVFAIL",
         "It cannot be known now; the extended error says why. A name of another zone that no recursor answered, and too many questions at once, too.",
     ),
-    ("REFUSED", "A name of another zone, and there are no recursors; a class other than IN."),
+    (
+        "REFUSED",
+        "A name of another zone, and there are no recursors; a class other than IN; an update or transfer of a zone in `dns_config.zones`.",
+    ),
     ("FORMERR", "The question cannot be read."),
     ("NOTIMP", "An operation other than a query."),
     ("BADVERS", "An EDNS version other than 0."),

@@ -25,16 +25,16 @@ use super::server::worker::{Outcome, Worker};
 use super::{Config, Dns, Sources, StartError};
 use crate::{PATIENCE, TEST_CLIENT};
 
-struct Stage {
-    fake: Fake,
+pub(crate) struct Stage {
+    pub(crate) fake: Fake,
     views: Views,
-    dns: Dns,
-    at: SocketAddr,
+    pub(crate) dns: Dns,
+    pub(crate) at: SocketAddr,
     stop: CancellationToken,
 }
 
 /// Long timeouts for busy machines.
-fn config() -> Config {
+pub(crate) fn config() -> Config {
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
     Config { listen, patience: PATIENCE, recursor_timeout: PATIENCE, ..Config::default() }
 }
@@ -51,7 +51,7 @@ fn catalog() -> Fake {
     fake
 }
 
-fn stage(config: Config) -> Stage {
+pub(crate) fn stage(config: Config) -> Stage {
     let (fake, stop) = (catalog(), CancellationToken::new());
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let dns = Dns::start(config, views.clone(), stop.clone()).unwrap();
@@ -59,7 +59,7 @@ fn stage(config: Config) -> Stage {
     Stage { fake, views, dns, at, stop }
 }
 
-fn query(name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
+pub(crate) fn query(name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
     let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), qtype));
@@ -71,7 +71,7 @@ fn query(name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
     message
 }
 
-async fn exchange(at: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn exchange(at: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(bytes, at).await.unwrap();
     let mut buffer = vec![0; 65535];
@@ -80,7 +80,7 @@ async fn exchange(at: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     Some(buffer)
 }
 
-async fn ask(at: SocketAddr, name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
+pub(crate) async fn ask(at: SocketAddr, name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
     let asked = query(name, qtype, edns);
     let answer = Message::from_vec(&exchange(at, &asked.to_vec().unwrap()).await.expect("an answer")).unwrap();
     assert_eq!((answer.metadata.id, &answer.queries), (asked.metadata.id, &asked.queries));
@@ -88,7 +88,7 @@ async fn ask(at: SocketAddr, name: &str, qtype: RecordType, edns: Option<u16>) -
     answer
 }
 
-async fn ask_tcp(at: SocketAddr, messages: &[Message]) -> Vec<Message> {
+pub(crate) async fn ask_tcp(at: SocketAddr, messages: &[Message]) -> Vec<Message> {
     let mut stream = TcpStream::connect(at).await.unwrap();
     let mut all = Vec::new();
     for message in messages {
@@ -107,7 +107,7 @@ async fn ask_tcp(at: SocketAddr, messages: &[Message]) -> Vec<Message> {
     answers
 }
 
-fn ede(message: &Message) -> Option<u16> {
+pub(crate) fn ede(message: &Message) -> Option<u16> {
     match message.edns.as_ref()?.option(EdnsCode::Unknown(15))? {
         EdnsOption::Unknown(15, data) => Some(u16::from_be_bytes([data[0], data[1]])),
         _ => None,
@@ -358,7 +358,7 @@ async fn changes_reach_ready_answers() {
 }
 
 /// Starts a recursor that answers SERVFAIL or (`good`) an address. `cut`: its responses over UDP are truncated.
-async fn recursor(good: bool, cut: bool) -> super::Recursor {
+pub(crate) async fn recursor(good: bool, cut: bool) -> super::Recursor {
     // A port that is free for TCP may be in use for UDP.
     let (tcp, udp, at) = loop {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -19,7 +19,7 @@ use super::{acl, agent, checks, dns, gossip, http, rate_limits, server, telemetr
 pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     crate::log::check(&plan.settings)?;
     registry::check_meta(&plan.node_meta).map_err(|e| plan.settings.error(&t::NODE_META, format!("invalid: {e}")))?;
-    // Host names need not resolve for a valid configuration.
+    // This reads the zone files too. Host names of recursors need not resolve for a valid configuration.
     dns::config(plan, |_, port| Ok(vec![([0; 4], port).into()]))?;
     telemetry::naming(plan)?;
     agent::coordinate_pace(plan)?;
@@ -190,6 +190,37 @@ mod tests {
         let plan = Sources { paths: vec![path], partial: true, ..Sources::default() }.read();
         let warnings = plan.and_then(|plan| check(&plan)).map_err(|error| error.to_string())?;
         Ok(warnings.join("\n"))
+    }
+
+    #[test]
+    fn zones_are_validated_with_their_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            std::fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name).display().to_string()
+        };
+        let good = write("good.zone", "@ SOA ns hostmaster 1 1h 10m 1d 1m\n");
+        let bad = write("bad.zone", "@ SOA ns hostmaster 1 1h 10m 1d 1m\nwww A 10.0.0\n");
+        let validate = |zones: &str| {
+            let text = format!("alt_domain = \"sd.example\"\ndns_config {{\n{zones}\n}}");
+            verdict("zones.hcl", text.replace("GOOD", &good).replace("BAD", &bad).as_bytes())
+        };
+
+        validate(r#"zones = [{ name = "corp.example", file = "GOOD" }, { name = "lab", file = "GOOD" }]"#).unwrap();
+        for (zones, expected) in [
+            (r#"zones { name = "a" file = "BAD" }"#, r#"bad.zone:2: "10.0.0" is not an IPv4 address"#),
+            (r#"zones { name = "a" file = "GOOD.old" }"#, "good.zone.old: No such file"),
+            (r#"zones { name = "a" }"#, r#""dns_config.zones.file" is missing"#),
+            (r#"zones { file = "GOOD" }"#, r#""dns_config.zones.name" is missing"#),
+            (r#"zones { name = "a" files = "GOOD" }"#, r#""dns_config.zones.files"; did you mean "file"?"#),
+            (r#"zones = ["a"]"#, "must be an object"),
+            (r#"zones = [{ name = "a", file = "GOOD" }, { name = "A.", file = "GOOD" }]"#, "is defined twice"),
+            (r#"zones { name = "db.consul" file = "GOOD" }"#, r#"overlaps "consul.""#),
+            (r#"zones { name = "example" file = "GOOD" }"#, r#"overlaps "sd.example.""#),
+        ] {
+            let error = validate(zones).expect_err(zones);
+            assert!(error.contains(expected) && error.contains("zones.hcl"), "{zones}: {error}");
+        }
     }
 
     /// Files with common mistakes, and the expected error or warning; empty: accepted.

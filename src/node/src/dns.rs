@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_config::options::{ConfigError, table as t, value};
 use causeway_config::plan;
 use causeway_config::plan::Plan;
+use causeway_dns::zones::StaticZones;
 
 /// Resolves a host and port.
 pub type LookUp = fn(&str, u16) -> std::io::Result<Vec<SocketAddr>>;
@@ -34,14 +36,26 @@ fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, Strin
     found.first().copied().map(causeway_dns::Recursor::from).ok_or_else(|| "it has no address".to_owned())
 }
 
-/// Reads the settings of DNS for a start or a reload, on a blocking thread, since names of recursors are resolved.
+/// Loads the files of `dns_config.zones`.
+fn load_zones(plan: &Plan) -> Result<StaticZones, ConfigError> {
+    let domains: Vec<&str> = [plan.domain.as_str()].into_iter().chain(plan.alt_domain.as_deref()).collect();
+    let mut zones = StaticZones::default();
+    for zone in plan.zone_files()? {
+        zones
+            .load(&zone.name, &zone.file, &domains)
+            .map_err(|error| ConfigError::new(&zone.origin, format!("key {:?}: {error}", t::DNS_ZONES.key)))?;
+    }
+    Ok(zones)
+}
+
+/// Reads the settings of DNS for a start or a reload, on a blocking thread, since zone files are read and names of recursors resolved.
 pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> {
     let plan = plan.clone();
     let read = tokio::task::spawn_blocking(move || config(&plan, look_up)).await;
     read.unwrap_or_else(|e| Err(ConfigError::new("configuration", e.to_string())))
 }
 
-/// Reads the settings of DNS. `look_up` resolves the names of recursors.
+/// Reads the settings of DNS, and its zone files. `look_up` resolves the names of recursors.
 pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, ConfigError> {
     let s = &plan.settings;
     let seconds = |def: &'static causeway_config::options::Def| -> Result<u32, ConfigError> {
@@ -98,6 +112,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         a_record_limit: size(&t::DNS_A_RECORD_LIMIT)?,
         enable_truncate: s.on(&t::DNS_ENABLE_TRUNCATE),
         patience: causeway_dns::Config::default().patience,
+        zones: Arc::new(load_zones(plan)?),
         recursors,
         recursor_ca_file: s.some_text(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
         recursor_timeout: s.duration(&t::DNS_RECURSOR_TIMEOUT),

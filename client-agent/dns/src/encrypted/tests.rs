@@ -30,6 +30,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::TcpLimits;
+use crate::zone_tests::zones;
 use crate::{Config, Dns, Encrypted, PATIENCE, Sources};
 
 struct Stage {
@@ -383,5 +384,18 @@ async fn recursors_are_asked_over_tls_and_https() {
             let answers = usize::from(*code == ResponseCode::NoError);
             assert_eq!((answer.metadata.response_code, answer.answers.len()), (*code, answers), "{recursor}: {round}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_cname_of_a_zone_is_resolved_over_each_encrypted_transport() {
+    let s = stage(|config| config.zones = zones(&[("corp.example", "db CNAME web.service.dc2.consul.")]));
+    for client in [Client::tls(&s).await, Client::https(&s).await, Client::quic(&s).await] {
+        let response = tokio::time::timeout(PATIENCE, client.ask(&query("db.corp.example.", RecordType::A))).await;
+        let records: Vec<String> = response.unwrap().answers.iter().map(Record::to_string).collect();
+        assert_eq!(
+            records,
+            ["db.corp.example. 300 IN CNAME web.service.dc2.consul.", "web.service.dc2.consul. 0 IN A 10.2.0.1"]
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Resolves a question: from views in memory, or after waiting for them.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use causeway_agent::failover::{Failover, FailoverQuery, Guard, Selection};
@@ -8,16 +9,16 @@ use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_agent::views::{LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, Name, RecordType};
+use hickory_proto::rr::{DNSClass, RecordType};
 use rand::RngExt;
 
 use super::answer::{self, QueryContext, ServiceLookup, Setup};
+use super::chain::Chain;
 use super::question::{Question, parse};
 use super::recursor;
 use crate::message::reply::{Reply, ede};
+use crate::zones::Match;
 
-/// Maximum length of CNAME chains in this agent's zones (as in Consul).
-const MAX_LEVELS: usize = 3;
 /// Maximum TTL, in seconds, of a response that may be out of date (RFC 8767, section 4).
 const STALE_TTL: u32 = 30;
 /// The service whose instances are the servers.
@@ -237,6 +238,28 @@ pub fn cached(
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Option<ImmediateReply> {
+    let ready = cached_step(setup, views, failover, ask, now, first, rng)?;
+    if ready.reply.follow.is_none() {
+        return Some(ready);
+    }
+
+    let mut chain = Chain::new(setup, ask, ready.reply);
+    while let Some(next) = chain.next_query() {
+        chain.append(cached_step(setup, views, failover, &next, now, None, rng)?.reply);
+    }
+    Some(chain.finish().into())
+}
+
+/// Makes the reply for one name from memory, without following its CNAME.
+fn cached_step(
+    setup: &Setup,
+    views: &Views,
+    failover: Option<&Failover>,
+    ask: &QueryContext,
+    now: Instant,
+    first: Option<usize>,
+    rng: &mut impl RngExt,
+) -> Option<ImmediateReply> {
     let question = parse(&ask.owner, ask.qtype, &setup.zones);
     if let Some(reply) = without_views(setup, ask, &question) {
         return reply.map(ImmediateReply::from);
@@ -283,9 +306,6 @@ pub fn cached(
         }
         _ => return None,
     };
-    if ready.reply.follow.as_ref().is_some_and(|target| can_follow(setup, target, ask.qtype)) {
-        return None;
-    }
     Some(ready)
 }
 
@@ -294,6 +314,16 @@ fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Opti
     if matches!(ask.qtype, RecordType::AXFR | RecordType::IXFR) && !matches!(question, Question::Outside) {
         return Some(Some(Reply::empty(ResponseCode::NotImp)));
     }
+    if let Some((matched, reply)) = in_static_zone(setup, ask, question) {
+        return Some(match (question, matched) {
+            // The catalog may know an address that the file does not list.
+            (Question::Ptr(_), Match::Wildcard | Match::Delegated | Match::Missing) => None,
+            // For the same reason, names above addresses exist (RFC 8020).
+            (Question::AboveAddresses, Match::Missing) => Some(Reply { code: ResponseCode::NoError, ..reply }),
+            _ => Some(reply),
+        });
+    }
+
     Some(match question {
         Question::Missing => Some(answer::missing(setup, ask)),
         Question::Empty { dc } if dc.as_ref().is_none_or(|dc| *dc == setup.config.datacenter || dc == ANY) => {
@@ -309,8 +339,14 @@ fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Opti
     })
 }
 
-fn can_follow(setup: &Setup, target: &Name, qtype: RecordType) -> bool {
-    !setup.config.recursors.is_empty() || !matches!(parse(target, qtype, &setup.zones), Question::Outside)
+/// The reply of a static zone; `None`: the name is in none, or it is delegated and recursors can resolve it.
+fn in_static_zone(setup: &Setup, ask: &QueryContext, question: &Question) -> Option<(Match, Reply)> {
+    // Static zones never overlap the agent's domains.
+    if !matches!(question, Question::Outside | Question::AboveAddresses | Question::Ptr(_)) {
+        return None;
+    }
+    let found = setup.config.zones.lookup(&ask.owner, ask.qtype);
+    found.filter(|(matched, _)| *matched != Match::Delegated || setup.config.recursors.is_empty())
 }
 
 /// Resolves a question until the deadline; SERVFAIL if the data is not available by then.
@@ -323,22 +359,15 @@ pub async fn resolve(
     deadline: Instant,
     clock: fn() -> Instant,
 ) -> Reply {
-    let mut reply = step(setup, views, failover, ask, tcp, deadline, clock).await;
-    let mut level = 0;
-    while let Some(target) = reply.follow.take() {
-        level += 1;
-        let next = QueryContext { owner: target, ..ask.clone() };
-        if level > MAX_LEVELS || !can_follow(setup, &next.owner, next.qtype) {
-            break;
-        }
-        let more = Box::pin(step(setup, views, failover, &next, tcp, deadline, clock)).await;
-        let most = if ask.edns || tcp { usize::MAX } else { recursor::MAX_CHAIN };
-        reply.answers.extend(more.answers.into_iter().take(most));
-        reply.follow = more.follow;
+    let reply = step(setup, views, failover, ask, tcp, deadline, clock).await;
+    let mut chain = Chain::new(setup, ask, reply);
+    while let Some(next) = chain.next_query() {
+        chain.append(Box::pin(step(setup, views, failover, &next, tcp, deadline, clock)).await);
     }
-    reply
+    chain.finish()
 }
 
+/// Resolves one name, without following its CNAME.
 async fn step(
     setup: &Setup,
     views: &Views,
@@ -412,22 +441,7 @@ async fn step(
                 answer::no_data(setup, ask)
             }
         },
-        Question::Ptr(ip) => match views.reverse_lookup(*ip, deadline).await {
-            Ok(owners) if !owners.is_empty() => {
-                let in_dc = |names: &[String]| -> Vec<(String, String)> {
-                    names.iter().map(|n| (n.clone(), setup.config.datacenter.clone())).collect()
-                };
-                answer::ptr(setup, ask, &in_dc(&owners.nodes), &in_dc(&owners.services))
-            }
-            Ok(_) if setup.config.recursors.is_empty() => answer::missing(setup, ask),
-            Err(error) if setup.config.recursors.is_empty() => failed(error),
-            Ok(_) => recurse(setup, ask, tcp, deadline).await,
-            Err(error) => match recurse(setup, ask, tcp, deadline).await {
-                // No other resolver knows the addresses of this datacenter.
-                reply if reply.code == ResponseCode::NXDomain => failed(error),
-                reply => reply,
-            },
-        },
+        Question::Ptr(ip) => reverse(setup, views, ask, *ip, tcp, deadline).await,
         Question::AboveAddresses => match recurse(setup, ask, tcp, deadline).await {
             // Resolvers that query one label at a time would conclude that no address exists below it (RFC 8020).
             reply if reply.code == ResponseCode::NXDomain => answer::no_data(setup, ask),
@@ -435,6 +449,31 @@ async fn step(
         },
         _ => recurse(setup, ask, tcp, deadline).await,
     }
+}
+
+/// Resolves an address that no zone file lists by name: from the catalog, else from its static zone, else by the recursors.
+async fn reverse(setup: &Setup, views: &Views, ask: &QueryContext, ip: IpAddr, tcp: bool, deadline: Instant) -> Reply {
+    let failure = match views.reverse_lookup(ip, deadline).await {
+        Ok(owners) if !owners.is_empty() => {
+            let in_dc = |names: &[String]| -> Vec<(String, String)> {
+                names.iter().map(|n| (n.clone(), setup.config.datacenter.clone())).collect()
+            };
+            return answer::ptr(setup, ask, &in_dc(&owners.nodes), &in_dc(&owners.services));
+        }
+        Ok(_) => None,
+        Err(error) => Some(answer::failed(setup, ask, &error)),
+    };
+
+    if let Some((_, reply)) = in_static_zone(setup, ask, &Question::Ptr(ip)) {
+        // While the catalog is unreachable, neither a wildcard nor NXDOMAIN is known to be right.
+        return failure.filter(|failure| failure.code == ResponseCode::ServFail).unwrap_or(reply);
+    }
+    if setup.config.recursors.is_empty() {
+        return failure.unwrap_or_else(|| answer::missing(setup, ask));
+    }
+    let reply = recurse(setup, ask, tcp, deadline).await;
+    // No other resolver knows the addresses of this datacenter.
+    failure.filter(|_| reply.code == ResponseCode::NXDomain).unwrap_or(reply)
 }
 
 /// Seeds the shuffle. It needs no cryptographic randomness.

@@ -92,8 +92,8 @@ pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>)
     }
 }
 
-/// Truncates a response of this agent to `most` bytes by removing records from the end. Sets TC if others than TXT records are missing, and
-/// returns that. `None`: not even one answer fits, and nothing changed.
+/// Truncates a response of this agent to `most` bytes by removing records from the end. Sets TC if answers or others than TXT records are
+/// missing, and returns that. `None`: not even one answer fits, and nothing changed.
 pub fn truncate(answer: &mut Vec<u8>, most: usize) -> Option<bool> {
     let layout = read(answer)?;
     let opt = layout.opt.map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
@@ -106,7 +106,7 @@ pub fn truncate(answer: &mut Vec<u8>, most: usize) -> Option<bool> {
             if at == end && next <= room {
                 (*kept, end) = (*kept + 1, next);
             } else if kind != OPT {
-                missing |= kind != TXT;
+                missing |= kind != TXT || section == 0;
             }
             at = next;
         }

@@ -119,6 +119,8 @@ pub struct Reply {
     pub ede_text: String,
     /// Whether answers were already left out.
     pub cut: bool,
+    /// Whether the answers are sent completely or not at all, even though they are authoritative.
+    pub indivisible: bool,
     /// Whether the response is valid only for the client's subnet.
     pub by_client: bool,
     /// A name whose addresses the response should include.
@@ -138,6 +140,7 @@ impl Reply {
             ede: None,
             ede_text: String::new(),
             cut: false,
+            indivisible: false,
             by_client: false,
             follow: None,
         }
@@ -150,7 +153,14 @@ impl Reply {
             RData::SOA(soa) => soa.minimum.min(record.ttl),
             _ => record.ttl,
         };
-        records.iter().map(ttl).min().unwrap_or(0)
+        // A chain of CNAMEs may end in a negative response.
+        let soa = self.authorities.iter().filter(|record| record.record_type() == RecordType::SOA);
+        records.iter().chain(soa).map(ttl).min().unwrap_or(0)
+    }
+
+    /// Whether the client needs all answers: those of static zones and recursors. Of a service's instances, a part is enough.
+    pub fn is_indivisible(&self) -> bool {
+        self.indivisible || !self.authoritative
     }
 
     /// Header of the message.
@@ -159,7 +169,7 @@ impl Reply {
         metadata.authoritative = self.authoritative;
         metadata.authentic_data = self.authentic;
         // Clients need complete record sets of other zones. For service instances, `enable_truncate` decides.
-        metadata.truncation = cut && (style.truncate || !self.authoritative);
+        metadata.truncation = cut && (style.truncate || self.is_indivisible());
         metadata.recursion_desired = head.recursion_desired;
         metadata.recursion_available = style.recursion_available;
         metadata.checking_disabled = head.checking_disabled;
@@ -208,14 +218,14 @@ impl Reply {
             Ok(none) => none,
             Err(_) => {
                 // Authority records and the extended error can be too long as well.
-                let Self { authoritative, authentic, by_client, .. } = *self;
-                let bare = Self { authoritative, authentic, by_client, ..Self::empty(self.code) };
+                let Self { authoritative, authentic, indivisible, by_client, .. } = *self;
+                let bare = Self { authoritative, authentic, indivisible, by_client, ..Self::empty(self.code) };
                 let written = bare.write(head, query, style, most, Part { answers: 0, text: false, cut: true })?;
                 written.map_err(|_| ProtoError::Message("the question alone does not fit"))?
             }
         };
         // As in Consul, answers of other zones are complete or absent.
-        if !self.authoritative {
+        if self.is_indivisible() {
             return Ok(best);
         }
         // Starts with the number that fitted before the limit. It is right unless glue follows.

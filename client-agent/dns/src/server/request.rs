@@ -10,8 +10,8 @@ use causeway_agent::failover::Failover;
 use causeway_agent::views::Views;
 use hickory_net::xfer::Protocol;
 use hickory_proto::op::{Edns, OpCode, Query, ResponseCode};
-use hickory_proto::rr::DNSClass;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::rr::{DNSClass, RecordType};
 use hickory_server::server::Request;
 use rand::rngs::SmallRng;
 
@@ -127,7 +127,11 @@ pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool 
 }
 
 /// The error for a query that is refused before any lookup.
-pub(crate) fn early_error(_setup: &Setup, parsed: &ParsedQuery) -> Option<ResponseCode> {
+pub(crate) fn early_error(setup: &Setup, parsed: &ParsedQuery) -> Option<ResponseCode> {
+    let is_transfer = matches!(parsed.ask.qtype, RecordType::AXFR | RecordType::IXFR);
+    if (is_transfer || parsed.head.op_code == OpCode::Update) && setup.config.zones.contains(&parsed.ask.owner) {
+        return Some(ResponseCode::Refused);
+    }
     if parsed.head.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
     }

@@ -1,11 +1,13 @@
-//! Settings of DNS over TLS, HTTPS and QUIC.
+//! Settings of DNS: its listeners for TLS, HTTPS and QUIC, and its zone files.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use causeway_certs::material::Files;
 
+use super::Plan;
 use super::address::Checker;
+use super::definitions::{Reader, each};
 use crate::options::{ConfigError, Def, table as t};
 
 /// Listeners of encrypted DNS.
@@ -41,4 +43,37 @@ pub(super) fn encrypted(check: &Checker<'_>, common: &Files, asks: bool) -> Resu
         return Err(s.error(port, needs));
     }
     Ok(Some(EncryptedDns { tls, https, quic, files }))
+}
+
+/// A block of `dns_config.zones`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ZoneFile {
+    /// Name of the zone.
+    pub name: String,
+    /// Path of the zone file.
+    pub file: PathBuf,
+    /// The configuration file that has the block.
+    pub origin: String,
+}
+
+impl Plan {
+    /// The blocks of `dns_config.zones` in all configuration files. The zone files are not read.
+    pub fn zone_files(&self) -> Result<Vec<ZoneFile>, ConfigError> {
+        let mut zones = Vec::new();
+        for (value, origin) in self.settings.raw(&t::DNS_ZONES) {
+            each(value, origin, t::DNS_ZONES.key, &mut |object| {
+                let reader = Reader::new(origin, t::DNS_ZONES.key, object);
+                reader.only(&["name", "file"])?;
+                let required = |key: &str| match reader.text(key)? {
+                    text if text.is_empty() => {
+                        Err(reader.fail(key, r#"is missing: write { name = "corp.example", file = "corp.zone" }"#))
+                    }
+                    text => Ok(text),
+                };
+                zones.push(ZoneFile { name: required("name")?, file: required("file")?.into(), origin: origin.into() });
+                Ok(())
+            })?;
+        }
+        Ok(zones)
+    }
 }
