@@ -86,7 +86,7 @@ pub struct Config {
     /// Sets TC if answers were left out.
     pub enable_truncate: bool,
     /// Timeout of a query. If recursors may take longer, it is extended, up to 10 s.
-    pub patience: Duration,
+    pub query_timeout: Duration,
     /// The operator's own zones, already loaded.
     pub zones: Arc<StaticZones>,
     /// Upstream resolvers for names outside the zone.
@@ -131,7 +131,7 @@ impl Default for Config {
             udp_answer_limit: 3,
             a_record_limit: 0,
             enable_truncate: false,
-            patience: Duration::from_secs(2),
+            query_timeout: Duration::from_secs(2),
             zones: Arc::default(),
             recursors: Vec::new(),
             recursor_ca_file: None,

@@ -1,5 +1,5 @@
-#![allow(clippy::disallowed_methods, reason = "a test's clock")]
 //! Tests that answers follow failover.
+#![allow(clippy::disallowed_methods, reason = "a test's clock")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,14 +11,15 @@ use rand::rngs::SmallRng;
 
 use crate::lookup::answer::{QueryContext, Setup};
 use crate::lookup::resolve;
-use crate::{Config, PATIENCE};
+use crate::{Config, TEST_TIMEOUT};
 
 #[tokio::test]
 async fn dns_says_which_site() {
     let s = stage();
     s.failover.define(&[entry("web", &[], true, "0s")]);
-    let setup = Setup::new(Config { datacenter: "dc1".into(), ..Config::default() }).unwrap();
-    let ask = |name: &str, qtype| QueryContext {
+    let zones = crate::zone_tests::zones(&[("corp.example", "web CNAME web.service.consul.")]);
+    let setup = Setup::new(Config { datacenter: "dc1".into(), zones, ..Config::default() }).unwrap();
+    let context = |name: &str, qtype| QueryContext {
         owner: Name::from_ascii(name).unwrap(),
         qtype,
         udp: None,
@@ -29,9 +30,17 @@ async fn dns_says_which_site() {
         dnssec: Default::default(),
     };
     let answer = async |name: &str, qtype| {
-        let ask = ask(name, qtype);
-        resolve::resolve(&setup, &s.views, Some(&s.failover), &ask, false, Instant::now() + PATIENCE, Instant::now)
-            .await
+        let context = context(name, qtype);
+        resolve::resolve(
+            &setup,
+            &s.views,
+            Some(&s.failover),
+            &context,
+            false,
+            Instant::now() + TEST_TIMEOUT,
+            Instant::now,
+        )
+        .await
     };
     let txt = |reply: &crate::message::reply::Reply| match reply.answers.first().map(|r| &r.data) {
         Some(RData::TXT(txt)) => txt.to_string(),
@@ -44,12 +53,16 @@ async fn dns_says_which_site() {
     let srv = answer("_web._tcp.service.consul.", RecordType::SRV).await;
     let targets: Vec<_> = srv.answers.iter().map(|r| r.data.to_string()).collect();
     assert_eq!(targets, ["1 1 83 n1.node.dc3.consul."]);
+    // Failover also applies behind the CNAME of a static zone.
+    let aliased = answer("web.corp.example.", RecordType::SRV).await;
+    let chain: Vec<_> = aliased.answers.iter().map(|r| r.data.to_string()).collect();
+    assert_eq!(chain, ["web.service.consul.", "1 1 83 n1.node.dc3.consul."]);
     // A lookup that names a datacenter gets that one.
     assert!(answer("web.service.dc1.consul.", RecordType::A).await.answers.is_empty());
     assert_eq!(txt(&answer("web.service.any.consul.", RecordType::TXT).await), "datacenter=dc3");
     // Answered from memory, only while the choice is valid.
     let mut rng = SmallRng::seed_from_u64(1);
-    let a = ask("web.service.consul.", RecordType::A);
+    let a = context("web.service.consul.", RecordType::A);
     let ready = resolve::cached(&setup, &s.views, Some(&s.failover), &a, Instant::now(), Some(0), &mut rng).unwrap();
     let source = ready.source.unwrap();
     assert!(source.is_current());

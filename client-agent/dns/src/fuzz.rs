@@ -100,49 +100,49 @@ pub fn packet(data: &[u8]) {
         agree(stage, data);
         // The second response comes from the cache.
         for _ in 0..2 {
-            ask(stage, data);
+            check_response(stage, data);
         }
         foreign(stage, data);
     });
-    let asked = question("example.com.", RecordType::A);
-    if let recursor::RecursorReply::Take(message) = recursor::judge(data, &asked, false) {
-        assert_eq!(message.metadata.id, asked.metadata.id);
+    let request = question("example.com.", RecordType::A);
+    if let recursor::RecursorReply::Take(message) = recursor::classify(data, &request, false) {
+        assert_eq!(message.metadata.id, request.metadata.id);
     }
 }
 
 /// If the fast path accepts a packet, the full parser must agree with it.
 fn agree(stage: &Stage, data: &[u8]) {
-    let (Packet::FastQuery(plain), Some(full)) = (packet::read(data), stage.parse_query(data)) else { return };
-    assert_eq!(plain.id, full.head.id);
-    assert_eq!(plain.recursion_desired, full.head.recursion_desired);
-    assert_eq!(plain.checking_disabled, full.head.checking_disabled);
-    assert_eq!(plain.qtype, u16::from(full.ask.qtype));
-    assert_eq!(plain.edns.map(|(_, dnssec)| dnssec), full.head.edns.as_ref().map(|e| e.dnssec_ok));
+    let (Packet::FastQuery(fast), Some(full)) = (packet::read(data), stage.parse_query(data)) else { return };
+    assert_eq!(fast.id, full.header.id);
+    assert_eq!(fast.recursion_desired, full.header.recursion_desired);
+    assert_eq!(fast.checking_disabled, full.header.checking_disabled);
+    assert_eq!(fast.qtype, u16::from(full.context.qtype));
+    assert_eq!(fast.edns.map(|(_, dnssec)| dnssec), full.header.edns.as_ref().map(|e| e.dnssec_ok));
     assert_eq!(
-        plain.edns.map(|(size, _)| size.clamp(512, MAX_UDP)),
-        full.head.edns.as_ref().map(|e| e.payload.max(512))
+        fast.edns.map(|(size, _)| size.clamp(512, MAX_UDP)),
+        full.header.edns.as_ref().map(|e| e.payload.max(512))
     );
     assert!(early_error(&stage.setup, &full).is_none());
-    let labels: Vec<u8> = full.ask.owner.iter().flat_map(|l| [&[l.len() as u8], l].concat()).chain([0]).collect();
-    assert_eq!(plain.name, labels);
+    let labels: Vec<u8> = full.context.owner.iter().flat_map(|l| [&[l.len() as u8], l].concat()).chain([0]).collect();
+    assert_eq!(fast.name, labels);
 }
 
-fn ask(stage: &mut Stage, data: &[u8]) {
+fn check_response(stage: &mut Stage, data: &[u8]) {
     let understood = stage.parse_query(data);
-    let most = understood.as_ref().map_or(512, |waiting| waiting.head.most_udp());
+    let max_bytes = understood.as_ref().map_or(512, |waiting| waiting.header.max_udp_bytes());
     let answer = match stage.worker.take(data, TEST_CLIENT, stage.now, UNIX) {
         Outcome::Ignored => {
             assert!(data.len() < 12 || data[2] & 0x80 != 0, "a question is not left without an answer");
             return;
         }
         Outcome::Wait(waiting) => {
-            let reply = answer::missing(&stage.setup, &waiting.ask);
+            let reply = answer::missing(&stage.setup, &waiting.context);
             waiting.encode(&stage.setup, &reply).expect("a waiting question can be answered")
         }
         Outcome::Answered => stage.worker.answer().to_vec(),
         Outcome::Limited(reason) => unreachable!("{reason:?}: a trusted source has no bounds"),
     };
-    assert!(answer.len() <= most, "{} bytes for one who takes {most}", answer.len());
+    assert!(answer.len() <= max_bytes, "{} bytes for a client that accepts {max_bytes}", answer.len());
     assert_eq!(answer[..2], data[..2], "the id");
     assert!(answer[2] & 0x80 != 0, "an answer says that it is one, or two servers talk for ever");
     let read = Message::from_vec(&answer).expect("an answer can be read");
@@ -160,7 +160,7 @@ fn foreign(stage: &mut Stage, data: &[u8]) {
     let answer = match stage.worker.admit(entry, &client_limit, data, TEST_CLIENT, stage.now, UNIX) {
         Outcome::Ignored => return,
         Outcome::Wait(waiting) => {
-            let reply = answer::missing(&stage.setup, &waiting.ask);
+            let reply = answer::missing(&stage.setup, &waiting.context);
             let mut answer = waiting.encode(&stage.setup, &reply).expect("a waiting question can be answered");
             client_limit.apply(data, &mut answer);
             answer

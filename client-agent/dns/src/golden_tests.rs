@@ -24,7 +24,7 @@ fn config() -> Config {
     Config { service_ttl: [("web".to_owned(), Duration::from_secs(5))].into(), ..Config::default() }
 }
 
-fn ask(name: &str, qtype: RecordType) -> QueryContext {
+fn context(name: &str, qtype: RecordType) -> QueryContext {
     QueryContext {
         owner: Name::from_ascii(name).unwrap(),
         qtype,
@@ -58,14 +58,14 @@ fn web() -> Vec<ServiceHealth> {
     vec![one, two, three]
 }
 
-fn service_with(config: Config, instances: Vec<ServiceHealth>, tag: Option<&str>, ask: &QueryContext) -> Reply {
+fn service_with(config: Config, instances: Vec<ServiceHealth>, tag: Option<&str>, context: &QueryContext) -> Reply {
     let view = ServiceView { instances: instances.into_iter().map(Into::into).collect() };
-    let of = ServiceLookup { name: "web", tag, dc: "dc1", tell: false };
-    answer::service(&Setup::new(config).unwrap(), ask, of, &view, None, &mut rng())
+    let of = ServiceLookup { name: "web", tag, dc: "dc1", reports_datacenter: false };
+    answer::service(&Setup::new(config).unwrap(), context, of, &view, None, &mut rng())
 }
 
 fn service(instances: Vec<ServiceHealth>, qtype: RecordType) -> Reply {
-    service_with(config(), instances, None, &ask("WeB.service.consul.", qtype))
+    service_with(config(), instances, None, &context("WeB.service.consul.", qtype))
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn srv_with_glue_and_metadata() {
     ];
     assert_eq!(got, want);
     let plain = Config { enable_additional_node_meta_txt: false, ..config() };
-    let got = lines(&service_with(plain, web(), None, &ask("web.service.consul.", RecordType::SRV)));
+    let got = lines(&service_with(plain, web(), None, &context("web.service.consul.", RecordType::SRV)));
     assert_eq!(got.len(), 5);
     // A node whose name is not a DNS name gets a name made from its address.
     let odd = lines(&service(vec![instance("n 4", "10.0.0.4", "o", "web", 7)], RecordType::SRV));
@@ -103,9 +103,9 @@ fn srv_with_glue_and_metadata() {
 
 #[test]
 fn tags_ignore_case() {
-    let ask = ask("x.web.service.consul.", RecordType::A);
-    assert_eq!(service_with(config(), web(), Some("prim.ary"), &ask).answers.len(), 1);
-    assert_eq!(service_with(config(), web(), Some("nope"), &ask).code, ResponseCode::NXDomain);
+    let context = context("x.web.service.consul.", RecordType::A);
+    assert_eq!(service_with(config(), web(), Some("prim.ary"), &context).answers.len(), 1);
+    assert_eq!(service_with(config(), web(), Some("nope"), &context).code, ResponseCode::NXDomain);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn health_decides() {
     let warned = lines(&service(with("warning"), RecordType::SRV));
     assert!(warned[0].contains("SRV 1 2 80"), "{warned:?}");
     let strict = Config { only_passing: true, ..config() };
-    let got = service_with(strict, with("warning"), None, &ask("web.service.consul.", RecordType::A));
+    let got = service_with(strict, with("warning"), None, &context("web.service.consul.", RecordType::A));
     assert_eq!(got.code, ResponseCode::NXDomain);
 }
 
@@ -134,20 +134,20 @@ fn many(count: usize) -> Vec<ServiceHealth> {
         .collect()
 }
 
-fn head(edns: Option<u16>) -> RequestHeader {
+fn header(edns: Option<u16>) -> RequestHeader {
     let edns = edns.map(|payload| ClientEdns { payload, version: 0, dnssec_ok: false, subnet: None });
     RequestHeader { id: 1, op_code: OpCode::Query, recursion_desired: true, checking_disabled: false, edns }
 }
 
 /// Number of answers and additional records, and TC, of an encoded response within the client's limit.
 fn sent(config: Config, count: usize, qtype: RecordType, edns: Option<u16>) -> (usize, usize, bool) {
-    let head = head(edns);
-    let most = head.most_udp();
-    let ask = QueryContext { udp: Some(most), edns: edns.is_some(), ..ask("web.service.consul.", qtype) };
-    let reply = service_with(config.clone(), many(count), None, &ask);
-    let query = Query::query(ask.owner.clone(), qtype);
-    let bytes = reply.encode(&head, Some(&query), Setup::new(config).unwrap().style(), most).unwrap();
-    assert!(bytes.len() <= most, "{} > {most}", bytes.len());
+    let header = header(edns);
+    let max_bytes = header.max_udp_bytes();
+    let context = QueryContext { udp: Some(max_bytes), edns: edns.is_some(), ..context("web.service.consul.", qtype) };
+    let reply = service_with(config.clone(), many(count), None, &context);
+    let query = Query::query(context.owner.clone(), qtype);
+    let bytes = reply.encode(&header, Some(&query), Setup::new(config).unwrap().style(), max_bytes).unwrap();
+    assert!(bytes.len() <= max_bytes, "{} > {max_bytes}", bytes.len());
     let message = Message::from_vec(&bytes).unwrap();
     assert_eq!(message.edns.is_some(), edns.is_some());
     if let Some(size) = edns {
@@ -188,10 +188,10 @@ fn tcp_takes_all_that_fits() {
     // At most 1,024 SRV records, as in Consul. Addresses take 16 bytes each, so 65,535 bytes hold 4,093.
     let cases = [(300, RecordType::SRV, 300), (2000, RecordType::SRV, 1024), (4000, RecordType::A, 4000)];
     for (count, qtype, fit) in cases.into_iter().chain([(5000, RecordType::A, 4093)]) {
-        let ask = QueryContext { udp: None, ..ask("web.service.consul.", qtype) };
-        let reply = service_with(config(), many(count), None, &ask);
-        let query = Query::query(ask.owner.clone(), ask.qtype);
-        let bytes = reply.encode(&head(None), Some(&query), setup.style(), 65535).unwrap();
+        let context = QueryContext { udp: None, ..context("web.service.consul.", qtype) };
+        let reply = service_with(config(), many(count), None, &context);
+        let query = Query::query(context.owner.clone(), context.qtype);
+        let bytes = reply.encode(&header(None), Some(&query), setup.style(), 65535).unwrap();
         let message = Message::from_vec(&bytes).unwrap();
         assert!(bytes.len() <= 65535 && !message.metadata.truncation);
         assert_eq!(message.answers.len(), fit);
@@ -203,7 +203,7 @@ fn nodes() {
     let setup = Setup::new(config()).unwrap();
     let get = |instance: ServiceHealth, qtype| {
         let view = NodeView { node: instance.node.map(Into::into) };
-        answer::node(&setup, &ask("n1.node.consul.", qtype), "dc1", &view)
+        answer::node(&setup, &context("n1.node.consul.", qtype), "dc1", &view)
     };
     let one = || web().remove(0);
     let texts = ["TXT a`=b=c``d", "TXT env=prod", "TXT raw value"];
@@ -221,7 +221,7 @@ fn nodes() {
     assert_eq!(lines(&reply), ["n1.node.consul. 0 IN CNAME host.example.com."]);
     assert!(reply.follow.is_some());
     assert!(lines(&get(host, RecordType::SRV)).is_empty());
-    let missing = answer::node(&setup, &ask("n1.node.consul.", RecordType::A), "dc1", &NodeView::default());
+    let missing = answer::node(&setup, &context("n1.node.consul.", RecordType::A), "dc1", &NodeView::default());
     assert_eq!(missing.code, ResponseCode::NXDomain);
 }
 
@@ -239,9 +239,9 @@ fn other_datacenters_as_seen_from_outside() {
     let on = Config { translate_wan_addrs: true, ..config() };
     let srv = |config: &Config, one: ServiceHealth, dc: &str| {
         let view = ServiceView { instances: vec![one.into()] };
-        let of = ServiceLookup { name: "web", tag: None, dc, tell: false };
-        let ask = ask("w.consul.", RecordType::SRV);
-        lines(&answer::service(&Setup::new(config.clone()).unwrap(), &ask, of, &view, None, &mut rng())).join("; ")
+        let of = ServiceLookup { name: "web", tag: None, dc, reports_datacenter: false };
+        let context = context("w.consul.", RecordType::SRV);
+        lines(&answer::service(&Setup::new(config.clone()).unwrap(), &context, of, &view, None, &mut rng())).join("; ")
     };
     let inside = "glue n1.node.dc2.consul. 0 IN A 10.2.0.1; w.consul. 5 IN SRV 1 1 80 n1.node.dc2.consul.";
     assert_eq!(srv(&config(), tagged("", None), "dc2"), inside);
@@ -256,7 +256,7 @@ fn other_datacenters_as_seen_from_outside() {
     let setup = Setup::new(on).unwrap();
     let node = |dc| {
         let view = NodeView { node: tagged("", None).node.map(Into::into) };
-        lines(&answer::node(&setup, &ask("n1.consul.", RecordType::A), dc, &view)).join("; ")
+        lines(&answer::node(&setup, &context("n1.consul.", RecordType::A), dc, &view)).join("; ")
     };
     assert_eq!(node("DC2"), "n1.consul. 0 IN A 192.0.2.1");
     assert_eq!(node("dc1"), "n1.consul. 0 IN A 10.2.0.1");
@@ -268,11 +268,11 @@ fn the_zone() {
     let servers = ServiceView {
         instances: (0..5).map(|i| instance(&format!("S{i}"), "10.0.0.9", "consul", "consul", 8300).into()).collect(),
     };
-    let ask = ask("x.consul.", RecordType::SOA);
-    let soa = answer::soa(&setup, &ask, &servers, "dc1", &mut rng());
+    let context = context("x.consul.", RecordType::SOA);
+    let soa = answer::soa(&setup, &context, &servers, "dc1", &mut rng());
     assert_eq!((soa.answers.len(), soa.authorities.len(), soa.glue.len()), (1, 3, 3));
     assert_eq!(soa.answers[0].to_string(), "consul. 0 IN SOA ns.consul. hostmaster.consul. 42 3600 600 86400 0");
-    let ns = answer::ns(&setup, &ask, &servers, "dc1", &mut rng());
+    let ns = answer::ns(&setup, &context, &servers, "dc1", &mut rng());
     assert_eq!((ns.answers.len(), ns.authorities.len(), ns.glue.len()), (3, 0, 3));
     assert!(ns.answers[0].to_string().starts_with("consul. 0 IN NS s"));
 }
@@ -280,9 +280,9 @@ fn the_zone() {
 #[test]
 fn failures() {
     let setup = Setup::new(config()).unwrap();
-    let ask = ask("web.service.dc9.consul.", RecordType::A);
+    let context = context("web.service.dc9.consul.", RecordType::A);
     let of = |error: ViewError| {
-        let reply = answer::failed(&setup, &ask, &error);
+        let reply = answer::failed(&setup, &context, &error);
         assert!(reply.authoritative);
         (reply.code, reply.authorities.len(), reply.ede)
     };
@@ -297,12 +297,12 @@ fn failures() {
 fn every_instance_comes_first_equally_often() {
     let view = ServiceView { instances: many(10).into_iter().map(Into::into).collect() };
     let setup = Setup::new(config()).unwrap();
-    let (ask, of) =
-        (ask("web.service.consul.", RecordType::A), ServiceLookup { name: "web", tag: None, dc: "dc1", tell: false });
+    let context = context("web.service.consul.", RecordType::A);
+    let of = ServiceLookup { name: "web", tag: None, dc: "dc1", reports_datacenter: false };
     let mut rng = rng();
     let mut firsts = std::collections::BTreeMap::new();
     for n in 0..100 {
-        let reply = answer::service(&setup, &ask, of, &view, Some(n), &mut rng);
+        let reply = answer::service(&setup, &context, of, &view, Some(n), &mut rng);
         *firsts.entry(reply.answers[0].to_string()).or_insert(0) += 1;
     }
     assert!(firsts.len() == 10 && firsts.values().all(|n| *n == 10), "{firsts:?}");
@@ -320,13 +320,13 @@ fn bad_domains_are_refused() {
 fn a_client_subnet_is_echoed_with_scope_0() {
     use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
     let subnet = ClientSubnet::new([1, 2, 3, 0].into(), 24, 7);
-    let mut head = head(Some(1232));
-    head.edns.as_mut().unwrap().subnet = Some(subnet);
-    let edns = service(web(), RecordType::A).edns(&head).unwrap();
+    let mut header = header(Some(1232));
+    header.edns.as_mut().unwrap().subnet = Some(subnet);
+    let edns = service(web(), RecordType::A).edns(&header).unwrap();
     let echo = ClientSubnet::new([1, 2, 3, 0].into(), 24, 0);
     assert_eq!(edns.option(EdnsCode::Subnet), Some(&EdnsOption::Subnet(echo)));
     // The result of a prepared query may depend on the client, so it is valid for its subnet only.
-    let edns = Reply { by_client: true, ..service(web(), RecordType::A) }.edns(&head).unwrap();
+    let edns = Reply { by_client: true, ..service(web(), RecordType::A) }.edns(&header).unwrap();
     let echo = ClientSubnet::new([1, 2, 3, 0].into(), 24, 24);
     assert_eq!(edns.option(EdnsCode::Subnet), Some(&EdnsOption::Subnet(echo)));
 }

@@ -44,4 +44,4 @@ const TEST_CLIENT: std::net::SocketAddr =
 
 /// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
 #[cfg(test)]
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

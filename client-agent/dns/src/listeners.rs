@@ -77,7 +77,8 @@ pub struct Sources {
     pub views: Views,
     /// Failover between datacenters; `None`: off.
     pub failover: Option<Failover>,
-    /// Connections to services of other datacenters; `None`: off.
+    /// The tunnel to services of other datacenters; `None`: off.
+    // rename-later: tunnel
     pub reach: Option<Reach>,
     /// The certificate of encrypted listeners.
     pub material: Option<Arc<Material>>,
@@ -102,10 +103,11 @@ pub struct Dns {
 impl Dns {
     /// Binds all addresses over UDP and TCP, and answers queries until `stop`. Must be called inside the runtime.
     pub fn start(config: Config, sources: impl Into<Sources>, stop: CancellationToken) -> Result<Self, StartError> {
-        let Sources { views, failover, reach, material } = sources.into();
-        let (listen, mut encrypted) = (config.listen.clone(), config.encrypted.clone());
-        let setup = setup(config, reach)?;
-        let clock = Clock { now: Instant::now, unix: SystemTime::now, chance: rand::random };
+        let Sources { views, failover, reach: tunnel, material } = sources.into();
+        let listen = config.listen.clone();
+        let mut encrypted = config.encrypted.clone();
+        let setup = setup(config, tunnel)?;
+        let clock = Clock { now: Instant::now, unix: SystemTime::now, random: rand::random };
         let shared = Arc::new(Shared {
             views,
             failover,
@@ -120,7 +122,8 @@ impl Dns {
         let limit = Arc::new(ConnectionLimit::default());
         let workers = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_SOCKETS);
         let mut addrs = Vec::new();
-        let (mut sockets, mut streams) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut streams = Vec::new();
         for addr in listen {
             let (tcp, udp) = bind::both(addr, workers)?;
             addrs.extend(tcp.local_addr());
@@ -185,8 +188,8 @@ impl Dns {
 
     /// Applies a new configuration, except for its listeners.
     pub fn reload(&self, config: Config) -> Result<(), ConfigError> {
-        let reach = self.shared.setup.load().reach.clone();
-        self.shared.setup.store(Arc::new(setup(config, reach)?));
+        let tunnel = self.shared.setup.load().tunnel.clone();
+        self.shared.setup.store(Arc::new(setup(config, tunnel)?));
         Ok(())
     }
 
@@ -198,10 +201,10 @@ impl Dns {
 }
 
 /// Validates a configuration and loads its files.
-fn setup(config: Config, reach: Option<Reach>) -> Result<Setup, ConfigError> {
+fn setup(config: Config, tunnel: Option<Reach>) -> Result<Setup, ConfigError> {
     let connections = Connections::new(&config.recursors, config.recursor_ca_file.as_ref())?;
     let mut setup = Setup::new(config)?;
     setup.connections = Arc::new(connections);
-    setup.reach = reach;
+    setup.tunnel = tunnel;
     Ok(setup)
 }

@@ -47,7 +47,13 @@ to TCP (TC). A DNS cookie (RFC 7873), which every client gets that asks for one,
     );
     for form in FORMS {
         let types: Vec<String> = form.types.iter().map(ToString::to_string).collect();
-        page.push_str(&format!("| `{}` | `{}` | {} | {} |\n", form.form, form.example, types.join(", "), form.says));
+        page.push_str(&format!(
+            "| `{}` | `{}` | {} | {} |\n",
+            form.form,
+            form.example,
+            types.join(", "),
+            form.description
+        ));
     }
     page.push_str("\nANY gives all that there is of a name.\n\n## Response codes\n\n| code | when |\n|---|---|\n");
     for (code, when) in CODES {

@@ -23,7 +23,7 @@ use super::message::reply::MAX_UDP;
 /// Query type for all records.
 const ANY: u16 = 255;
 /// Ports of old services that answer any packet (echo, chargen and others), so that they would exchange packets with this agent forever.
-const ECHOES: [u16; 6] = [0, 7, 13, 17, 19, 37];
+const ECHO_PORTS: [u16; 6] = [0, 7, 13, 17, 19, 37];
 
 /// Limits for untrusted sources. A reload may change them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,14 +55,14 @@ impl Limits {
 
 /// Whether a client may use this port.
 pub fn is_client_port(port: u16) -> bool {
-    !ECHOES.contains(&port)
+    !ECHO_PORTS.contains(&port)
 }
 
 /// Limits for the response to one packet from an untrusted source.
 #[derive(Debug, Clone)]
 pub struct ClientLimit {
     layout: Option<Layout>,
-    asked: usize,
+    query_bytes: usize,
     cookie: CookieStatus,
     limits: SizeLimits,
 }
@@ -110,9 +110,9 @@ pub struct ResponseLimiter {
 }
 
 impl ResponseLimiter {
-    /// Creates a limiter. `chance`: unpredictable random numbers.
-    pub fn new(chance: [u64; 4]) -> Self {
-        let [a, b, c, d] = chance;
+    /// Creates a limiter. `random`: unpredictable random numbers.
+    pub fn new(random: [u64; 4]) -> Self {
+        let [a, b, c, d] = random;
         Self { rates: Rates::new((a, b)), signer: CookieSigner::new((c, d)) }
     }
 
@@ -145,7 +145,7 @@ impl ResponseLimiter {
             _ => Admission::Answer(limits.max_size),
         };
         let limits = SizeLimits { max_size: limits.max_size, amplification: limits.amplification };
-        (entry, ClientLimit { layout, asked: packet.len(), cookie, limits })
+        (entry, ClientLimit { layout, query_bytes: packet.len(), cookie, limits })
     }
 }
 
@@ -163,10 +163,10 @@ impl ClientLimit {
     /// packet.
     pub fn apply(&self, question: &[u8], answer: &mut Vec<u8>) -> Option<LimitReason> {
         let times = usize::try_from(self.limits.amplification).unwrap_or(usize::MAX);
-        let most = if times == 0 { usize::MAX } else { self.asked.saturating_mul(times) };
-        if answer.len() > most && !matches!(self.cookie, CookieStatus::Proven(_)) {
+        let max_bytes = if times == 0 { usize::MAX } else { self.query_bytes.saturating_mul(times) };
+        if answer.len() > max_bytes && !matches!(self.cookie, CookieStatus::Proven(_)) {
             // Some resolvers never retry over TCP (musl before 1.2.4). They get the records that fit.
-            match super::message::layout::truncate(answer, most) {
+            match super::message::layout::truncate(answer, max_bytes) {
                 Some(false) => {}
                 Some(true) => {
                     self.add_cookie(answer);
@@ -186,8 +186,8 @@ impl ClientLimit {
     fn add_cookie(&self, answer: &mut Vec<u8>) {
         let (CookieStatus::Unproven(option) | CookieStatus::Proven(option)) = &self.cookie else { return };
         let theirs = self.layout.as_ref().and_then(|l| l.opt.as_ref()).map_or(512, |opt| opt.size);
-        let most = theirs.clamp(512, MAX_UDP).min(self.limits.max_size.max(512));
-        if answer.len() + cookie::LEN <= usize::from(most) {
+        let max_bytes = theirs.clamp(512, MAX_UDP).min(self.limits.max_size.max(512));
+        if answer.len() + cookie::OPTION_BYTES <= usize::from(max_bytes) {
             super::message::layout::add_option(answer, option);
         }
     }
@@ -219,7 +219,8 @@ mod tests {
         let mut bytes = message.to_vec().unwrap();
         // Fills the space before OPT with a record.
         let opt = if message.edns.is_some() { 11 } else { 0 };
-        let (at, more) = (bytes.len() - opt, len - bytes.len());
+        let at = bytes.len() - opt;
+        let more = len - bytes.len();
         let head = [&[0, 0, 16, 0, 1, 0, 0, 0, 0][..], &u16::try_from(more - 11).unwrap().to_be_bytes()].concat();
         bytes.splice(at..at, [head, vec![0; more - 11]].concat());
         bytes[7] = 1;
@@ -237,16 +238,17 @@ mod tests {
 
     #[test]
     fn answers_are_bounded_by_their_question_until_a_cookie_comes() {
-        let (limiter, limits) = (ResponseLimiter::new([1, 2, 3, 4]), Limits::default());
+        let limiter = ResponseLimiter::new([1, 2, 3, 4]);
+        let limits = Limits::default();
         let enter = |packet: &[u8]| limiter.admit(packet, FROM, Duration::ZERO, 1000, &limits);
         let plain = question(RecordType::A, None);
-        for (len, kept) in [(plain.len() * 10, true), (plain.len() * 10 + 1, false)] {
+        for (len, fits) in [(plain.len() * 10, true), (plain.len() * 10 + 1, false)] {
             let (entry, client_limit) = enter(&plain);
             assert_eq!(entry, Admission::Answer(1232));
             let mut bytes = answer(&plain, len);
-            assert_eq!(client_limit.apply(&plain, &mut bytes).is_none(), kept, "{len}");
-            assert_eq!(bytes.len() == len, kept);
-            assert!(kept || (bytes.len() <= plain.len() && Message::from_vec(&bytes).unwrap().metadata.truncation));
+            assert_eq!(client_limit.apply(&plain, &mut bytes).is_none(), fits, "{len}");
+            assert_eq!(bytes.len() == len, fits);
+            assert!(fits || (bytes.len() <= plain.len() && Message::from_vec(&bytes).unwrap().metadata.truncation));
         }
         // The first response brings a cookie, which lifts the limits.
         let first = question(RecordType::A, Some(&[5; 8]));
@@ -274,10 +276,11 @@ mod tests {
     fn what_is_too_large_is_cut() {
         use hickory_proto::rr::rdata::{A, TXT};
         use hickory_proto::rr::{RData, Record};
-        let (limiter, limits) = (ResponseLimiter::new([1, 2, 3, 4]), Limits::default());
+        let limiter = ResponseLimiter::new([1, 2, 3, 4]);
+        let limits = Limits::default();
         for (addresses, edns, whole) in [(3, false, true), (3, true, true), (40, false, false), (40, true, false)] {
-            let asked = question(RecordType::A, edns.then_some(&[5; 8]));
-            let mut message = Message::from_vec(&asked).unwrap();
+            let request = question(RecordType::A, edns.then_some(&[5; 8]));
+            let mut message = Message::from_vec(&request).unwrap();
             let name = message.queries[0].name().clone();
             message.metadata.message_type = MessageType::Response;
             message.edns = message.edns.map(|_| Edns::new());
@@ -288,10 +291,10 @@ mod tests {
                 );
                 message.add_additional(Record::from_rdata(name.clone(), 0, RData::TXT(text.unwrap())));
             }
-            let (_, client_limit) = limiter.admit(&asked, FROM, Duration::ZERO, 1000, &limits);
+            let (_, client_limit) = limiter.admit(&request, FROM, Duration::ZERO, 1000, &limits);
             let mut bytes = message.to_vec().unwrap();
-            assert_eq!(client_limit.apply(&asked, &mut bytes), (!whole).then_some(LimitReason::Size));
-            assert!(bytes.len() <= asked.len() * 10 + cookie::LEN, "{} for {}", bytes.len(), asked.len());
+            assert_eq!(client_limit.apply(&request, &mut bytes), (!whole).then_some(LimitReason::Size));
+            assert!(bytes.len() <= request.len() * 10 + cookie::OPTION_BYTES, "{} for {}", bytes.len(), request.len());
             let left = Message::from_vec(&bytes).unwrap();
             assert_eq!((left.metadata.truncation, left.edns.is_some()), (!whole, edns));
             assert!(if whole { left.answers.len() == 3 } else { (15..40).contains(&left.answers.len()) });
@@ -304,17 +307,18 @@ mod tests {
         let limits = Limits { rate: 2, ..Limits::default() };
         let limiter = ResponseLimiter::new([1, 2, 3, 4]);
         for kind in [RecordType::ANY, RecordType::A, RecordType::A, RecordType::A, RecordType::A] {
-            let asked = question(kind, None);
-            let (_, client_limit) = limiter.admit(&asked, FROM, Duration::ZERO, 1000, &limits);
+            let request = question(kind, None);
+            let (_, client_limit) = limiter.admit(&request, FROM, Duration::ZERO, 1000, &limits);
             let mut short = Vec::new();
-            client_limit.truncate(&asked, &mut short);
+            client_limit.truncate(&request, &mut short);
             assert_eq!(limiter.admit(&short, FROM, Duration::ZERO, 1000, &limits).0, Admission::Drop);
         }
     }
 
     #[test]
     fn a_network_that_has_had_its_share_is_sent_to_tcp() {
-        let (limiter, limits) = (ResponseLimiter::new([1, 2, 3, 4]), Limits { rate: 10, ..Limits::default() });
+        let limiter = ResponseLimiter::new([1, 2, 3, 4]);
+        let limits = Limits { rate: 10, ..Limits::default() };
         let enter = |packet: &[u8]| limiter.admit(packet, FROM, Duration::ZERO, 1000, &limits);
         let begun = question(RecordType::A, Some(&[5; 8]));
         for _ in 0..10 {
@@ -325,14 +329,14 @@ mod tests {
         let mut out = Vec::new();
         client_limit.truncate(&begun, &mut out);
         let proven = question(RecordType::A, Some(&cookie_of(&out).unwrap()));
-        assert!((0..100).all(|_| enter(&proven).0 == Admission::Answer(1232)), "who shows a cookie is nobody's victim");
+        assert!((0..100).all(|_| enter(&proven).0 == Admission::Answer(1232)), "a valid cookie lifts the rate limit");
         assert_eq!(enter(&begun[..20]).0, Admission::Drop, "and what is no question gets nothing");
     }
 
     #[test]
     fn what_is_no_cookie_is_no_question_and_any_goes_to_tcp() {
-        let (limiter, limits) =
-            (ResponseLimiter::new([1, 2, 3, 4]), Limits { rate: 0, amplification: 0, ..Limits::default() });
+        let limiter = ResponseLimiter::new([1, 2, 3, 4]);
+        let limits = Limits { rate: 0, amplification: 0, ..Limits::default() };
         let enter = |packet: &[u8]| limiter.admit(packet, FROM, Duration::ZERO, 1000, &limits);
         assert_eq!(enter(&question(RecordType::A, Some(&[5; 7]))).0, Admission::Malformed);
         assert_eq!(enter(&question(RecordType::ANY, None)).0, Admission::Truncate(LimitReason::Any));
@@ -344,7 +348,7 @@ mod tests {
             (Admission::Answer(1232), None),
             "no bounds are set"
         );
-        assert_eq!(enter(&[0; 3]).0, Admission::Answer(1232), "somebody else says what it is");
+        assert_eq!(enter(&[0; 3]).0, Admission::Answer(1232), "the parser decides about it");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Tests of DNS over real sockets with a catalog in this process, and of cached responses against new ones.
-#![allow(clippy::disallowed_methods, reason = "a test's clock, tasks and chances")]
+#![allow(clippy::disallowed_methods, reason = "a test's clock, tasks and random numbers")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::lookup::answer::Setup;
 use super::server::worker::{Outcome, Worker};
 use super::{Config, Dns, Sources, StartError};
-use crate::{PATIENCE, TEST_CLIENT};
+use crate::{TEST_CLIENT, TEST_TIMEOUT};
 
 pub(crate) struct Stage {
     pub(crate) fake: Fake,
@@ -36,7 +36,7 @@ pub(crate) struct Stage {
 /// Long timeouts for busy machines.
 pub(crate) fn config() -> Config {
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
-    Config { listen, patience: PATIENCE, recursor_timeout: PATIENCE, ..Config::default() }
+    Config { listen, query_timeout: TEST_TIMEOUT, recursor_timeout: TEST_TIMEOUT, ..Config::default() }
 }
 
 fn catalog() -> Fake {
@@ -52,7 +52,8 @@ fn catalog() -> Fake {
 }
 
 pub(crate) fn stage(config: Config) -> Stage {
-    let (fake, stop) = (catalog(), CancellationToken::new());
+    let fake = catalog();
+    let stop = CancellationToken::new();
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let dns = Dns::start(config, views.clone(), stop.clone()).unwrap();
     let at = dns.local_addrs()[0];
@@ -75,20 +76,20 @@ pub(crate) async fn exchange(at: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(bytes, at).await.unwrap();
     let mut buffer = vec![0; 65535];
-    let len = tokio::time::timeout(PATIENCE, socket.recv(&mut buffer)).await.ok()?.unwrap();
+    let len = tokio::time::timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.ok()?.unwrap();
     buffer.truncate(len);
     Some(buffer)
 }
 
-pub(crate) async fn ask(at: SocketAddr, name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
-    let asked = query(name, qtype, edns);
-    let answer = Message::from_vec(&exchange(at, &asked.to_vec().unwrap()).await.expect("an answer")).unwrap();
-    assert_eq!((answer.metadata.id, &answer.queries), (asked.metadata.id, &asked.queries));
+pub(crate) async fn query_udp(at: SocketAddr, name: &str, qtype: RecordType, edns: Option<u16>) -> Message {
+    let request = query(name, qtype, edns);
+    let answer = Message::from_vec(&exchange(at, &request.to_vec().unwrap()).await.expect("an answer")).unwrap();
+    assert_eq!((answer.metadata.id, &answer.queries), (request.metadata.id, &request.queries));
     assert_eq!(answer.queries[0].name().to_ascii(), name, "case is kept");
     answer
 }
 
-pub(crate) async fn ask_tcp(at: SocketAddr, messages: &[Message]) -> Vec<Message> {
+pub(crate) async fn query_tcp(at: SocketAddr, messages: &[Message]) -> Vec<Message> {
     let mut stream = TcpStream::connect(at).await.unwrap();
     let mut all = Vec::new();
     for message in messages {
@@ -118,14 +119,14 @@ pub(crate) fn ede(message: &Message) -> Option<u16> {
 async fn udp_cold_and_warm() {
     let s = stage(config());
     for round in 0..50 {
-        let answer = ask(s.at, "Web.service.consul.", RecordType::A, None).await;
+        let answer = query_udp(s.at, "Web.service.consul.", RecordType::A, None).await;
         assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 3), "{round}");
         assert!(answer.metadata.authoritative && answer.metadata.recursion_desired);
         assert!(!answer.metadata.recursion_available && !answer.metadata.truncation);
         assert_eq!(answer.answers[0].name.to_ascii(), "Web.service.consul.");
-        let answer = ask(s.at, "web.service.consul.", RecordType::SRV, Some(4096)).await;
+        let answer = query_udp(s.at, "web.service.consul.", RecordType::SRV, Some(4096)).await;
         assert_eq!((answer.answers.len(), answer.additionals.len()), (40, 40));
-        let answer = ask(s.at, "web.service.dc2.consul.", RecordType::A, Some(1232)).await;
+        let answer = query_udp(s.at, "web.service.dc2.consul.", RecordType::A, Some(1232)).await;
         assert_eq!(answer.answers.len(), 1);
     }
 }
@@ -136,15 +137,15 @@ async fn udp_cold_and_warm() {
 async fn answers_come_from_the_address_that_was_asked() {
     let s = stage(Config { listen: vec!["0.0.0.0:0".parse().unwrap()], ..config() });
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    for (n, asked) in ["127.0.0.1", "127.0.0.2", "127.8.9.10"].into_iter().enumerate() {
-        client.connect((asked, s.at.port())).await.unwrap();
+    for (n, request) in ["127.0.0.1", "127.0.0.2", "127.8.9.10"].into_iter().enumerate() {
+        client.connect((request, s.at.port())).await.unwrap();
         let query = query(&format!("n{n}.node.consul."), RecordType::A, None).to_vec().unwrap();
         // The first query must wait, the others are answered from the cache.
         for _ in 0..3 {
             client.send(&query).await.unwrap();
             let mut buffer = [0; 512];
-            let received = tokio::time::timeout(PATIENCE, client.recv(&mut buffer)).await;
-            let len = received.expect(asked).unwrap();
+            let received = tokio::time::timeout(TEST_TIMEOUT, client.recv(&mut buffer)).await;
+            let len = received.expect(request).unwrap();
             assert_eq!(Message::from_vec(&buffer[..len]).unwrap().answers.len(), 1);
         }
     }
@@ -182,7 +183,7 @@ async fn the_forms_over_udp() {
     ];
     for (name, qtype, code, answers) in table {
         for _ in 0..3 {
-            let answer = ask(s.at, name, qtype, None).await;
+            let answer = query_udp(s.at, name, qtype, None).await;
             assert_eq!((answer.metadata.response_code, answer.answers.len()), (code, answers), "{name} {qtype}");
         }
     }
@@ -191,11 +192,11 @@ async fn the_forms_over_udp() {
 #[tokio::test]
 async fn tcp_gives_everything() {
     let s = stage(config());
-    let asked: Vec<Message> = (0..20).map(|_| query("WEB.service.consul.", RecordType::SRV, None)).collect();
-    let answers = ask_tcp(s.at, &asked).await;
+    let request: Vec<Message> = (0..20).map(|_| query("WEB.service.consul.", RecordType::SRV, None)).collect();
+    let answers = query_tcp(s.at, &request).await;
     // In any order (RFC 7766, section 6.2.1.1).
     let ids = |all: &[Message]| all.iter().map(|one| one.metadata.id).collect::<BTreeSet<_>>();
-    assert_eq!(ids(&asked), ids(&answers));
+    assert_eq!(ids(&request), ids(&answers));
     for answer in &answers {
         assert_eq!((answer.answers.len(), answer.additionals.len()), (40, 40));
         assert_eq!(answer.queries[0].name().to_ascii(), "WEB.service.consul.");
@@ -207,13 +208,13 @@ async fn what_was_asked_over_tcp_before_nonsense_is_answered() {
     let s = stage(config());
     // The second response comes from the cache.
     for _ in 0..2 {
-        let asked = query("web.service.consul.", RecordType::A, None).to_vec().unwrap();
-        let length = u16::try_from(asked.len()).unwrap().to_be_bytes();
+        let request = query("web.service.consul.", RecordType::A, None).to_vec().unwrap();
+        let length = u16::try_from(request.len()).unwrap().to_be_bytes();
         let mut stream = TcpStream::connect(s.at).await.unwrap();
-        stream.write_all(&[&length[..], &asked[..], &[0, 0][..]].concat()).await.unwrap();
+        stream.write_all(&[&length[..], &request[..], &[0, 0][..]].concat()).await.unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer.get(2..4), asked.get(..2), "the answer, and the end");
+        assert_eq!(answer.get(2..4), request.get(..2), "the answer, and the end");
     }
 }
 
@@ -221,12 +222,12 @@ async fn what_was_asked_over_tcp_before_nonsense_is_answered() {
 async fn a_broken_stream_is_answered_and_owned_up_to() {
     let s = stage(config());
     let name = "web.service.dc2.consul.";
-    let fresh = ask(s.at, name, RecordType::A, Some(1232)).await;
+    let fresh = query_udp(s.at, name, RecordType::A, Some(1232)).await;
     assert_eq!((fresh.answers.len(), ede(&fresh)), (1, None));
     s.fake.refuse("dc2", Some(Reason::Unreachable));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        let answer = ask(s.at, name, RecordType::A, Some(1232)).await;
+        let answer = query_udp(s.at, name, RecordType::A, Some(1232)).await;
         assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 1));
         if ede(&answer) == Some(3) {
             break;
@@ -235,11 +236,11 @@ async fn a_broken_stream_is_answered_and_owned_up_to() {
     }
     // Without `allow_stale`, there is no response.
     s.dns.reload(Config { allow_stale: false, ..config() }).unwrap();
-    let answer = ask(s.at, name, RecordType::A, Some(1232)).await;
+    let answer = query_udp(s.at, name, RecordType::A, Some(1232)).await;
     assert_eq!((answer.metadata.response_code, ede(&answer)), (ResponseCode::ServFail, Some(22)));
     s.fake.refuse("dc2", None);
     loop {
-        let answer = ask(s.at, name, RecordType::A, Some(1232)).await;
+        let answer = query_udp(s.at, name, RecordType::A, Some(1232)).await;
         if (answer.answers.len(), ede(&answer)) == (1, None) {
             break;
         }
@@ -256,7 +257,7 @@ async fn a_name_is_missing_only_where_that_is_known() {
     s.fake.put("dc2", ill);
     for (dc, of) in [("dc1", ""), ("dc2", ".dc2")] {
         let code = async |name: &str| {
-            let answer = ask(s.at, &format!("{name}.service{of}.consul."), RecordType::A, Some(1232)).await;
+            let answer = query_udp(s.at, &format!("{name}.service{of}.consul."), RecordType::A, Some(1232)).await;
             (answer.metadata.response_code, ede(&answer))
         };
         assert_eq!(code("web").await, (ResponseCode::NoError, None));
@@ -264,7 +265,7 @@ async fn a_name_is_missing_only_where_that_is_known() {
             assert_eq!(code(name).await, (ResponseCode::NXDomain, None), "{name} {dc}");
         }
         s.fake.refuse(dc, Some(Reason::Unreachable));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while code("web").await != (ResponseCode::NoError, Some(3)) {
             assert!(Instant::now() < deadline, "{dc}: not cut off");
         }
@@ -287,7 +288,8 @@ async fn a_name_is_missing_only_where_that_is_known() {
 /// The service exists in its datacenter, which does not tell whether it is exported.
 #[tokio::test]
 async fn a_virtual_name_is_missing_only_where_that_is_known() {
-    let (fake, stop) = (catalog(), CancellationToken::new());
+    let fake = catalog();
+    let stop = CancellationToken::new();
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     let parts = Parts {
         views: views.clone(),
@@ -304,7 +306,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
     for (name, code, reason) in [("web", ResponseCode::ServFail, Some(22)), ("nothing", ResponseCode::NXDomain, None)] {
         for _ in 0..2 {
             let name = format!("{name}.virtual.dc2.consul.");
-            let answer = ask(dns.local_addrs()[0], &name, RecordType::A, Some(1232)).await;
+            let answer = query_udp(dns.local_addrs()[0], &name, RecordType::A, Some(1232)).await;
             assert_eq!((answer.metadata.response_code, ede(&answer)), (code, reason), "{name}");
         }
     }
@@ -321,7 +323,7 @@ async fn failures_have_their_codes() {
     ] {
         s.fake.refuse(dc, Some(reason));
         for _ in 0..3 {
-            let answer = ask(s.at, &format!("web.service.{dc}.consul."), RecordType::A, Some(1232)).await;
+            let answer = query_udp(s.at, &format!("web.service.{dc}.consul."), RecordType::A, Some(1232)).await;
             let got = (answer.metadata.response_code, ede(&answer), answer.authorities.len());
             assert_eq!(got, (code, text, soa), "{dc}");
             assert!(answer.metadata.authoritative);
@@ -331,9 +333,9 @@ async fn failures_have_their_codes() {
 
 #[tokio::test]
 async fn a_silent_server_is_servfail() {
-    let s = stage(Config { patience: Duration::from_millis(200), ..config() });
+    let s = stage(Config { query_timeout: Duration::from_millis(200), ..config() });
     s.fake.world.lock().unwrap().mute = true;
-    let answer = ask(s.at, "web.service.consul.", RecordType::A, Some(1232)).await;
+    let answer = query_udp(s.at, "web.service.consul.", RecordType::A, Some(1232)).await;
     assert_eq!((answer.metadata.response_code, ede(&answer)), (ResponseCode::ServFail, Some(22)));
 }
 
@@ -343,16 +345,16 @@ async fn changes_reach_ready_answers() {
     let name = "cn2.service.consul.";
     s.fake.put("dc1", instance("n1", "10.5.0.1", "cn2", "cn2", 1));
     for _ in 0..5 {
-        assert_eq!(ask(s.at, name, RecordType::A, None).await.answers.len(), 1);
+        assert_eq!(query_udp(s.at, name, RecordType::A, None).await.answers.len(), 1);
     }
     s.fake.put("dc1", instance("n2", "10.5.0.2", "cn2", "cn2", 1));
-    let deadline = Instant::now() + PATIENCE;
-    while ask(s.at, name, RecordType::A, None).await.answers.len() != 2 {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while query_udp(s.at, name, RecordType::A, None).await.answers.len() != 2 {
         assert!(Instant::now() < deadline);
     }
     s.fake.remove("dc1", "n1", "cn2");
     s.fake.remove("dc1", "n2", "cn2");
-    while ask(s.at, name, RecordType::A, None).await.metadata.response_code != ResponseCode::NXDomain {
+    while query_udp(s.at, name, RecordType::A, None).await.metadata.response_code != ResponseCode::NXDomain {
         assert!(Instant::now() < deadline);
     }
 }
@@ -406,15 +408,15 @@ async fn other_zones_go_to_recursors() {
     let recursors = vec![recursor(false, false).await, recursor(true, true).await];
     let s = stage(Config { recursors, ..config() });
     for name in ["www.example.com.", "9.9.9.9.in-addr.arpa."] {
-        let answer = ask(s.at, name, RecordType::A, None).await;
+        let answer = query_udp(s.at, name, RecordType::A, None).await;
         assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::NoError, 1));
         assert!(answer.metadata.recursion_available && !answer.metadata.authoritative);
     }
     // The response includes the address behind a CNAME in another zone.
-    let answer = ask(s.at, "cn.service.consul.", RecordType::A, None).await;
+    let answer = query_udp(s.at, "cn.service.consul.", RecordType::A, None).await;
     assert_eq!(answer.answers.len(), 2, "{answer}");
     let bad = stage(Config { recursors: vec![recursor(false, false).await], ..config() });
-    let answer = ask(bad.at, "www.example.com.", RecordType::A, None).await;
+    let answer = query_udp(bad.at, "www.example.com.", RecordType::A, None).await;
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
 }
 
@@ -439,7 +441,7 @@ async fn reverse_names_above_addresses_exist_whatever_a_recursor_says() {
         ("0.0.10.in-addr.arpa.", ResponseCode::NoError),
         ("7.0.0.10.in-addr.arpa.", ResponseCode::NoError),
     ] {
-        let answer = ask(s.at, name, RecordType::PTR, None).await;
+        let answer = query_udp(s.at, name, RecordType::PTR, None).await;
         assert_eq!(answer.metadata.response_code, code, "{name}");
     }
 }
@@ -455,7 +457,7 @@ async fn datacenters_are_names() {
     ] {
         s.fake.refuse(dc, Some(reason));
         for name in [format!("{dc}.consul."), format!("service.{dc}.consul.")] {
-            let answer = ask(s.at, &name, RecordType::A, None).await;
+            let answer = query_udp(s.at, &name, RecordType::A, None).await;
             assert_eq!((answer.metadata.response_code, answer.authorities.len()), (code, 1), "{name}");
         }
     }
@@ -472,12 +474,12 @@ async fn recursors_hear_of_dnssec() {
         let mut buffer = [0; 4096];
         loop {
             let (len, from) = signing.recv_from(&mut buffer).await.unwrap();
-            let asked = Message::from_vec(&buffer[..len]).unwrap();
-            let mut answer = asked.clone().into_response();
-            answer.metadata.authentic_data = asked.metadata.authentic_data && !asked.metadata.checking_disabled;
-            if asked.edns.is_some_and(|edns| edns.flags().dnssec_ok) {
+            let request = Message::from_vec(&buffer[..len]).unwrap();
+            let mut answer = request.clone().into_response();
+            answer.metadata.authentic_data = request.metadata.authentic_data && !request.metadata.checking_disabled;
+            if request.edns.is_some_and(|edns| edns.flags().dnssec_ok) {
                 let signature = RData::Unknown { code: RecordType::RRSIG, rdata: NULL::with(vec![7; 40]) };
-                answer.add_answer(Record::from_rdata(asked.queries[0].name().clone(), 60, signature));
+                answer.add_answer(Record::from_rdata(request.queries[0].name().clone(), 60, signature));
             }
             signing.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
         }
@@ -486,10 +488,10 @@ async fn recursors_hear_of_dnssec() {
     for (ok, disabled, authentic) in
         [(false, false, false), (true, true, true), (true, false, true), (false, false, true)]
     {
-        let mut asked = query("www.example.com.", RecordType::A, Some(1232));
-        asked.edns.as_mut().unwrap().set_dnssec_ok(ok);
-        (asked.metadata.checking_disabled, asked.metadata.authentic_data) = (disabled, authentic);
-        let answer = Message::from_vec(&exchange(s.at, &asked.to_vec().unwrap()).await.unwrap()).unwrap();
+        let mut request = query("www.example.com.", RecordType::A, Some(1232));
+        request.edns.as_mut().unwrap().set_dnssec_ok(ok);
+        (request.metadata.checking_disabled, request.metadata.authentic_data) = (disabled, authentic);
+        let answer = Message::from_vec(&exchange(s.at, &request.to_vec().unwrap()).await.unwrap()).unwrap();
         let signed = answer.answers.iter().any(|r| r.record_type() == RecordType::RRSIG);
         assert_eq!((signed, answer.metadata.checking_disabled), (ok, disabled));
         assert_eq!(answer.metadata.authentic_data, authentic && !disabled);
@@ -522,7 +524,7 @@ async fn odd_packets_get_their_answers() {
     socket.send_to(b"x", s.at).await.unwrap();
     socket.send_to(&good.to_vec().unwrap(), s.at).await.unwrap();
     let mut buffer = [0; 4096];
-    let len = tokio::time::timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = tokio::time::timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     let first = Message::from_vec(&buffer[..len]).unwrap();
     assert_eq!((first.metadata.id, first.answers.len()), (good.metadata.id, 3));
 }
@@ -541,10 +543,10 @@ async fn a_taken_port_is_named() {
 #[tokio::test]
 async fn stops() {
     let s = stage(config());
-    ask(s.at, "web.service.consul.", RecordType::A, None).await;
+    query_udp(s.at, "web.service.consul.", RecordType::A, None).await;
     s.stop.cancel();
-    tokio::time::timeout(PATIENCE, s.dns.stopped()).await.unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    tokio::time::timeout(TEST_TIMEOUT, s.dns.stopped()).await.unwrap();
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while TcpStream::connect(s.at).await.is_ok() {
         assert!(Instant::now() < deadline, "TCP goes on listening");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -595,7 +597,7 @@ async fn ready_made_equals_made_anew() {
     let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
     // One time for all queries: this task never yields, so that the views get nothing meanwhile, and would count as silent later.
     let now = Instant::now();
-    let soon = now + PATIENCE;
+    let soon = now + TEST_TIMEOUT;
     for service in 0..12 {
         views.service(None, &format!("s{service}"), soon).await.unwrap();
     }
@@ -610,17 +612,18 @@ async fn ready_made_equals_made_anew() {
             }
             let types = [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::ANY, RecordType::TXT];
             let edns = [None, Some(512), Some(1232), Some(4096)][rng.random_range(0..4)];
-            let mut asked = query(&name, types[rng.random_range(0..5)], edns);
-            asked.metadata.recursion_desired = rng.random();
-            asked.metadata.checking_disabled = rng.random();
-            let bytes = asked.to_vec().unwrap();
+            let mut request = query(&name, types[rng.random_range(0..5)], edns);
+            request.metadata.recursion_desired = rng.random();
+            request.metadata.checking_disabled = rng.random();
+            let bytes = request.to_vec().unwrap();
             let mut cold = Worker::new(views.clone(), setup.clone(), SmallRng::seed_from_u64(rng.random()));
             assert!(matches!(cold.take(&bytes, TEST_CLIENT, now, 7), Outcome::Answered));
             assert!(matches!(warm.take(&bytes, TEST_CLIENT, now, 7), Outcome::Answered));
             assert_eq!(cold.hits, 0);
             // The order of SRV records affects compression, and thus how many TXT records fit.
             let tight = warm.answer().len().max(cold.answer().len()) > 4096 - 256;
-            let (warm, cold) = (shape(warm.answer()), shape(cold.answer()));
+            let warm = shape(warm.answer());
+            let cold = shape(cold.answer());
             // With several names in other zones, or more addresses than fit, the choice is random. Near the size limit, the order of SRV
             // records decides what fits.
             let cut = warm.2.contains("truncation: true") || cold.2.contains("truncation: true");
@@ -651,7 +654,7 @@ async fn noise() {
     let seed = seed();
     let mut rng = SmallRng::seed_from_u64(seed);
     let s = stage(config());
-    ask(s.at, "web.service.consul.", RecordType::A, None).await;
+    query_udp(s.at, "web.service.consul.", RecordType::A, None).await;
     let setup = Arc::new(Setup::new(config()).unwrap());
     let mut worker = Worker::new(s.views.clone(), setup, SmallRng::seed_from_u64(seed));
     let good: Vec<Vec<u8>> = [
@@ -697,11 +700,11 @@ async fn noise() {
 async fn a_client_subnet_comes_back_over_the_wire() {
     use hickory_proto::rr::rdata::opt::ClientSubnet;
     let s = stage(config());
-    let mut asked = query("web.service.consul.", RecordType::A, Some(1232));
+    let mut request = query("web.service.consul.", RecordType::A, Some(1232));
     let subnet = ClientSubnet::new([1, 2, 3, 0].into(), 24, 0);
-    asked.edns.as_mut().unwrap().options_mut().insert(EdnsOption::Subnet(subnet));
+    request.edns.as_mut().unwrap().options_mut().insert(EdnsOption::Subnet(subnet));
     for _ in 0..3 {
-        let answer = Message::from_vec(&exchange(s.at, &asked.to_vec().unwrap()).await.unwrap()).unwrap();
+        let answer = Message::from_vec(&exchange(s.at, &request.to_vec().unwrap()).await.unwrap()).unwrap();
         assert_eq!(answer.answers.len(), 40);
         assert_eq!(answer.edns.unwrap().option(EdnsCode::Subnet), Some(&EdnsOption::Subnet(subnet)));
     }
@@ -710,23 +713,27 @@ async fn a_client_subnet_comes_back_over_the_wire() {
 /// Queries that must wait are accepted up to a limit. Further ones are refused at once, and cached names are still answered.
 #[tokio::test]
 async fn a_flood_of_cold_names_is_shed() {
-    const ROOM: u16 = 64;
-    const ASKED: u16 = 100;
+    const MAX_WAITING: u16 = 64;
+    const QUERIES: u16 = 100;
     let s = stage(config());
-    s.dns.limit_waiting(usize::from(ROOM));
-    ask(s.at, "web.service.consul.", RecordType::A, None).await;
+    s.dns.limit_waiting(usize::from(MAX_WAITING));
+    query_udp(s.at, "web.service.consul.", RecordType::A, None).await;
     s.fake.world.lock().unwrap().mute = true;
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (mut shed, mut buffer) = (BTreeSet::new(), [0; 4096]);
     let mut refused = |answer: &[u8]| {
         let answer = Message::from_vec(answer).unwrap();
         assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
-        assert!(answer.metadata.id >= ROOM, "one that there was room for is answered; refused before: {}", shed.len());
+        assert!(
+            answer.metadata.id >= MAX_WAITING,
+            "one that there was room for is answered; refused before: {}",
+            shed.len()
+        );
         shed.insert(answer.metadata.id);
         shed.len()
     };
     let mut count = 0;
-    for id in 0..ASKED {
+    for id in 0..QUERIES {
         let mut question = query(&format!("x{}.node.consul.", id % 8), RecordType::A, None);
         question.metadata.id = id;
         socket.send_to(&question.to_vec().unwrap(), s.at).await.unwrap();
@@ -735,10 +742,11 @@ async fn a_flood_of_cold_names_is_shed() {
             count = refused(&buffer[..len]);
         }
     }
-    let answer = ask(s.at, "web.service.consul.", RecordType::A, None).await;
+    let answer = query_udp(s.at, "web.service.consul.", RecordType::A, None).await;
     assert_eq!(answer.answers.len(), 3);
-    while count < usize::from(ASKED - ROOM) {
-        let len = tokio::time::timeout(PATIENCE, socket.recv(&mut buffer)).await.expect("an answer to each").unwrap();
+    while count < usize::from(QUERIES - MAX_WAITING) {
+        let len =
+            tokio::time::timeout(TEST_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer to each").unwrap();
         count = refused(&buffer[..len]);
     }
 }

@@ -8,7 +8,7 @@ use causeway_proto::rejection::Reason;
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::{Record, RecordType};
 
-use crate::tests::{Stage, ask, ask_tcp, config, ede, exchange, query, recursor, stage};
+use crate::tests::{Stage, config, ede, exchange, query, query_tcp, query_udp, recursor, stage};
 use crate::zones::StaticZones;
 use crate::{Config, response_limit};
 
@@ -55,10 +55,10 @@ fn summary(response: &Message) -> String {
 
 /// Checks a query over UDP and TCP. The first has to wait for its views, and the others are answered from memory.
 async fn expect(stage: &Stage, name: &str, qtype: RecordType, expected: &str) -> Message {
-    assert_eq!(summary(&ask(stage.at, name, qtype, None).await), expected, "{name} {qtype} over UDP");
-    let over_tcp = ask_tcp(stage.at, &[query(name, qtype, None)]).await;
+    assert_eq!(summary(&query_udp(stage.at, name, qtype, None).await), expected, "{name} {qtype} over UDP");
+    let over_tcp = query_tcp(stage.at, &[query(name, qtype, None)]).await;
     assert_eq!(summary(&over_tcp[0]), expected, "{name} {qtype} over TCP");
-    let response = ask(stage.at, name, qtype, Some(1232)).await;
+    let response = query_udp(stage.at, name, qtype, Some(1232)).await;
     assert_eq!(summary(&response), expected, "{name} {qtype} with EDNS");
     response
 }
@@ -123,7 +123,7 @@ async fn loops_and_endless_chains_are_servfail() {
     for name in ["ping.corp.example.", "circle.corp.example.", "circle.service.consul.", "c0.corp.example."] {
         expect(&stage, name, RecordType::A, "ServFail").await;
     }
-    assert_eq!(ask(stage.at, "c1.corp.example.", RecordType::A, Some(1232)).await.answers.len(), 17);
+    assert_eq!(query_udp(stage.at, "c1.corp.example.", RecordType::A, Some(1232)).await.answers.len(), 17);
 }
 
 #[tokio::test]
@@ -162,18 +162,18 @@ async fn a_record_set_is_complete_or_marked_as_truncated() {
     let shape = |response: &Message| (response.metadata.truncation, response.answers.len());
 
     for (name, count) in [("many.corp.example.", 50), ("alias.corp.example.", 51)] {
-        assert_eq!(shape(&ask(stage.at, name, RecordType::A, None).await), (true, 0), "{name}");
-        assert_eq!(shape(&ask(stage.at, name, RecordType::A, Some(1232)).await), (false, count), "{name}");
-        assert_eq!(shape(&ask_tcp(stage.at, &[query(name, RecordType::A, None)]).await[0]), (false, count), "{name}");
+        assert_eq!(shape(&query_udp(stage.at, name, RecordType::A, None).await), (true, 0), "{name}");
+        assert_eq!(shape(&query_udp(stage.at, name, RecordType::A, Some(1232)).await), (false, count), "{name}");
+        assert_eq!(shape(&query_tcp(stage.at, &[query(name, RecordType::A, None)]).await[0]), (false, count), "{name}");
     }
     // The instances behind a CNAME are limited as in a direct query.
-    assert_eq!(shape(&ask(stage.at, "web.corp.example.", RecordType::A, None).await), (false, 4));
+    assert_eq!(shape(&query_udp(stage.at, "web.corp.example.", RecordType::A, None).await), (false, 4));
 
     // The limit on amplification applies to zones too.
     let udp = response_limit::Limits { trusted: Vec::new(), ..response_limit::Limits::default() };
     stage.dns.reload(Config { zones, udp, enable_truncate: true, ..config() }).unwrap();
-    assert_eq!(shape(&ask(stage.at, "texts.corp.example.", RecordType::TXT, Some(1232)).await), (true, 1));
-    assert_eq!(shape(&ask(stage.at, "web.corp.example.", RecordType::A, None).await), (true, 4));
+    assert_eq!(shape(&query_udp(stage.at, "texts.corp.example.", RecordType::TXT, Some(1232)).await), (true, 1));
+    assert_eq!(shape(&query_udp(stage.at, "web.corp.example.", RecordType::A, None).await), (true, 4));
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn updates_and_transfers_are_refused() {
 
     let mut update = query("corp.example.", RecordType::SOA, None);
     update.metadata.op_code = OpCode::Update;
-    let mut record = ask(stage.at, "host.corp.example.", RecordType::A, None).await.answers.remove(0);
+    let mut record = query_udp(stage.at, "host.corp.example.", RecordType::A, None).await.answers.remove(0);
     record.name = "new.corp.example.".parse().unwrap();
     update.add_authority(record);
     let response = exchange(stage.at, &update.to_vec().unwrap()).await.unwrap();

@@ -48,7 +48,8 @@ pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
 
 /// Validates services and checks. Disabled scripts are only a warning, since they are often enabled by a flag.
 fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
-    let (s, defined) = (&plan.settings, &plan.definitions);
+    let s = &plan.settings;
+    let defined = &plan.definitions;
     let policy = Policy { enable_local_script_checks: true, ..Policy::default() };
     registry::check_definitions(&plan.node_name, policy, &defined.services, &defined.checks)
         .map_err(|e| ConfigError::new("configuration", e))?;
@@ -161,7 +162,8 @@ mod tests {
             additional_ips: vec![],
         };
         let issued = ours.issue(&subject, 1, SystemTime::now()).unwrap();
-        let (ca, cert) = (write("ca.pem", ours.cert_pem()), write("gateway.pem", &issued.cert_pem));
+        let ca = write("ca.pem", ours.cert_pem());
+        let cert = write("gateway.pem", &issued.cert_pem);
         let key = write("gateway-key.pem", &issued.key_pem);
         let found = |more: &str| {
             let text = format!(
@@ -259,8 +261,8 @@ mod tests {
             ),
         ];
         for (name, bytes, warning) in taken {
-            let said = verdict(name, bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
-            assert!(said.contains(warning), "{name}: {said}");
+            let output = verdict(name, bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+            assert!(output.contains(warning), "{name}: {output}");
         }
         let refused: &[(&str, &[u8], &str)] = &[
             ("ttl.json", br#"{"service":{"name":"web","check":{"ttl":30}}}"#, r#"write "30s" for seconds"#),
@@ -285,8 +287,8 @@ mod tests {
             ("many.json", br#"{"datacentre":"a","nodename":"b"}"#, r#"did you mean "datacenter"?; invalid config key"#),
         ];
         for (name, bytes, text) in refused {
-            let said = verdict(name, bytes).expect_err(name);
-            assert!(said.contains(text), "{name}: {said}");
+            let output = verdict(name, bytes).expect_err(name);
+            assert!(output.contains(text), "{name}: {output}");
         }
     }
 }

@@ -111,7 +111,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         udp_answer_limit: size(&t::DNS_UDP_ANSWER_LIMIT)?,
         a_record_limit: size(&t::DNS_A_RECORD_LIMIT)?,
         enable_truncate: s.on(&t::DNS_ENABLE_TRUNCATE),
-        patience: causeway_dns::Config::default().patience,
+        query_timeout: causeway_dns::Config::default().query_timeout,
         zones: Arc::new(load_zones(plan)?),
         recursors,
         recursor_ca_file: s.some_text(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
@@ -160,7 +160,7 @@ mod tests {
             }
             _ => Err(std::io::Error::other("no such host")),
         };
-        for (text, wanted) in [
+        for (text, expected) in [
             ("192.0.2.9", "192.0.2.9:53"),
             ("192.0.2.9:8600", "192.0.2.9:8600"),
             ("::1", "[::1]:53"),
@@ -170,7 +170,7 @@ mod tests {
         ] {
             assert_eq!(
                 recursor(text, known),
-                Ok(causeway_dns::Recursor::from(wanted.parse::<SocketAddr>().unwrap())),
+                Ok(causeway_dns::Recursor::from(expected.parse::<SocketAddr>().unwrap())),
                 "{text}"
             );
         }

@@ -56,7 +56,8 @@ impl Reloader {
     pub(super) async fn reload(&self) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let text = |e: ConfigError| e.to_string();
-        let (shared, agent) = (&*self.shared, &*self.agent);
+        let shared = &*self.shared;
+        let agent = &*self.agent;
         let mut plan = self.sources.read().map_err(text)?;
         let _ = certificates::spare_rpc(&mut plan);
         server::check_entries(&plan).map_err(text)?;
@@ -66,7 +67,7 @@ impl Reloader {
         let dns = causeway_dns::Config { translate_wan_addrs, ..dns };
         let filter = crate::log::filter(&plan.settings).map_err(text)?;
         let naming = telemetry::naming(&plan).map_err(text)?;
-        let wanted = LimitSettings::of(&plan).map_err(text)?;
+        let desired = LimitSettings::of(&plan).map_err(text)?;
         let tokens = shared.acl.wanted(&plan).map_err(text)?;
         let staged = shared.materials.stage(&plan)?;
         let https = TlsRules::https(&plan).map_err(|e| e.to_string())?;
@@ -91,7 +92,7 @@ impl Reloader {
         if let Some(metrics) = &self.metrics {
             metrics.set_naming(MetricNames { default: naming.default, rules: naming.rules, ..self.naming.clone() });
         }
-        shared.limits.set(&wanted, self.calls.as_ref());
+        shared.limits.set(&desired, self.calls.as_ref());
         shared.acl.adopt(&tokens, &agent.views, &agent.sync);
         agent.views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
         if let Some(exports) = &self.exports {
@@ -103,12 +104,12 @@ impl Reloader {
         }
         if let Some(gateway) = &self.gateway {
             gateway.set_qlog(plan.gateway.as_ref().and_then(|g| g.qlog_dir.clone()));
-            if let Some(wanted) = &plan.gateway {
-                gateway.move_to(wanted.advertise.clone()).await;
+            if let Some(desired) = &plan.gateway {
+                gateway.move_to(desired.advertise.clone()).await;
             }
             if let Some(authority) = authority {
                 gateway.set_authority(authority);
-            } else if plan.gateway.as_ref().is_some_and(|wanted| wanted.ca_key.is_some()) {
+            } else if plan.gateway.as_ref().is_some_and(|desired| desired.ca_key.is_some()) {
                 tracing::warn!(
                     "gateway.ca_key_file is gone: a key that was read from it stays in use until this gateway stops"
                 );
@@ -155,19 +156,19 @@ pub(super) fn action(reloader: Arc<Reloader>) -> Action {
 }
 
 /// Interval at which configuration files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reloads when configuration files change (`auto_reload_config`), after two equal checks in a row, so that no file is half written.
 pub(super) async fn follow_files(reloader: Arc<Reloader>) {
-    let look = || {
+    let scan = || {
         let paths = reloader.sources.paths.clone();
         tokio::task::spawn_blocking(move || files(&paths))
     };
-    let mut applied = look().await.unwrap_or_default();
+    let mut applied = scan().await.unwrap_or_default();
     let mut last = applied.clone();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let Ok(now) = look().await else { continue };
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Ok(now) = scan().await else { continue };
         if now != applied && now == last {
             applied.clone_from(&now);
             if let Err(error) = reloader.reload().await {

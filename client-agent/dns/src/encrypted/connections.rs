@@ -25,7 +25,7 @@ use crate::server::tcp::WRITE_TIMEOUT;
 use crate::server::tcp::connections::{Slot, serve_connection};
 
 /// Timeout of a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// ALPN protocols of DNS over TLS. RFC 7858 defines none; clients that send one send this.
 pub(crate) const TLS_ALPN: &[&[u8]] = &[b"dot"];
@@ -39,7 +39,7 @@ pub(crate) fn acceptor(material: &Arc<Material>, protocols: &[&[u8]]) -> TlsAcce
 
 /// Performs the handshake of a connection; `None`: it failed or timed out.
 pub(crate) async fn handshake(acceptor: &TlsAcceptor, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
-    match timeout(HANDSHAKE, acceptor.accept(stream)).await {
+    match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err(error)) => {
             tracing::debug!(%error, "TLS handshake of a DNS client failed");

@@ -14,7 +14,7 @@ use crate::server::shared::Answer;
 /// Path for queries.
 const PATH: &str = "/dns-query";
 /// Media type of DNS messages.
-const MESSAGE: &str = "application/dns-message";
+const MEDIA_TYPE: &str = "application/dns-message";
 /// Base64url with optional padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
@@ -42,7 +42,7 @@ pub(super) fn query(parts: &Parts) -> Result<Query, QueryError> {
     if parts.method == Method::POST {
         let kind = parts.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
         let kind = kind.split(';').next().unwrap_or_default().trim();
-        let message = kind.eq_ignore_ascii_case(MESSAGE);
+        let message = kind.eq_ignore_ascii_case(MEDIA_TYPE);
         let other = QueryError(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be application/dns-message");
         return if message { Ok(Query::InBody) } else { Err(other) };
     }
@@ -61,7 +61,7 @@ pub(super) fn query(parts: &Parts) -> Result<Query, QueryError> {
 pub(super) fn answered(answer: Answer) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(answer.message.into()));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(MESSAGE));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
     if let Ok(age) = HeaderValue::try_from(format!("max-age={}", answer.ttl)) {
         headers.insert(CACHE_CONTROL, age);
     }

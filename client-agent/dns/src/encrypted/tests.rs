@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::TcpLimits;
 use crate::zone_tests::zones;
-use crate::{Config, Dns, Encrypted, PATIENCE, Sources};
+use crate::{Config, Dns, Encrypted, Sources, TEST_TIMEOUT};
 
 struct Stage {
     dns: Dns,
@@ -74,8 +74,13 @@ fn stage(change: impl FnOnce(&mut Config)) -> Stage {
     let any = || vec!["127.0.0.1:0".parse().unwrap()];
     let encrypted = Encrypted { tls: any(), https: any(), quic: any(), allow_from: vec![] };
     // Long timeouts for busy machines.
-    let mut config =
-        Config { listen: any(), encrypted, patience: PATIENCE, recursor_timeout: PATIENCE, ..Config::default() };
+    let mut config = Config {
+        listen: any(),
+        encrypted,
+        query_timeout: TEST_TIMEOUT,
+        recursor_timeout: TEST_TIMEOUT,
+        ..Config::default()
+    };
     change(&mut config);
     let sources = Sources { views, failover: None, reach: None, material: Some(material.clone()) };
     let dns = Dns::start(config, sources, stop).unwrap();
@@ -110,9 +115,11 @@ enum Client {
 
 impl Client {
     async fn tls(stage: &Stage) -> Self {
-        let (addr, name) = (stage.dns.encrypted().tls[0], ServerName::try_from("127.0.0.1").unwrap());
-        let (tls, provider) = (client(&stage.roots, b"dot"), TokioRuntimeProvider::default());
-        Self::Exchange(tls_exchange(addr, name, tls, PATIENCE, None, provider.clone()).await.unwrap(), provider)
+        let addr = stage.dns.encrypted().tls[0];
+        let name = ServerName::try_from("127.0.0.1").unwrap();
+        let tls = client(&stage.roots, b"dot");
+        let provider = TokioRuntimeProvider::default();
+        Self::Exchange(tls_exchange(addr, name, tls, TEST_TIMEOUT, None, provider.clone()).await.unwrap(), provider)
     }
 
     async fn https(stage: &Stage) -> Self {
@@ -128,7 +135,7 @@ impl Client {
         Self::Quic(endpoint.connect(stage.dns.encrypted().quic[0], "127.0.0.1").unwrap().await.unwrap())
     }
 
-    async fn ask(&self, query: &Message) -> Message {
+    async fn exchange_message(&self, query: &Message) -> Message {
         let bytes = query.to_vec().unwrap();
         let framed = [&u16::try_from(bytes.len()).unwrap().to_be_bytes()[..], &bytes].concat();
         match self {
@@ -198,20 +205,20 @@ async fn a_hundred_queries_have_the_same_answers_over_each_transport() {
     let clear = Client::Clear(s.dns.local_addrs()[0]);
     let clients =
         [("TLS", Client::tls(&s).await), ("HTTPS", Client::https(&s).await), ("QUIC", Client::quic(&s).await)];
-    let mut asked = 0;
+    let mut request = 0;
     for name in names {
         for qtype in [A, AAAA, ANY, AXFR, CNAME, MX, NS, SOA, SRV, TXT] {
             let query = query(name, qtype);
-            let want = clear.ask(&query).await;
+            let want = clear.exchange_message(&query).await;
             for (transport, client) in &clients {
-                let got = tokio::time::timeout(PATIENCE, client.ask(&query)).await.expect(transport);
+                let got = tokio::time::timeout(TEST_TIMEOUT, client.exchange_message(&query)).await.expect(transport);
                 assert_eq!(shape(&got), shape(&want), "{transport} {name} {qtype}");
             }
-            asked += 1;
+            request += 1;
         }
     }
-    assert_eq!(asked, 100);
-    let all = clear.ask(&query("web.service.consul.", A)).await;
+    assert_eq!(request, 100);
+    let all = clear.exchange_message(&query("web.service.consul.", A)).await;
     assert_eq!(all.answers.len(), 40, "they were answers");
 }
 
@@ -231,7 +238,8 @@ async fn clients_that_stall_hold_up_no_other() {
     }
     // The server gets only the first packet of each client, and the clients get no response.
     let endpoint = quic_client(&s.roots);
-    let (mut connecting, mut relays) = (Vec::new(), Vec::new());
+    let mut connecting = Vec::new();
+    let mut relays = Vec::new();
     for _ in 0..100 {
         let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         connecting.push(endpoint.connect(relay.local_addr().unwrap(), "127.0.0.1").unwrap());
@@ -240,13 +248,13 @@ async fn clients_that_stall_hold_up_no_other() {
         relay.send_to(&first[..len], listeners.quic[0]).await.unwrap();
         relays.push(relay);
     }
-    let asked = query("web.service.consul.", RecordType::A);
+    let request = query("web.service.consul.", RecordType::A);
     let answered = async {
         for client in [Client::tls(&s).await, Client::https(&s).await, Client::quic(&s).await] {
-            assert_eq!(client.ask(&asked).await.answers.len(), 40);
+            assert_eq!(client.exchange_message(&request).await.answers.len(), 40);
         }
     };
-    tokio::time::timeout(PATIENCE, answered).await.expect("an answer over each transport");
+    tokio::time::timeout(TEST_TIMEOUT, answered).await.expect("an answer over each transport");
     drop((stalled, connecting, relays));
 }
 
@@ -266,7 +274,7 @@ async fn connections_of_all_transports_are_limited() {
     let s = stage(|config| config.tcp = TcpLimits { connections: 3, per_client: 2, idle });
     let listeners = s.dns.encrypted();
     let closed = async |mut connection: TlsStream<TcpStream>, reason| {
-        let _ = tokio::time::timeout(PATIENCE, connection.read_to_end(&mut Vec::new())).await.expect(reason);
+        let _ = tokio::time::timeout(TEST_TIMEOUT, connection.read_to_end(&mut Vec::new())).await.expect(reason);
     };
     let over_tls = connect(&s, listeners.tls[0], b"dot", "127.0.0.1").await;
     let over_https = connect(&s, listeners.https[0], b"h2", "127.0.0.1").await;
@@ -275,7 +283,7 @@ async fn connections_of_all_transports_are_limited() {
     let _second_address = connect(&s, listeners.tls[0], b"dot", "127.0.0.2").await;
     let _third_address = connect(&s, listeners.https[0], b"h2", "127.0.0.3").await;
     closed(over_https, "there are three").await;
-    assert_eq!(over_quic.ask(&query("web.service.consul.", RecordType::A)).await.answers.len(), 40);
+    assert_eq!(over_quic.exchange_message(&query("web.service.consul.", RecordType::A)).await.answers.len(), 40);
 }
 
 #[tokio::test]
@@ -284,9 +292,9 @@ async fn a_renewed_certificate_is_shown_without_a_restart() {
     let old = s.roots.clone();
     s.roots = certify(&s.dir);
     assert!(s.material.reload().unwrap());
-    let asked = query("n1.node.consul.", RecordType::A);
+    let request = query("n1.node.consul.", RecordType::A);
     for client in [Client::tls(&s).await, Client::https(&s).await, Client::quic(&s).await] {
-        assert_eq!(client.ask(&asked).await.answers.len(), 1);
+        assert_eq!(client.exchange_message(&request).await.answers.len(), 1);
     }
     let refused = quic_client(&old).connect(s.dns.encrypted().quic[0], "127.0.0.1").unwrap().await;
     assert!(refused.is_err(), "the old certificate is gone");
@@ -310,12 +318,13 @@ async fn other_networks_are_turned_away() {
     let listeners = s.dns.encrypted();
     for addr in [listeners.tls[0], listeners.https[0]] {
         let mut stream = TcpStream::connect(addr).await.unwrap();
-        let closed = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.expect("it is closed");
+        let closed = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.expect("it is closed");
         assert!(closed.is_err() || closed.is_ok_and(|read| read == 0));
     }
     let refused = quic_client(&s.roots).connect(listeners.quic[0], "127.0.0.1").unwrap();
-    assert!(tokio::time::timeout(PATIENCE, refused).await.expect("an answer").is_err());
-    let clear = Client::Clear(s.dns.local_addrs()[0]).ask(&query("web.service.consul.", RecordType::A)).await;
+    assert!(tokio::time::timeout(TEST_TIMEOUT, refused).await.expect("an answer").is_err());
+    let clear =
+        Client::Clear(s.dns.local_addrs()[0]).exchange_message(&query("web.service.consul.", RecordType::A)).await;
     assert_eq!(clear.answers.len(), 40, "DNS in clear has bounds of its own");
 }
 
@@ -324,12 +333,12 @@ async fn other_networks_are_turned_away() {
 async fn quic_streams_carry_no_id() {
     let s = stage(|_| {});
     let Client::Quic(connection) = Client::quic(&s).await else { panic!() };
-    let mut asked = query("web.service.consul.", RecordType::A);
-    asked.metadata.id = 7;
-    let bytes = asked.to_vec().unwrap();
+    let mut request = query("web.service.consul.", RecordType::A);
+    request.metadata.id = 7;
+    let bytes = request.to_vec().unwrap();
     let (mut send, _receive) = connection.open_bi().await.unwrap();
     send.write_all(&[&u16::try_from(bytes.len()).unwrap().to_be_bytes()[..], &bytes].concat()).await.unwrap();
-    let closed = tokio::time::timeout(PATIENCE, connection.closed()).await.unwrap();
+    let closed = tokio::time::timeout(TEST_TIMEOUT, connection.closed()).await.unwrap();
     assert!(matches!(closed, quinn::ConnectionError::ApplicationClosed(reason) if reason.error_code == 2_u32.into()));
 }
 
@@ -343,12 +352,14 @@ async fn upstream(material: &Arc<Material>, at: [SocketAddr; 2]) -> (Server<Cata
     zone.upsert_mut(Record::from_rdata(www, 60, RData::A(A::new(192, 0, 2, 7))), 1);
     let mut catalog = Catalog::new();
     catalog.upsert(LowerName::new(&origin), vec![Arc::new(zone)]);
-    let (tls, https) = (TcpListener::bind(at[0]).await.unwrap(), TcpListener::bind(at[1]).await.unwrap());
+    let tls = TcpListener::bind(at[0]).await.unwrap();
+    let https = TcpListener::bind(at[1]).await.unwrap();
     let at = [&tls, &https].map(|listener| listener.local_addr().unwrap());
     let mut server = Server::new(catalog);
-    server.register_tls_listener_with_tls_config(tls, PATIENCE, dns_server(material, &[b"dot"])).unwrap();
-    let (config, path) = (dns_server(material, &[b"h2"]), "/dns-query".to_owned());
-    server.register_https_listener_with_tls_config(https, PATIENCE, config, None, path).unwrap();
+    server.register_tls_listener_with_tls_config(tls, TEST_TIMEOUT, dns_server(material, &[b"dot"])).unwrap();
+    let config = dns_server(material, &[b"h2"]);
+    let path = "/dns-query".to_owned();
+    server.register_https_listener_with_tls_config(https, TEST_TIMEOUT, config, None, path).unwrap();
     (server, at)
 }
 
@@ -366,21 +377,22 @@ async fn recursors_are_asked_over_tls_and_https() {
         (format!("tls://{}#other.example.com", at[0]), ResponseCode::ServFail),
         (format!("https://{}#other.example.com", at[1]), ResponseCode::ServFail),
     ] {
-        let (recursors, ca) = (vec![recursor.parse().unwrap()], certified.dir.path().join("ca.pem"));
+        let recursors = vec![recursor.parse().unwrap()];
+        let ca = certified.dir.path().join("ca.pem");
         agents.push((
             recursor,
             code,
             stage(|config| (config.recursors, config.recursor_ca_file) = (recursors, Some(ca))),
         ));
     }
-    let asked = query("www.example.net.", RecordType::A);
+    let request = query("www.example.net.", RecordType::A);
     for round in ["the first", "the same", "a new one"] {
         if round == "a new one" {
-            tokio::time::timeout(PATIENCE, server.shutdown_gracefully()).await.unwrap().unwrap();
+            tokio::time::timeout(TEST_TIMEOUT, server.shutdown_gracefully()).await.unwrap().unwrap();
             server = upstream(&certified.material, at).await.0;
         }
         for (recursor, code, agent) in &agents {
-            let answer = Client::Clear(agent.dns.local_addrs()[0]).ask(&asked).await;
+            let answer = Client::Clear(agent.dns.local_addrs()[0]).exchange_message(&request).await;
             let answers = usize::from(*code == ResponseCode::NoError);
             assert_eq!((answer.metadata.response_code, answer.answers.len()), (*code, answers), "{recursor}: {round}");
         }
@@ -391,7 +403,9 @@ async fn recursors_are_asked_over_tls_and_https() {
 async fn a_cname_of_a_zone_is_resolved_over_each_encrypted_transport() {
     let s = stage(|config| config.zones = zones(&[("corp.example", "db CNAME web.service.dc2.consul.")]));
     for client in [Client::tls(&s).await, Client::https(&s).await, Client::quic(&s).await] {
-        let response = tokio::time::timeout(PATIENCE, client.ask(&query("db.corp.example.", RecordType::A))).await;
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, client.exchange_message(&query("db.corp.example.", RecordType::A)))
+                .await;
         let records: Vec<String> = response.unwrap().answers.iter().map(Record::to_string).collect();
         assert_eq!(
             records,

@@ -15,8 +15,8 @@ use crate::encrypted::connections::{handshake, serve_https, serve_tls};
 use crate::server::shared::Shared;
 use crate::server::tcp::connections::{ConnectionLimit, Slot, serve_connection};
 
-/// Pause after a failed accept, most likely at the limit of open files.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, most likely at the limit of open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Protocol of a listener.
 #[derive(Clone)]
@@ -50,7 +50,9 @@ pub(super) async fn accept(
                     continue;
                 }
                 if let Some(slot) = limit.admit(&shared, from.ip(), &stop) {
-                    let (transport, shared, own) = (transport.clone(), shared.clone(), tasks.clone());
+                    let transport = transport.clone();
+                    let shared = shared.clone();
+                    let own = tasks.clone();
                     tasks.spawn(async move {
                         let end = slot.end();
                         end.run_until_cancelled(serve(stream, transport, from, shared, slot, own)).await;
@@ -59,7 +61,7 @@ pub(super) async fn accept(
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a DNS connection");
-                let _ = stop.run_until_cancelled(sleep(PAUSE)).await;
+                let _ = stop.run_until_cancelled(sleep(ACCEPT_RETRY_DELAY)).await;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Builds the records of a response from views. Chance and time are arguments.
+//! Builds the records of a response from views. Randomness and time are arguments.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,7 +20,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use super::question::{Zones, address_label};
+use super::question::{Domains, address_label};
 use super::recursor::{Connections, Dnssec};
 use crate::config::Config;
 use crate::message::reply::{Reply, Style, ede};
@@ -28,21 +28,21 @@ use crate::message::reply::{Reply, Style, ede};
 /// Maximum number of addresses in a response, before it is truncated to the message size.
 const MAX_ADDRESSES: usize = 4096;
 /// Maximum number of SRV records in a response, before it is truncated to the message size.
-const MAX_SRV: usize = 1024;
+const MAX_SRV_RECORDS: usize = 1024;
 
 /// Configuration and values derived from it.
 #[derive(Debug, Clone)]
 pub struct Setup {
     /// The configuration.
     pub config: Config,
-    /// Zones that this agent is authoritative for.
-    pub zones: Zones,
+    /// The agent's `domain` and `alt_domain`.
+    pub domains: Domains,
     /// The primary domain.
     pub domain: Name,
     /// Connections to encrypted upstream resolvers.
     pub connections: Arc<Connections>,
-    /// Connections to services of other datacenters; `None`: off.
-    pub reach: Option<Reach>,
+    /// The tunnel to services of other datacenters; `None`: off.
+    pub tunnel: Option<Reach>,
     ns: Name,
     hostmaster: Name,
 }
@@ -66,10 +66,10 @@ impl Setup {
         }
         let name = |s: String| Name::from_ascii(s).map_err(|_| bad());
         Ok(Self {
-            zones: Zones::new(&[&config.domain, &config.alt_domain]),
+            domains: Domains::new(&[&config.domain, &config.alt_domain]),
             domain: name(format!("{plain}."))?,
             connections: Arc::default(),
-            reach: None,
+            tunnel: None,
             ns: name(format!("ns.{plain}."))?,
             hostmaster: name(format!("hostmaster.{plain}."))?,
             config,
@@ -87,13 +87,13 @@ impl Setup {
 
     /// Start of the zone that contains this name.
     fn apex(&self, name: &Name) -> Name {
-        self.zones.apex(name).unwrap_or_else(|| self.domain.clone())
+        self.domains.apex(name).unwrap_or_else(|| self.domain.clone())
     }
 
-    fn soa(&self, ask: &QueryContext) -> Record {
+    fn soa(&self, context: &QueryContext) -> Record {
         let soa = &self.config.soa;
         let number = |n: u32| i32::try_from(n).unwrap_or(i32::MAX);
-        let serial = u32::try_from(ask.unix & u64::from(u32::MAX)).unwrap_or(0);
+        let serial = u32::try_from(context.unix & u64::from(u32::MAX)).unwrap_or(0);
         let data = SOA::new(
             self.ns.clone(),
             self.hostmaster.clone(),
@@ -103,13 +103,13 @@ impl Setup {
             number(soa.expire),
             soa.min_ttl,
         );
-        Record::from_rdata(self.apex(&ask.owner), soa.min_ttl, RData::SOA(data))
+        Record::from_rdata(self.apex(&context.owner), soa.min_ttl, RData::SOA(data))
     }
 
     /// Virtual address of a service or node of another datacenter, if there is one. Only for clients on this machine.
-    fn virtual_address(&self, ask: &QueryContext, dc: &str, kind: Kind, name: &str) -> Option<Ipv4Addr> {
-        let reach = self.reach.as_ref().filter(|_| ask.local && dc != self.config.datacenter)?;
-        match reach.look(dc, kind, name)? {
+    fn virtual_address(&self, context: &QueryContext, dc: &str, kind: Kind, name: &str) -> Option<Ipv4Addr> {
+        let tunnel = self.tunnel.as_ref().filter(|_| context.local && dc != self.config.datacenter)?;
+        match tunnel.look(dc, kind, name)? {
             Addressing::Virtual(address) => Some(address),
             Addressing::Direct => None,
         }
@@ -156,35 +156,35 @@ pub struct QueryContext {
 
 impl QueryContext {
     /// Maximum number of answers. Further ones count as left out.
-    fn most(&self, config: &Config, most: usize) -> usize {
+    fn max_answers(&self, config: &Config, limit: usize) -> usize {
         match self.udp {
-            None => most,
+            None => limit,
             // Also for clients that request the minimum size with EDNS.
             Some(size) if size <= 512 => config.udp_answer_limit.clamp(1, 8),
-            Some(size) => most.min(size / 12 + 1),
+            Some(size) => limit.min(size / 12 + 1),
         }
     }
 }
 
 /// The name does not exist (NXDOMAIN).
-pub fn missing(setup: &Setup, ask: &QueryContext) -> Reply {
+pub fn missing(setup: &Setup, context: &QueryContext) -> Reply {
     let mut reply = Reply::empty(ResponseCode::NXDomain);
-    reply.authorities.push(setup.soa(ask));
+    reply.authorities.push(setup.soa(context));
     reply
 }
 
 /// The name exists without records of this type (NODATA).
-pub fn no_data(setup: &Setup, ask: &QueryContext) -> Reply {
+pub fn no_data(setup: &Setup, context: &QueryContext) -> Reply {
     let mut reply = Reply::empty(ResponseCode::NoError);
-    reply.authorities.push(setup.soa(ask));
+    reply.authorities.push(setup.soa(context));
     reply
 }
 
 /// The data is not available.
-pub fn failed(setup: &Setup, ask: &QueryContext, error: &ViewError) -> Reply {
+pub fn failed(setup: &Setup, context: &QueryContext, error: &ViewError) -> Reply {
     match error {
-        ViewError::NoPath(_) => missing(setup, ask),
-        ViewError::Denied => Reply { ede: Some(ede::PROHIBITED), ..missing(setup, ask) },
+        ViewError::NoPath(_) => missing(setup, context),
+        ViewError::Denied => Reply { ede: Some(ede::PROHIBITED), ..missing(setup, context) },
         ViewError::TooOld { .. } => {
             Reply { ede: Some(ede::NETWORK_ERROR), ede_text: error.to_string(), ..Reply::empty(ResponseCode::ServFail) }
         }
@@ -200,25 +200,27 @@ pub fn refused() -> Reply {
 }
 
 /// The address in an `.addr.` name. As in Consul 1.8, the record is returned for any type.
-pub fn addr(setup: &Setup, ask: &QueryContext, ip: Option<IpAddr>) -> Reply {
+pub fn addr(setup: &Setup, context: &QueryContext, ip: Option<IpAddr>) -> Reply {
     let mut reply = Reply::empty(ResponseCode::NoError);
-    reply.answers.extend(ip.map(|ip| Record::from_rdata(ask.owner.clone(), setup.config.node_ttl(), of_ip(ip))));
+    reply
+        .answers
+        .extend(ip.map(|ip| Record::from_rdata(context.owner.clone(), setup.config.node_ttl(), address_rdata(ip))));
     reply
 }
 
 /// Names with an address; NXDOMAIN if there are none.
-pub fn ptr(setup: &Setup, ask: &QueryContext, nodes: &[(String, String)], services: &[(String, String)]) -> Reply {
+pub fn ptr(setup: &Setup, context: &QueryContext, nodes: &[(String, String)], services: &[(String, String)]) -> Reply {
     let names = nodes.iter().filter_map(|(node, dc)| setup.node_name(node, dc));
     let names = names.chain(services.iter().filter_map(|(s, dc)| setup.below(&format!("{s}.service.{dc}"))));
     let mut reply = Reply::empty(ResponseCode::NoError);
-    reply.answers = names.map(|n| Record::from_rdata(ask.owner.clone(), 0, RData::PTR(PTR(n)))).collect();
-    if reply.answers.is_empty() { missing(setup, ask) } else { reply }
+    reply.answers = names.map(|n| Record::from_rdata(context.owner.clone(), 0, RData::PTR(PTR(n)))).collect();
+    if reply.answers.is_empty() { missing(setup, context) } else { reply }
 }
 
 /// The zone's SOA record, with its name servers in the authority section.
-pub fn soa(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
-    let mut reply = ns(setup, ask, servers, dc, rng);
-    reply.authorities = std::mem::replace(&mut reply.answers, vec![setup.soa(ask)]);
+pub fn soa(setup: &Setup, context: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+    let mut reply = ns(setup, context, servers, dc, rng);
+    reply.authorities = std::mem::replace(&mut reply.answers, vec![setup.soa(context)]);
     for (of, _) in &mut reply.glue {
         *of = 0;
     }
@@ -226,9 +228,9 @@ pub fn soa(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, r
 }
 
 /// The zone's name servers: up to three servers of the datacenter.
-pub fn ns(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+pub fn ns(setup: &Setup, context: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
     let ttl = setup.config.node_ttl();
-    let domain = setup.zones.domain(&ask.owner).unwrap_or_else(|| setup.domain.clone());
+    let domain = setup.domains.domain(&context.owner).unwrap_or_else(|| setup.domain.clone());
     let mut up: Vec<_> = servers.instances.iter().filter(|i| status(i) != Status::Critical).collect();
     up.shuffle(rng);
     let mut reply = Reply::empty(ResponseCode::NoError);
@@ -238,7 +240,7 @@ pub fn ns(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rn
             break;
         }
         if let Addr::Ip(ip) = parse_address(node_address(node, setup.translates(dc))) {
-            reply.glue.push((reply.answers.len(), Record::from_rdata(target.clone(), ttl, of_ip(ip))));
+            reply.glue.push((reply.answers.len(), Record::from_rdata(target.clone(), ttl, address_rdata(ip))));
         }
         reply.answers.push(Record::from_rdata(domain.clone(), ttl, RData::NS(NS(target))));
     }
@@ -246,33 +248,33 @@ pub fn ns(setup: &Setup, ask: &QueryContext, servers: &ServiceView, dc: &str, rn
 }
 
 /// Records of a node.
-pub fn node(setup: &Setup, ask: &QueryContext, dc: &str, view: &NodeView) -> Reply {
-    let Some(node) = &view.node else { return missing(setup, ask) };
+pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) -> Reply {
+    let Some(node) = &view.node else { return missing(setup, context) };
     let ttl = setup.config.node_ttl();
     let mut reply = Reply::empty(ResponseCode::NoError);
-    if ask.qtype == RecordType::SRV {
+    if context.qtype == RecordType::SRV {
         return reply;
     }
-    let wanted = |t: RecordType| ask.qtype == t || ask.qtype == RecordType::ANY;
-    let found = match setup.virtual_address(ask, dc, Kind::Node, &node.name.to_lowercase()) {
+    let is_requested = |t: RecordType| context.qtype == t || context.qtype == RecordType::ANY;
+    let found = match setup.virtual_address(context, dc, Kind::Node, &node.name.to_lowercase()) {
         Some(address) => Addr::Ip(address.into()),
         None => parse_address(node_address(node, setup.translates(dc))),
     };
     match found {
-        Addr::Ip(ip) if wanted(kind(ip)) => {
-            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, of_ip(ip)));
+        Addr::Ip(ip) if is_requested(kind(ip)) => {
+            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, address_rdata(ip)));
         }
-        Addr::Host(host) if [RecordType::A, RecordType::AAAA, RecordType::CNAME].into_iter().any(wanted) => {
-            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
-            reply.follow = (ask.qtype != RecordType::CNAME).then_some(host);
+        Addr::Host(host) if [RecordType::A, RecordType::AAAA, RecordType::CNAME].into_iter().any(is_requested) => {
+            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+            reply.follow = (context.qtype != RecordType::CNAME).then_some(host);
         }
         Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
     }
-    let texts = texts(node, &ask.owner, ttl);
-    if wanted(RecordType::TXT) {
-        reply.answers.extend(texts);
+    let metadata_records = metadata_records(node, &context.owner, ttl);
+    if is_requested(RecordType::TXT) {
+        reply.answers.extend(metadata_records);
     } else if setup.config.enable_additional_node_meta_txt {
-        reply.glue.extend(texts.map(|t| (0, t)));
+        reply.glue.extend(metadata_records.map(|t| (0, t)));
     }
     reply
 }
@@ -287,7 +289,7 @@ pub struct ServiceLookup<'a> {
     /// Datacenter.
     pub dc: &'a str,
     /// Whether TXT queries return the datacenter, because failover chose it.
-    pub tell: bool,
+    pub reports_datacenter: bool,
 }
 
 impl ServiceLookup<'_> {
@@ -304,14 +306,14 @@ impl ServiceLookup<'_> {
 /// Records of a service. `first`: index of the instance that comes first; `None`: random.
 pub fn service(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     of: ServiceLookup<'_>,
     view: &ServiceView,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Reply {
     let config = &setup.config;
-    let mut picked: Vec<(usize, &ServiceHealth, Status)> = view
+    let mut instances: Vec<(usize, &ServiceHealth, Status)> = view
         .instances
         .iter()
         .filter(|i| of.tag.is_none_or(|tag| has_tag(i, tag)))
@@ -320,58 +322,58 @@ pub fn service(
         .enumerate()
         .map(|(n, (i, s))| (n, i, s))
         .collect();
-    if picked.is_empty() {
-        return if is_above_others(of, view) { no_data(setup, ask) } else { missing(setup, ask) };
+    if instances.is_empty() {
+        return if is_above_others(of, view) { no_data(setup, context) } else { missing(setup, context) };
     }
-    if of.tell && ask.qtype == RecordType::TXT {
+    if of.reports_datacenter && context.qtype == RecordType::TXT {
         let mut reply = Reply::empty(ResponseCode::NoError);
         // Fails for texts over 255 bytes. Names of datacenters are shorter.
         let text = TXT::try_from(format!("datacenter={}", of.dc)).ok();
-        let record = |text| Record::from_rdata(ask.owner.clone(), config.ttl_of(of.name), RData::TXT(text));
+        let record = |text| Record::from_rdata(context.owner.clone(), config.ttl_of(of.name), RData::TXT(text));
         reply.answers.extend(text.map(record));
         return reply;
     }
-    if let Some(address) = setup.virtual_address(ask, of.dc, Kind::Service, of.name) {
-        return at_address(setup, ask, of, address, &picked);
+    if let Some(address) = setup.virtual_address(context, of.dc, Kind::Service, of.name) {
+        return at_address(setup, context, of, address, &instances);
     }
-    picked.shuffle(rng);
-    if let Some(first) = first.map(|f| f % picked.len())
-        && let Some(at) = picked.iter().position(|(n, ..)| *n == first)
+    instances.shuffle(rng);
+    if let Some(first) = first.map(|f| f % instances.len())
+        && let Some(at) = instances.iter().position(|(n, ..)| *n == first)
     {
-        picked.swap(0, at);
+        instances.swap(0, at);
     }
-    if ask.qtype == RecordType::SRV {
-        srv(setup, ask, of, &picked, None)
+    if context.qtype == RecordType::SRV {
+        srv(setup, context, of, &instances, None)
     } else {
-        addresses(setup, ask, of, &picked, None)
+        addresses(setup, context, of, &instances, None)
     }
 }
 
 /// Records of a service with a virtual address, which serves all instances.
 fn at_address(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     of: ServiceLookup<'_>,
     address: Ipv4Addr,
-    picked: &[(usize, &ServiceHealth, Status)],
+    instances: &[(usize, &ServiceHealth, Status)],
 ) -> Reply {
     let ttl = setup.config.ttl_of(of.name);
     let mut reply = Reply::empty(ResponseCode::NoError);
     let record = RData::A(A(address));
-    match ask.qtype {
+    match context.qtype {
         RecordType::A | RecordType::ANY => {
-            reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, record));
+            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, record));
         }
         RecordType::SRV => {
-            let Some(target) = setup.addr_name(address.into(), of.dc) else { return no_data(setup, ask) };
-            let ports = picked.iter().filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
+            let Some(target) = setup.addr_name(address.into(), of.dc) else { return no_data(setup, context) };
+            let ports = instances.iter().filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
             for port in ports.filter(|port| *port > 0).collect::<BTreeSet<u16>>() {
                 let data = RData::SRV(SRV::new(1, 1, port, target.clone()));
-                reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, data));
+                reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, data));
             }
             reply.glue.push((0, Record::from_rdata(target, ttl, record)));
         }
-        _ => return no_data(setup, ask),
+        _ => return no_data(setup, context),
     }
     reply
 }
@@ -380,21 +382,21 @@ fn at_address(
 /// since clients would cache NXDOMAIN.
 pub fn at_virtual_name(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     service: &str,
     address: Result<Option<Ipv4Addr>, UnknownTarget>,
 ) -> Reply {
     let address = match address {
         Ok(Some(address)) => address,
-        Ok(None) => return missing(setup, ask),
+        Ok(None) => return missing(setup, context),
         Err(UnknownTarget) => {
             return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
         }
     };
-    if !matches!(ask.qtype, RecordType::A | RecordType::ANY) {
-        return no_data(setup, ask);
+    if !matches!(context.qtype, RecordType::A | RecordType::ANY) {
+        return no_data(setup, context);
     }
-    let record = Record::from_rdata(ask.owner.clone(), setup.config.ttl_of(service), RData::A(A(address)));
+    let record = Record::from_rdata(context.owner.clone(), setup.config.ttl_of(service), RData::A(A(address)));
     Reply { answers: vec![record], ..Reply::empty(ResponseCode::NoError) }
 }
 
@@ -402,61 +404,61 @@ pub fn at_virtual_name(
 /// `ary.web.service` above those of the tag `prim.ary`.
 fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
     let Some(tag) = of.tag else { return of.name.starts_with('_') };
-    let ends_so = |full: &String| full.to_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
-    view.instances.iter().filter_map(|i| i.service.as_ref()).any(|service| service.tags.iter().any(ends_so))
+    let has_suffix = |full: &String| full.to_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
+    view.instances.iter().filter_map(|i| i.service.as_ref()).any(|service| service.tags.iter().any(has_suffix))
 }
 
 /// Result of a prepared query: all instances in its order, with its TTL. If it is empty because a datacenter was unreachable, that does not
 /// prove that the name does not exist.
-pub fn prepared(setup: &Setup, ask: &QueryContext, found: &ExecuteReply) -> Reply {
+pub fn prepared(setup: &Setup, context: &QueryContext, found: &ExecuteReply) -> Reply {
     if found.instances.is_empty() {
         if found.unreachable {
             return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
         }
-        return missing(setup, ask);
+        return missing(setup, context);
     }
-    let picked: Vec<_> = found.instances.iter().enumerate().map(|(n, i)| (n, i, status(i))).collect();
+    let instances: Vec<_> = found.instances.iter().enumerate().map(|(n, i)| (n, i, status(i))).collect();
     let name = found.service.to_lowercase();
-    let of = ServiceLookup { name: &name, tag: None, dc: &found.datacenter, tell: false };
+    let of = ServiceLookup { name: &name, tag: None, dc: &found.datacenter, reports_datacenter: false };
     let ttl = duration::parse(&found.dns_ttl).ok().map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
     let ttl = ttl.filter(|_| !found.dns_ttl.is_empty());
-    if ask.qtype == RecordType::SRV {
-        srv(setup, ask, of, &picked, ttl)
+    if context.qtype == RecordType::SRV {
+        srv(setup, context, of, &instances, ttl)
     } else {
-        addresses(setup, ask, of, &picked, ttl)
+        addresses(setup, context, of, &instances, ttl)
     }
 }
 
 /// `ttl`: from a prepared query; `None`: as configured for the service.
 fn addresses(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     of: ServiceLookup<'_>,
-    picked: &[(usize, &ServiceHealth, Status)],
+    instances: &[(usize, &ServiceHealth, Status)],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
     let ttl = ttl.unwrap_or_else(|| config.ttl_of(of.name));
-    let any = ask.qtype == RecordType::ANY;
-    let mut most = ask.most(config, MAX_ADDRESSES);
-    let limited = config.a_record_limit > 0 && config.a_record_limit <= most;
+    let any = context.qtype == RecordType::ANY;
+    let mut limit = context.max_answers(config, MAX_ADDRESSES);
+    let limited = config.a_record_limit > 0 && config.a_record_limit <= limit;
     if limited {
-        most = config.a_record_limit;
+        limit = config.a_record_limit;
     }
     let mut reply = Reply::empty(ResponseCode::NoError);
     let translate = setup.translates(of.dc);
     let mut seen = HashSet::new();
     let mut host = None;
-    for (_, instance, _) in picked {
+    for (_, instance, _) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
         let (own, _) = service_address(service, translate);
         match parse_address(if own.is_empty() { node_address(node, translate) } else { own }) {
-            Addr::Ip(ip) if (any || kind(ip) == ask.qtype) && seen.insert(ip) => {
-                if reply.answers.len() == most {
-                    reply.cut = !limited;
+            Addr::Ip(ip) if (any || kind(ip) == context.qtype) && seen.insert(ip) => {
+                if reply.answers.len() == limit {
+                    reply.truncated = !limited;
                     break;
                 }
-                reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, of_ip(ip)));
+                reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, address_rdata(ip)));
             }
             Addr::Host(name) if host.is_none() => host = Some(name),
             Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
@@ -464,30 +466,30 @@ fn addresses(
     }
     let addresses = [RecordType::A, RecordType::AAAA, RecordType::ANY, RecordType::CNAME];
     if reply.answers.is_empty()
-        && addresses.contains(&ask.qtype)
+        && addresses.contains(&context.qtype)
         && let Some(host) = host
     {
-        reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
-        reply.follow = (ask.qtype != RecordType::CNAME).then_some(host);
+        reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+        reply.follow = (context.qtype != RecordType::CNAME).then_some(host);
     }
-    if reply.answers.is_empty() { no_data(setup, ask) } else { reply }
+    if reply.answers.is_empty() { no_data(setup, context) } else { reply }
 }
 
 fn srv(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     of: ServiceLookup<'_>,
-    picked: &[(usize, &ServiceHealth, Status)],
+    instances: &[(usize, &ServiceHealth, Status)],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
     let (ttl, node_ttl) = ttl.map_or_else(|| (config.ttl_of(of.name), config.node_ttl()), |ttl| (ttl, ttl));
-    let most = ask.most(config, MAX_SRV);
+    let limit = context.max_answers(config, MAX_SRV_RECORDS);
     let mut reply = Reply::empty(ResponseCode::NoError);
     let translate = setup.translates(of.dc);
     let mut seen = HashSet::new();
     let mut glued = HashSet::new();
-    for (_, instance, status) in picked {
+    for (_, instance, status) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
         if !seen.insert((&node.name, &service.address, of.port(service))) {
             continue;
@@ -509,28 +511,28 @@ fn srv(
             }
         };
         let Some(target) = target else { continue };
-        if reply.answers.len() == most {
-            reply.cut = true;
+        if reply.answers.len() == limit {
+            reply.truncated = true;
             break;
         }
         let at = reply.answers.len();
         let port = u16::try_from(port).unwrap_or(0);
         let data = SRV::new(1, weight(service.weights.as_ref(), *status), port, target.clone());
-        reply.answers.push(Record::from_rdata(ask.owner.clone(), ttl, RData::SRV(data)));
+        reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::SRV(data)));
         if let Some(ip) = glue
             && glued.insert(target.clone())
         {
-            reply.glue.push((at, Record::from_rdata(target, node_ttl, of_ip(ip))));
+            reply.glue.push((at, Record::from_rdata(target, node_ttl, address_rdata(ip))));
         }
         if config.enable_additional_node_meta_txt
             && !node.meta.is_empty()
             && let Some(name) = setup.node_name(&node.name, of.dc)
             && glued.insert(Name::from_ascii("txt").ok().and_then(|t| t.append_domain(&name).ok()).unwrap_or_default())
         {
-            reply.glue.extend(texts(node, &name, node_ttl).map(|t| (at, t)));
+            reply.glue.extend(metadata_records(node, &name, node_ttl).map(|t| (at, t)));
         }
     }
-    if reply.answers.is_empty() { no_data(setup, ask) } else { reply }
+    if reply.answers.is_empty() { no_data(setup, context) } else { reply }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -589,7 +591,7 @@ fn kind(ip: IpAddr) -> RecordType {
     if ip.is_ipv4() { RecordType::A } else { RecordType::AAAA }
 }
 
-fn of_ip(ip: IpAddr) -> RData {
+fn address_rdata(ip: IpAddr) -> RData {
     match ip {
         IpAddr::V4(ip) => RData::A(A(ip)),
         IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
@@ -597,7 +599,7 @@ fn of_ip(ip: IpAddr) -> RData {
 }
 
 /// A node's metadata as TXT records. The version is left out: it takes space in every response and helps no client.
-fn texts<'a>(node: &'a Node, owner: &'a Name, ttl: u32) -> impl Iterator<Item = Record> + 'a {
+fn metadata_records<'a>(node: &'a Node, owner: &'a Name, ttl: u32) -> impl Iterator<Item = Record> + 'a {
     node.meta.iter().filter(|(key, _)| *key != VERSION_META).filter_map(move |(key, value)| {
         let text = if key.starts_with("rfc1035-") { value.clone() } else { rfc1464(key, value) };
         // Maximum length of a string in a TXT record.

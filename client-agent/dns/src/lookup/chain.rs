@@ -23,7 +23,7 @@ const MAX_LINKS: usize = 16;
 /// A reply whose CNAMEs are being followed.
 pub(super) struct Chain<'a> {
     setup: &'a Setup,
-    ask: &'a QueryContext,
+    context: &'a QueryContext,
     reply: Reply,
     /// The targets that have been looked up.
     targets: Vec<Name>,
@@ -33,15 +33,15 @@ pub(super) struct Chain<'a> {
 
 impl<'a> Chain<'a> {
     /// Begins with the reply for the name in the question.
-    pub(super) fn new(setup: &'a Setup, ask: &'a QueryContext, reply: Reply) -> Self {
-        Self { setup, ask, reply, targets: Vec::new(), through_static_zone: false }
+    pub(super) fn new(setup: &'a Setup, context: &'a QueryContext, reply: Reply) -> Self {
+        Self { setup, context, reply, targets: Vec::new(), through_static_zone: false }
     }
 
     /// The next query to resolve; `None`: the chain has ended.
     pub(super) fn next_query(&mut self) -> Option<QueryContext> {
         let target = self.reply.follow.take()?;
         let zones = &self.setup.config.zones;
-        self.through_static_zone |= zones.contains(self.targets.last().unwrap_or(&self.ask.owner));
+        self.through_static_zone |= zones.contains(self.targets.last().unwrap_or(&self.context.owner));
 
         if self.through_static_zone {
             if self.targets.len() >= MAX_LINKS || self.targets.contains(&target) {
@@ -53,19 +53,19 @@ impl<'a> Chain<'a> {
         }
 
         // Without recursors, a name of a foreign zone is left to the client.
-        let is_foreign = matches!(parse(&target, self.ask.qtype, &self.setup.zones), Question::Outside);
+        let is_foreign = matches!(parse(&target, self.context.qtype, &self.setup.domains), Question::Outside);
         if is_foreign && self.setup.config.recursors.is_empty() && !zones.contains(&target) {
             return None;
         }
         self.targets.push(target.clone());
-        Some(QueryContext { owner: target, ..self.ask.clone() })
+        Some(QueryContext { owner: target, ..self.context.clone() })
     }
 
     /// Adds the reply to the query from [`Chain::next_query`].
     pub(super) fn append(&mut self, mut next: Reply) {
         if !self.through_static_zone {
-            let is_small = self.ask.udp.is_some() && !self.ask.edns;
-            let max_records = if is_small { recursor::MAX_CHAIN } else { usize::MAX };
+            let is_small = self.context.udp.is_some() && !self.context.edns;
+            let max_records = if is_small { recursor::MAX_CHAIN_RECORDS } else { usize::MAX };
             self.reply.answers.extend(next.answers.into_iter().take(max_records));
             self.reply.follow = next.follow;
             return;

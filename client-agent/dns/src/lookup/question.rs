@@ -68,11 +68,16 @@ pub struct Form {
     /// Record types that it may have.
     pub types: &'static [RecordType],
     /// Meaning of the response.
-    pub says: &'static str,
+    pub description: &'static str,
 }
 
-const fn form(form: &'static str, example: &'static str, types: &'static [RecordType], says: &'static str) -> Form {
-    Form { form, example, types, says }
+const fn form(
+    form: &'static str,
+    example: &'static str,
+    types: &'static [RecordType],
+    description: &'static str,
+) -> Form {
+    Form { form, example, types, description }
 }
 
 const ADDRESSES: &[RecordType] = &[RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::CNAME];
@@ -159,15 +164,15 @@ pub const FORMS: &[Form] = &[
     ),
 ];
 
-/// Zones that this agent is authoritative for, as labels in lower case from left to right.
+/// The agent's `domain` and `alt_domain`, as labels in lower case from left to right.
 #[derive(Debug, Clone, Default)]
-pub struct Zones(Vec<Vec<String>>);
+pub struct Domains(Vec<Vec<String>>);
 
 /// Labels that names end in before the datacenter.
 const KINDS: [&str; 4] = ["service", "node", "query", "addr"];
 
-impl Zones {
-    /// Creates zones from `domain` and `alt_domain`. Trailing dots are ignored, and empty domains left out.
+impl Domains {
+    /// Creates the list from `domain` and `alt_domain`. Trailing dots are ignored, and empty domains left out.
     pub fn new(domains: &[&str]) -> Self {
         Self(
             domains
@@ -216,10 +221,10 @@ fn lower(name: &Name) -> Vec<String> {
 }
 
 /// Parses a question.
-pub fn parse(name: &Name, qtype: RecordType, zones: &Zones) -> Question {
+pub fn parse(name: &Name, qtype: RecordType, domains: &Domains) -> Question {
     let lower = lower(name);
     let labels: Vec<&str> = lower.iter().map(String::as_str).collect();
-    let Some(labels) = zones.strip(&labels) else {
+    let Some(labels) = domains.strip(&labels) else {
         return match reverse(&labels) {
             Some(ip) => Question::Ptr(ip),
             None if is_above_addresses(&labels) => Question::AboveAddresses,
@@ -366,9 +371,9 @@ fn reverse(labels: &[&str]) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn ask(name: &str, qtype: RecordType) -> Question {
-        let zones = Zones::new(&["consul.", "alt.example"]);
-        parse(&Name::from_ascii(name).unwrap(), qtype, &zones)
+    fn parse_name(name: &str, qtype: RecordType) -> Question {
+        let domains = Domains::new(&["consul.", "alt.example"]);
+        parse(&Name::from_ascii(name).unwrap(), qtype, &domains)
     }
     fn service(name: &str, tag: Option<&str>, dc: Option<&str>) -> Question {
         Question::Service { name: name.into(), tag: tag.map(Into::into), dc: dc.map(Into::into) }
@@ -384,11 +389,11 @@ mod tests {
     fn the_forms_of_the_page_are_understood() {
         for form in FORMS {
             if form.types.is_empty() {
-                let question = ask(form.example, RecordType::A);
+                let question = parse_name(form.example, RecordType::A);
                 assert!(matches!(question, Question::Empty { .. } | Question::AboveAddresses), "{}", form.example);
             }
             for qtype in form.types {
-                let question = ask(form.example, *qtype);
+                let question = parse_name(form.example, *qtype);
                 let known = !matches!(question, Question::Missing | Question::Outside | Question::Addr(None));
                 assert!(known, "{} {qtype}: {question:?}", form.example);
             }
@@ -468,14 +473,14 @@ mod tests {
             ("10.ip6.arpa.", A, Question::Outside),
         ];
         for (name, qtype, want) in table {
-            assert_eq!(ask(name, qtype), want, "{name} {qtype}");
+            assert_eq!(parse_name(name, qtype), want, "{name} {qtype}");
         }
     }
 
     /// Each result is below every zone that may be forwarded to this agent, and contains the name.
     #[test]
     fn zones_of_negative_answers() {
-        let zones = Zones::new(&["consul.", "alt.example"]);
+        let domains = Domains::new(&["consul.", "alt.example"]);
         for (name, want) in [
             ("web.service.consul.", Some("service.consul.")),
             ("v1.Web.SERVICE.dc2.Consul.", Some("SERVICE.dc2.Consul.")),
@@ -489,7 +494,7 @@ mod tests {
             ("0.10.in-addr.arpa.", Some("0.10.in-addr.arpa.")),
             ("www.example.com.", None),
         ] {
-            let apex = zones.apex(&Name::from_ascii(name).unwrap()).map(|name| name.to_ascii());
+            let apex = domains.apex(&Name::from_ascii(name).unwrap()).map(|name| name.to_ascii());
             assert_eq!(apex.as_deref(), want, "{name}");
         }
     }
@@ -498,18 +503,18 @@ mod tests {
     fn six() {
         let ip: Ipv6Addr = "fd00::1".parse().unwrap();
         let name = format!("{}.addr.consul.", address_label(ip.into()));
-        assert_eq!(ask(&name, RecordType::AAAA), Question::Addr(Some(ip.into())));
+        assert_eq!(parse_name(&name, RecordType::AAAA), Question::Addr(Some(ip.into())));
         let reverse = format!("1.{}0.0.d.f.ip6.arpa.", "0.".repeat(27));
-        assert_eq!(ask(&reverse, RecordType::PTR), Question::Ptr(ip.into()));
+        assert_eq!(parse_name(&reverse, RecordType::PTR), Question::Ptr(ip.into()));
         assert_eq!(address_label([10, 0, 0, 1].into()), "0a000001");
     }
 
     #[test]
     fn labels_with_dots_and_garbage_are_missing() {
-        let zones = Zones::new(&["consul"]);
+        let domains = Domains::new(&["consul"]);
         for bad in [&b"we.b"[..], b"\xff\xfe", b"a/b", b"a\0b"] {
             let name = Name::from_labels([bad, b"service", b"consul"]).unwrap();
-            assert_eq!(parse(&name, RecordType::A, &zones), Question::Missing, "{bad:?}");
+            assert_eq!(parse(&name, RecordType::A, &domains), Question::Missing, "{bad:?}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 mod client;
 
-pub use client::{Connections, ask};
+pub use client::{Connections, forward};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -10,7 +10,7 @@ use rand::seq::SliceRandom;
 use crate::config::{Config, Recursor, RecursorStrategy};
 
 /// Maximum number of records that a recursor's response adds to a chain (as in Consul).
-pub const MAX_CHAIN: usize = 5;
+pub const MAX_CHAIN_RECORDS: usize = 5;
 
 /// DNSSEC flags of a query (RFC 3225; RFC 4035, section 3.2; RFC 6840, section 5.7). They are forwarded unchanged: the agent's own zone is
 /// not signed.
@@ -62,15 +62,15 @@ pub enum RecursorReply {
 }
 
 /// Classifies a message from the recursor's address.
-pub fn judge(bytes: &[u8], asked: &Message, tcp: bool) -> RecursorReply {
+pub fn classify(bytes: &[u8], request: &Message, tcp: bool) -> RecursorReply {
     let Ok(message) = Message::from_vec(bytes) else { return RecursorReply::Ignore };
-    if message.metadata.id != asked.metadata.id || message.metadata.message_type != MessageType::Response {
+    if message.metadata.id != request.metadata.id || message.metadata.message_type != MessageType::Response {
         return RecursorReply::Ignore;
     }
     // Error responses may lack the question.
     let code = message.metadata.response_code;
     let bare = message.queries.is_empty() && code != ResponseCode::NoError;
-    if !bare && message.queries != asked.queries {
+    if !bare && message.queries != request.queries {
         return RecursorReply::Ignore;
     }
     match code {
@@ -89,10 +89,10 @@ mod tests {
     #[test]
     fn judged() {
         let query = Query::query(Name::from_ascii("example.com.").unwrap(), RecordType::A);
-        let asked = question(7, &query, Some(1232), Dnssec::default());
-        let mut answer = asked.clone();
+        let request = question(7, &query, Some(1232), Dnssec::default());
+        let mut answer = request.clone();
         answer.metadata.message_type = MessageType::Response;
-        let verdict = |m: &Message, tcp| judge(&m.to_vec().unwrap(), &asked, tcp);
+        let verdict = |m: &Message, tcp| classify(&m.to_vec().unwrap(), &request, tcp);
         assert!(matches!(verdict(&answer, false), RecursorReply::Take(_)));
         let with = |change: &dyn Fn(&mut Message)| {
             let mut m = answer.clone();
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(verdict(&with(&|m| m.metadata.response_code = ResponseCode::Refused), false), RecursorReply::Next);
         assert_eq!(verdict(&with(&|m| m.metadata.id = 8), false), RecursorReply::Ignore);
         assert_eq!(verdict(&with(&|m| m.queries.clear()), false), RecursorReply::Ignore);
-        assert_eq!(verdict(&asked.clone(), false), RecursorReply::Ignore);
-        assert_eq!(judge(b"junk", &asked, false), RecursorReply::Ignore);
+        assert_eq!(verdict(&request.clone(), false), RecursorReply::Ignore);
+        assert_eq!(classify(b"junk", &request, false), RecursorReply::Ignore);
     }
 }

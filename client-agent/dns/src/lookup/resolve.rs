@@ -20,9 +20,9 @@ use crate::message::reply::{Reply, ede};
 use crate::zones::Match;
 
 /// Maximum TTL, in seconds, of a response that may be out of date (RFC 8767, section 4).
-const STALE_TTL: u32 = 30;
+const MAX_STALE_TTL: u32 = 30;
 /// The service whose instances are the servers.
-const SERVERS: &str = "consul";
+const SERVERS_SERVICE: &str = "consul";
 
 /// The data that a reply was made from. Tells whether the reply is still valid.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct Source {
     /// The choice of datacenter by failover, which may change.
     pub guard: Option<Guard>,
     /// Addressing of services in other datacenters, with its version when the reply was made.
-    pub ways: Option<(std::sync::Arc<ViewVersion>, u64)>,
+    pub addressing: Option<(std::sync::Arc<ViewVersion>, u64)>,
 }
 
 impl Source {
@@ -44,7 +44,7 @@ impl Source {
     pub fn is_current(&self) -> bool {
         self.view_version.version() == self.version
             && self.guard.as_ref().is_none_or(Guard::holds)
-            && self.ways.as_ref().is_none_or(|(ways, version)| ways.version() == *version)
+            && self.addressing.as_ref().is_none_or(|(addressing, version)| addressing.version() == *version)
     }
 
     /// Whether the view's stream is silent, so that a reply must say how old it is.
@@ -81,7 +81,7 @@ fn dc<'a>(setup: &'a Setup, dc: Option<&'a str>) -> &'a str {
 }
 
 /// Whether a view may be used: it is connected, or not too old.
-fn usable<T>(setup: &Setup, live: &LiveValue<T>, now: Instant) -> bool {
+fn is_usable<T>(setup: &Setup, live: &LiveValue<T>, now: Instant) -> bool {
     let config = &setup.config;
     live.up || (config.allow_stale && live.age(now).is_none_or(|age| age <= config.max_stale))
 }
@@ -94,8 +94,8 @@ fn too_old() -> Reply {
 type LookupResult<T> = Result<LiveValue<T>, ViewError>;
 
 /// The content in memory; `None`: the query must wait for it.
-fn in_memory<T>(look: Lookup<T>) -> Option<LookupResult<T>> {
-    match look {
+fn in_memory<T>(result: Lookup<T>) -> Option<LookupResult<T>> {
+    match result {
         Lookup::Warm(live) => Some(Ok(live)),
         Lookup::Failed(error) => Some(Err(error)),
         Lookup::Cold => None,
@@ -109,7 +109,7 @@ fn from_live<T>(
     orders: usize,
     make: impl FnOnce(&T) -> Reply,
 ) -> ImmediateReply {
-    if !usable(setup, &live, now) {
+    if !is_usable(setup, &live, now) {
         return too_old().into();
     }
     let mut reply = make(&live.value);
@@ -126,65 +126,65 @@ fn from_live<T>(
         }
         let records = reply.answers.iter_mut().chain(&mut reply.authorities);
         for record in records.chain(reply.glue.iter_mut().map(|(_, record)| record)) {
-            record.ttl = record.ttl.min(STALE_TTL);
+            record.ttl = record.ttl.min(MAX_STALE_TTL);
         }
         return reply.into();
     }
-    let lasting = reply.code == ResponseCode::NoError && reply.authorities.is_empty() && reply.follow.is_none();
-    let source = lasting.then_some(Source {
+    let cacheable = reply.code == ResponseCode::NoError && reply.authorities.is_empty() && reply.follow.is_none();
+    let source = cacheable.then_some(Source {
         view_version: live.view_version,
         version: live.version,
         orders,
         guard: None,
-        ways: None,
+        addressing: None,
     });
     ImmediateReply { reply, source }
 }
 
 /// Input for failover; `None`: the question names a datacenter.
-fn query_of<'a>(setup: &Setup, name: &'a str, tags: &'a [String], dc: Option<&str>) -> Option<FailoverQuery<'a>> {
+fn failover_query<'a>(setup: &Setup, name: &'a str, tags: &'a [String], dc: Option<&str>) -> Option<FailoverQuery<'a>> {
     let any = dc == Some(ANY);
     (any || dc.is_none()).then_some(FailoverQuery { name, tags, strict: setup.config.only_passing, any })
 }
 
 /// The service, with the datacenter to ask.
-fn lookup<'a>(setup: &'a Setup, question: &'a Question, pick: Option<&'a Selection>) -> Option<ServiceLookup<'a>> {
+fn lookup<'a>(setup: &'a Setup, question: &'a Question, selection: Option<&'a Selection>) -> Option<ServiceLookup<'a>> {
     let Question::Service { name, tag, dc: named } = question else { return None };
-    let site = pick.and_then(|pick| pick.site.as_deref());
-    let named = named.as_deref().filter(|_| pick.is_none());
-    let tell = pick.is_some_and(|pick| pick.turn.is_some());
-    Some(ServiceLookup { name, tag: tag.as_deref(), dc: dc(setup, site.or(named)), tell })
+    let selected = selection.and_then(|selection| selection.site.as_deref());
+    let named = named.as_deref().filter(|_| selection.is_none());
+    let reports_datacenter = selection.is_some_and(|selection| selection.turn.is_some());
+    Some(ServiceLookup { name, tag: tag.as_deref(), dc: dc(setup, selected.or(named)), reports_datacenter })
 }
 
-/// Connections to other datacenters, if the client runs on this machine and the name exists there.
-fn reach<'a, T>(
+/// The tunnel to other datacenters, if the client runs on this machine and the name exists there.
+fn tunnel_to<'a, T>(
     setup: &'a Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     dc: &str,
     found: &LookupResult<T>,
     exists: impl Fn(&T) -> bool,
 ) -> Option<&'a Reach> {
     let any = found.as_ref().is_ok_and(|live| exists(&live.value));
-    setup.reach.as_ref().filter(|_| ask.local && any && dc != setup.config.datacenter)
+    setup.tunnel.as_ref().filter(|_| context.local && any && dc != setup.config.datacenter)
 }
 
 fn has_instances(view: &ServiceView) -> bool {
     !view.instances.is_empty()
 }
 
-fn is_there(view: &NodeView) -> bool {
+fn node_exists(view: &NodeView) -> bool {
     view.node.is_some()
 }
 
 /// Version of the addressing that a reply depends on.
-fn ways(reach: Option<&Reach>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
-    reach.map(|reach| (reach.view_version().clone(), reach.view_version().version()))
+fn addressing_version(tunnel: Option<&Reach>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
+    tunnel.map(|tunnel| (tunnel.view_version().clone(), tunnel.view_version().version()))
 }
 
 /// Makes the reply for a service. `first`: see [`answer::service`].
 fn service(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     of: ServiceLookup<'_>,
     found: LookupResult<ServiceView>,
     now: Instant,
@@ -194,24 +194,30 @@ fn service(
     match found {
         Ok(live) => {
             let orders = live.value.instances.len();
-            from_live(setup, live, now, orders, |view| answer::service(setup, ask, of, view, first, rng))
+            from_live(setup, live, now, orders, |view| answer::service(setup, context, of, view, first, rng))
         }
-        Err(error) => answer::failed(setup, ask, &error).into(),
+        Err(error) => answer::failed(setup, context, &error).into(),
     }
 }
 
 /// Makes the reply for a node.
-fn node(setup: &Setup, ask: &QueryContext, dc: &str, found: LookupResult<NodeView>, now: Instant) -> ImmediateReply {
+fn node(
+    setup: &Setup,
+    context: &QueryContext,
+    dc: &str,
+    found: LookupResult<NodeView>,
+    now: Instant,
+) -> ImmediateReply {
     match found {
-        Ok(live) => from_live(setup, live, now, 1, |view| answer::node(setup, ask, dc, view)),
-        Err(error) => answer::failed(setup, ask, &error).into(),
+        Ok(live) => from_live(setup, live, now, 1, |view| answer::node(setup, context, dc, view)),
+        Err(error) => answer::failed(setup, context, &error).into(),
     }
 }
 
 /// Makes the reply for the zone. Without a view of the servers, only the SOA record is available.
 fn zone(
     setup: &Setup,
-    ask: &QueryContext,
+    context: &QueryContext,
     question: &Question,
     servers: LookupResult<ServiceView>,
     now: Instant,
@@ -219,8 +225,8 @@ fn zone(
 ) -> ImmediateReply {
     let dc = &setup.config.datacenter;
     let mut make = |servers: &ServiceView| match question {
-        Question::Soa => answer::soa(setup, ask, servers, dc, rng),
-        _ => answer::ns(setup, ask, servers, dc, rng),
+        Question::Soa => answer::soa(setup, context, servers, dc, rng),
+        _ => answer::ns(setup, context, servers, dc, rng),
     };
     match servers {
         Ok(live) => from_live(setup, live, now, 1, make).reply.into(),
@@ -233,17 +239,17 @@ pub fn cached(
     setup: &Setup,
     views: &Views,
     failover: Option<&Failover>,
-    ask: &QueryContext,
+    context: &QueryContext,
     now: Instant,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Option<ImmediateReply> {
-    let ready = cached_step(setup, views, failover, ask, now, first, rng)?;
+    let ready = cached_step(setup, views, failover, context, now, first, rng)?;
     if ready.reply.follow.is_none() {
         return Some(ready);
     }
 
-    let mut chain = Chain::new(setup, ask, ready.reply);
+    let mut chain = Chain::new(setup, context, ready.reply);
     while let Some(next) = chain.next_query() {
         chain.append(cached_step(setup, views, failover, &next, now, None, rng)?.reply);
     }
@@ -255,32 +261,33 @@ fn cached_step(
     setup: &Setup,
     views: &Views,
     failover: Option<&Failover>,
-    ask: &QueryContext,
+    context: &QueryContext,
     now: Instant,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> Option<ImmediateReply> {
-    let question = parse(&ask.owner, ask.qtype, &setup.zones);
-    if let Some(reply) = without_views(setup, ask, &question) {
+    let question = parse(&context.owner, context.qtype, &setup.domains);
+    if let Some(reply) = without_views(setup, context, &question) {
         return reply.map(ImmediateReply::from);
     }
     let ready = match &question {
         Question::Service { name, tag, dc: in_dc } => {
-            let asked = failover.and_then(|f| Some((f, query_of(setup, name, tag.as_slice(), in_dc.as_deref())?)));
-            let pick = match asked {
+            let request =
+                failover.and_then(|f| Some((f, failover_query(setup, name, tag.as_slice(), in_dc.as_deref())?)));
+            let selection = match request {
                 None => None,
-                Some((failover, asked)) => Some(failover.look(asked, now)?),
+                Some((failover, request)) => Some(failover.look(request, now)?),
             };
-            let of = lookup(setup, &question, pick.as_ref())?;
+            let of = lookup(setup, &question, selection.as_ref())?;
             let found = in_memory(views.look_service(of.dc, name))?;
-            let reach = reach(setup, ask, of.dc, &found, has_instances);
-            let ways = ways(reach);
-            if reach.is_some_and(|reach| reach.look(of.dc, Kind::Service, name).is_none()) {
+            let tunnel = tunnel_to(setup, context, of.dc, &found, has_instances);
+            let addressing = addressing_version(tunnel);
+            if tunnel.is_some_and(|tunnel| tunnel.look(of.dc, Kind::Service, name).is_none()) {
                 return None;
             }
-            let mut ready = service(setup, ask, of, found, now, first, rng);
-            ready.source = ready.source.map(|source| Source { ways, ..source });
-            match pick.map(|pick| pick.guard) {
+            let mut ready = service(setup, context, of, found, now, first, rng);
+            ready.source = ready.source.map(|source| Source { addressing, ..source });
+            match selection.map(|selection| selection.guard) {
                 // Not cacheable.
                 Some(None) => ready.source = None,
                 Some(guard) => ready.source = ready.source.map(|source| Source { guard, ..source }),
@@ -291,18 +298,18 @@ fn cached_step(
         Question::Node { name, dc: in_dc } => {
             let dc = dc(setup, in_dc.as_deref());
             let found = in_memory(views.look_node(dc, name))?;
-            let reach = reach(setup, ask, dc, &found, is_there);
-            let ways = ways(reach);
-            if reach.is_some_and(|reach| reach.look(dc, Kind::Node, name).is_none()) {
+            let tunnel = tunnel_to(setup, context, dc, &found, node_exists);
+            let addressing = addressing_version(tunnel);
+            if tunnel.is_some_and(|tunnel| tunnel.look(dc, Kind::Node, name).is_none()) {
                 return None;
             }
-            let mut ready = node(setup, ask, dc, found, now);
-            ready.source = ready.source.map(|source| Source { ways, ..source });
+            let mut ready = node(setup, context, dc, found, now);
+            ready.source = ready.source.map(|source| Source { addressing, ..source });
             ready
         }
         Question::Soa | Question::Ns => {
-            let servers = in_memory(views.look_service(&setup.config.datacenter, SERVERS))?;
-            zone(setup, ask, &question, servers, now, rng)
+            let servers = in_memory(views.look_service(&setup.config.datacenter, SERVERS_SERVICE))?;
+            zone(setup, context, &question, servers, now, rng)
         }
         _ => return None,
     };
@@ -310,11 +317,11 @@ fn cached_step(
 }
 
 /// Replies without views; `Some(None)`: the query must wait.
-fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Option<Option<Reply>> {
-    if matches!(ask.qtype, RecordType::AXFR | RecordType::IXFR) && !matches!(question, Question::Outside) {
+fn without_views(setup: &Setup, context: &QueryContext, question: &Question) -> Option<Option<Reply>> {
+    if matches!(context.qtype, RecordType::AXFR | RecordType::IXFR) && !matches!(question, Question::Outside) {
         return Some(Some(Reply::empty(ResponseCode::NotImp)));
     }
-    if let Some((matched, reply)) = in_static_zone(setup, ask, question) {
+    if let Some((matched, reply)) = in_static_zone(setup, context, question) {
         return Some(match (question, matched) {
             // The catalog may know an address that the file does not list.
             (Question::Ptr(_), Match::Wildcard | Match::Delegated | Match::Missing) => None,
@@ -325,13 +332,13 @@ fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Opti
     }
 
     Some(match question {
-        Question::Missing => Some(answer::missing(setup, ask)),
+        Question::Missing => Some(answer::missing(setup, context)),
         Question::Empty { dc } if dc.as_ref().is_none_or(|dc| *dc == setup.config.datacenter || dc == ANY) => {
-            Some(answer::no_data(setup, ask))
+            Some(answer::no_data(setup, context))
         }
         Question::Empty { .. } => None,
-        Question::Addr(ip) => Some(answer::addr(setup, ask, *ip)),
-        Question::AboveAddresses if setup.config.recursors.is_empty() => Some(answer::no_data(setup, ask)),
+        Question::Addr(ip) => Some(answer::addr(setup, context, *ip)),
+        Question::AboveAddresses if setup.config.recursors.is_empty() => Some(answer::no_data(setup, context)),
         Question::Outside if setup.config.recursors.is_empty() => Some(answer::refused()),
         Question::Outside | Question::AboveAddresses | Question::Ptr(_) => None,
         Question::Query { .. } | Question::Virtual { .. } => None,
@@ -340,12 +347,12 @@ fn without_views(setup: &Setup, ask: &QueryContext, question: &Question) -> Opti
 }
 
 /// The reply of a static zone; `None`: the name is in none, or it is delegated and recursors can resolve it.
-fn in_static_zone(setup: &Setup, ask: &QueryContext, question: &Question) -> Option<(Match, Reply)> {
+fn in_static_zone(setup: &Setup, context: &QueryContext, question: &Question) -> Option<(Match, Reply)> {
     // Static zones never overlap the agent's domains.
     if !matches!(question, Question::Outside | Question::AboveAddresses | Question::Ptr(_)) {
         return None;
     }
-    let found = setup.config.zones.lookup(&ask.owner, ask.qtype);
+    let found = setup.config.zones.lookup(&context.owner, context.qtype);
     found.filter(|(matched, _)| *matched != Match::Delegated || setup.config.recursors.is_empty())
 }
 
@@ -354,81 +361,82 @@ pub async fn resolve(
     setup: &Setup,
     views: &Views,
     failover: Option<&Failover>,
-    ask: &QueryContext,
+    context: &QueryContext,
     tcp: bool,
     deadline: Instant,
     clock: fn() -> Instant,
 ) -> Reply {
-    let reply = step(setup, views, failover, ask, tcp, deadline, clock).await;
-    let mut chain = Chain::new(setup, ask, reply);
+    let reply = resolve_step(setup, views, failover, context, tcp, deadline, clock).await;
+    let mut chain = Chain::new(setup, context, reply);
     while let Some(next) = chain.next_query() {
-        chain.append(Box::pin(step(setup, views, failover, &next, tcp, deadline, clock)).await);
+        chain.append(Box::pin(resolve_step(setup, views, failover, &next, tcp, deadline, clock)).await);
     }
     chain.finish()
 }
 
 /// Resolves one name, without following its CNAME.
-async fn step(
+async fn resolve_step(
     setup: &Setup,
     views: &Views,
     failover: Option<&Failover>,
-    ask: &QueryContext,
+    context: &QueryContext,
     tcp: bool,
     deadline: Instant,
     clock: fn() -> Instant,
 ) -> Reply {
-    let question = parse(&ask.owner, ask.qtype, &setup.zones);
-    if let Some(Some(reply)) = without_views(setup, ask, &question) {
+    let question = parse(&context.owner, context.qtype, &setup.domains);
+    if let Some(Some(reply)) = without_views(setup, context, &question) {
         return reply;
     }
-    let failed = |error: ViewError| answer::failed(setup, ask, &error);
+    let failed = |error: ViewError| answer::failed(setup, context, &error);
     match &question {
         Question::Service { name, tag, dc: in_dc } => {
-            let asked = failover.and_then(|f| Some((f, query_of(setup, name, tag.as_slice(), in_dc.as_deref())?)));
-            let pick = match asked {
+            let request =
+                failover.and_then(|f| Some((f, failover_query(setup, name, tag.as_slice(), in_dc.as_deref())?)));
+            let selection = match request {
                 None => None,
-                Some((failover, asked)) => Some(failover.decide(asked, deadline).await),
+                Some((failover, request)) => Some(failover.decide(request, deadline).await),
             };
-            let Some(of) = lookup(setup, &question, pick.as_ref()) else { return answer::missing(setup, ask) };
+            let Some(of) = lookup(setup, &question, selection.as_ref()) else { return answer::missing(setup, context) };
             let found = views.live_service(of.dc, name, deadline).await;
-            if let Some(reach) = reach(setup, ask, of.dc, &found, has_instances) {
+            if let Some(tunnel) = tunnel_to(setup, context, of.dc, &found, has_instances) {
                 // The reply looks up the result.
-                let _ = reach.decide(&Host::new(of.dc, Kind::Service, name), deadline).await;
+                let _ = tunnel.decide(&Host::new(of.dc, Kind::Service, name), deadline).await;
             }
-            service(setup, ask, of, found, clock(), None, &mut rng(ask, clock())).reply
+            service(setup, context, of, found, clock(), None, &mut rng(context, clock())).reply
         }
         Question::Node { name, dc: in_dc } => {
             let dc = dc(setup, in_dc.as_deref());
             let found = views.live_node(dc, name, deadline).await;
-            if let Some(reach) = reach(setup, ask, dc, &found, is_there) {
-                let _ = reach.decide(&Host::new(dc, Kind::Node, name), deadline).await;
+            if let Some(tunnel) = tunnel_to(setup, context, dc, &found, node_exists) {
+                let _ = tunnel.decide(&Host::new(dc, Kind::Node, name), deadline).await;
             }
-            node(setup, ask, dc, found, clock()).reply
+            node(setup, context, dc, found, clock()).reply
         }
         Question::Soa | Question::Ns => {
-            let servers = views.live_service(&setup.config.datacenter, SERVERS, deadline).await;
-            zone(setup, ask, &question, servers, clock(), &mut rng(ask, clock())).reply
+            let servers = views.live_service(&setup.config.datacenter, SERVERS_SERVICE, deadline).await;
+            zone(setup, context, &question, servers, clock(), &mut rng(context, clock())).reply
         }
         Question::Virtual { name, dc } => {
             let found = views.live_service(dc, name, deadline).await;
-            let address = match reach(setup, ask, dc, &found, has_instances) {
-                Some(reach) => reach.virtual_address(&Host::new(dc, Kind::Service, name), deadline).await,
+            let address = match tunnel_to(setup, context, dc, &found, has_instances) {
+                Some(tunnel) => tunnel.virtual_address(&Host::new(dc, Kind::Service, name), deadline).await,
                 None => Ok(None),
             };
             match found {
                 Ok(live) => {
-                    from_live(setup, live, clock(), 1, |_| answer::at_virtual_name(setup, ask, name, address)).reply
+                    from_live(setup, live, clock(), 1, |_| answer::at_virtual_name(setup, context, name, address)).reply
                 }
                 Err(error) => failed(error),
             }
         }
         Question::Query { name, dc: in_dc } => {
             let in_dc = in_dc.as_deref().filter(|dc| *dc != setup.config.datacenter);
-            match views.prepared(in_dc, name, (&setup.config.node_name, ask.from), clock(), deadline).await {
+            match views.prepared(in_dc, name, (&setup.config.node_name, context.from), clock(), deadline).await {
                 Ok(Some(reply)) => {
-                    Reply { by_client: !reply.instances.is_empty(), ..answer::prepared(setup, ask, &reply) }
+                    Reply { by_client: !reply.instances.is_empty(), ..answer::prepared(setup, context, &reply) }
                 }
-                Ok(None) => answer::missing(setup, ask),
+                Ok(None) => answer::missing(setup, context),
                 Err(error) => failed(error),
             }
         }
@@ -438,62 +446,69 @@ async fn step(
             ) => failed(error),
             // An unreachable datacenter exists as well.
             Ok(_) | Err(ViewError::Unreachable(_) | ViewError::TooOld { .. } | ViewError::Denied) => {
-                answer::no_data(setup, ask)
+                answer::no_data(setup, context)
             }
         },
-        Question::Ptr(ip) => reverse(setup, views, ask, *ip, tcp, deadline).await,
-        Question::AboveAddresses => match recurse(setup, ask, tcp, deadline).await {
+        Question::Ptr(ip) => reverse(setup, views, context, *ip, tcp, deadline).await,
+        Question::AboveAddresses => match recurse(setup, context, tcp, deadline).await {
             // Resolvers that query one label at a time would conclude that no address exists below it (RFC 8020).
-            reply if reply.code == ResponseCode::NXDomain => answer::no_data(setup, ask),
+            reply if reply.code == ResponseCode::NXDomain => answer::no_data(setup, context),
             reply => reply,
         },
-        _ => recurse(setup, ask, tcp, deadline).await,
+        _ => recurse(setup, context, tcp, deadline).await,
     }
 }
 
 /// Resolves an address that no zone file lists by name: from the catalog, else from its static zone, else by the recursors.
-async fn reverse(setup: &Setup, views: &Views, ask: &QueryContext, ip: IpAddr, tcp: bool, deadline: Instant) -> Reply {
+async fn reverse(
+    setup: &Setup,
+    views: &Views,
+    context: &QueryContext,
+    ip: IpAddr,
+    tcp: bool,
+    deadline: Instant,
+) -> Reply {
     let failure = match views.reverse_lookup(ip, deadline).await {
         Ok(owners) if !owners.is_empty() => {
             let in_dc = |names: &[String]| -> Vec<(String, String)> {
                 names.iter().map(|n| (n.clone(), setup.config.datacenter.clone())).collect()
             };
-            return answer::ptr(setup, ask, &in_dc(&owners.nodes), &in_dc(&owners.services));
+            return answer::ptr(setup, context, &in_dc(&owners.nodes), &in_dc(&owners.services));
         }
         Ok(_) => None,
-        Err(error) => Some(answer::failed(setup, ask, &error)),
+        Err(error) => Some(answer::failed(setup, context, &error)),
     };
 
-    if let Some((_, reply)) = in_static_zone(setup, ask, &Question::Ptr(ip)) {
+    if let Some((_, reply)) = in_static_zone(setup, context, &Question::Ptr(ip)) {
         // While the catalog is unreachable, neither a wildcard nor NXDOMAIN is known to be right.
         return failure.filter(|failure| failure.code == ResponseCode::ServFail).unwrap_or(reply);
     }
     if setup.config.recursors.is_empty() {
-        return failure.unwrap_or_else(|| answer::missing(setup, ask));
+        return failure.unwrap_or_else(|| answer::missing(setup, context));
     }
-    let reply = recurse(setup, ask, tcp, deadline).await;
+    let reply = recurse(setup, context, tcp, deadline).await;
     // No other resolver knows the addresses of this datacenter.
     failure.filter(|_| reply.code == ResponseCode::NXDomain).unwrap_or(reply)
 }
 
 /// Seeds the shuffle. It needs no cryptographic randomness.
-fn rng(ask: &QueryContext, now: Instant) -> rand::rngs::SmallRng {
+fn rng(context: &QueryContext, now: Instant) -> rand::rngs::SmallRng {
     use std::hash::{BuildHasher, RandomState};
 
     use rand::SeedableRng;
-    rand::rngs::SmallRng::seed_from_u64(RandomState::new().hash_one((ask.unix, now)))
+    rand::rngs::SmallRng::seed_from_u64(RandomState::new().hash_one((context.unix, now)))
 }
 
-async fn recurse(setup: &Setup, ask: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
-    let mut query = Query::query(ask.owner.clone(), ask.qtype);
+async fn recurse(setup: &Setup, context: &QueryContext, tcp: bool, deadline: Instant) -> Reply {
+    let mut query = Query::query(context.owner.clone(), context.qtype);
     query.set_query_class(DNSClass::IN);
-    let payload = ask.udp.filter(|_| ask.edns).and_then(|size| u16::try_from(size).ok());
-    let asked = recursor::ask(&setup.config, &setup.connections, &query, payload, ask.dnssec, tcp);
-    let answer = tokio::time::timeout_at(deadline.into(), asked).await.ok().flatten();
+    let payload = context.udp.filter(|_| context.edns).and_then(|size| u16::try_from(size).ok());
+    let request = recursor::forward(&setup.config, &setup.connections, &query, payload, context.dnssec, tcp);
+    let answer = tokio::time::timeout_at(deadline.into(), request).await.ok().flatten();
     let mut reply = Reply { authoritative: false, ..Reply::empty(ResponseCode::ServFail) };
     if let Some(answer) = answer {
         reply.code = answer.metadata.response_code;
-        reply.cut = answer.metadata.truncation;
+        reply.truncated = answer.metadata.truncation;
         reply.authentic = answer.metadata.authentic_data;
         reply.answers = answer.answers;
         reply.authorities = answer.authorities;

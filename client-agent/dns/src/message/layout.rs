@@ -4,7 +4,7 @@ use std::ops::Range;
 
 /// Maximum number of records that are parsed. Queries have one or two.
 const MAX_RECORDS: usize = 512;
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 const OPT: u16 = 41;
 const TXT: u16 = 16;
 
@@ -52,13 +52,15 @@ pub fn read(bytes: &[u8]) -> Option<Layout> {
     if number(bytes, 4)? != 1 {
         return None;
     }
-    let name = name_end(bytes, HEADER)?;
-    let (qtype, question_end) = (number(bytes, name)?, name + 4);
+    let name = name_end(bytes, HEADER_BYTES)?;
+    let qtype = number(bytes, name)?;
+    let question_end = name + 4;
     if question_end > bytes.len() {
         return None;
     }
     let records = [6, 8, 10].into_iter().map(|at| number(bytes, at).map(usize::from)).sum::<Option<usize>>()?;
-    let (mut at, mut opt) = (question_end, None);
+    let mut at = question_end;
+    let mut opt = None;
     for _ in 0..records.min(MAX_RECORDS) {
         let name = name_end(bytes, at)?;
         let data = name + 10;
@@ -79,7 +81,7 @@ pub fn read(bytes: &[u8]) -> Option<Layout> {
 pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(question.get(..layout.question_end).unwrap_or_default());
-    if let Some(header) = out.get_mut(2..HEADER) {
+    if let Some(header) = out.get_mut(2..HEADER_BYTES) {
         // Keeps the opcode and RD, and CD; sets QR and TC.
         header[0] = 0x80 | header[0] & 0x79 | 0x02;
         header[1] &= 0x10;
@@ -92,34 +94,35 @@ pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>)
     }
 }
 
-/// Truncates a response of this agent to `most` bytes by removing records from the end. Sets TC if answers or others than TXT records are
-/// missing, and returns that. `None`: not even one answer fits, and nothing changed.
-pub fn truncate(answer: &mut Vec<u8>, most: usize) -> Option<bool> {
+/// Truncates a response of this agent to `max_bytes` bytes by removing records from the end. Sets TC, and returns `true`, unless only
+/// TXT records outside the answer section were removed. `None`: not even one answer fits, and nothing changed.
+pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     let layout = read(answer)?;
     let opt = layout.opt.map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
-    let room = most.checked_sub(opt.len()).filter(|_| opt.end == answer.len())?;
-    let (mut kept, mut end, mut at, mut missing) = ([0_u16; 3], layout.question_end, layout.question_end, false);
-    for (section, kept) in kept.iter_mut().enumerate() {
+    let room = max_bytes.checked_sub(opt.len()).filter(|_| opt.end == answer.len())?;
+    let (mut retained, mut end, mut at, mut missing) = ([0_u16; 3], layout.question_end, layout.question_end, false);
+    for (section, retained) in retained.iter_mut().enumerate() {
         for _ in 0..number(answer, 6 + 2 * section)? {
-            let (kind, data) = (number(answer, name_end(answer, at)?)?, name_end(answer, at)? + 10);
+            let kind = number(answer, name_end(answer, at)?)?;
+            let data = name_end(answer, at)? + 10;
             let next = data + usize::from(number(answer, data - 2)?);
             if at == end && next <= room {
-                (*kept, end) = (*kept + 1, next);
+                (*retained, end) = (*retained + 1, next);
             } else if kind != OPT {
                 missing |= kind != TXT || section == 0;
             }
             at = next;
         }
     }
-    if kept[0] == 0 {
+    if retained[0] == 0 {
         return None;
     }
-    kept[2] += u16::from(!opt.is_empty());
+    retained[2] += u16::from(!opt.is_empty());
     answer.drain(end..opt.start);
-    if let Some(header) = answer.get_mut(..HEADER) {
+    if let Some(header) = answer.get_mut(..HEADER_BYTES) {
         header[2] |= if missing { 0x02 } else { 0 };
-        for (place, count) in header[6..].chunks_exact_mut(2).zip(kept) {
-            place.copy_from_slice(&count.to_be_bytes());
+        for (field, count) in header[6..].chunks_exact_mut(2).zip(retained) {
+            field.copy_from_slice(&count.to_be_bytes());
         }
     }
     Some(missing)
@@ -172,16 +175,16 @@ mod tests {
     #[test]
     fn a_short_answer_is_the_question_and_says_tc() {
         for edns in [false, true] {
-            let asked = question(edns);
-            let layout = read(&asked).unwrap();
+            let request = question(edns);
+            let layout = read(&request).unwrap();
             assert_eq!((layout.qtype, layout.opt.is_some()), (255, edns));
             let mut answer = vec![9; 900];
-            truncated(&asked, &layout, 1232, &mut answer);
-            assert!(answer.len() <= asked.len());
+            truncated(&request, &layout, 1232, &mut answer);
+            assert!(answer.len() <= request.len());
             let message = Message::from_vec(&answer).unwrap();
             assert!(message.metadata.truncation && message.metadata.recursion_desired);
             assert_eq!((message.metadata.id, message.metadata.message_type), (7, MessageType::Response));
-            assert_eq!(message.queries, Message::from_vec(&asked).unwrap().queries);
+            assert_eq!(message.queries, Message::from_vec(&request).unwrap().queries);
             assert_eq!(message.edns.as_ref().map(Edns::max_payload), edns.then_some(1232));
             assert_eq!(add_option(&mut answer, &[0, 10, 0, 2, 5, 6]), edns);
             if edns {

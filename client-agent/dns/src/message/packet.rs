@@ -17,7 +17,7 @@ pub struct FastQuery<'a> {
     pub edns: Option<(u16, bool)>,
 }
 
-/// A packet by the way it is handled.
+/// The kind of a packet, which decides how it is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packet<'a> {
     /// An ordinary query.
@@ -29,11 +29,11 @@ pub enum Packet<'a> {
 }
 
 /// Maximum length of a key: name, type, payload size, flags.
-pub const MAX_KEY: usize = 255 + 5;
+pub const MAX_KEY_BYTES: usize = 255 + 5;
 
 const CLASS_IN: u16 = 1;
 const OPT: u16 = 41;
-const SUBNET: u16 = 8;
+const SUBNET_OPTION: u16 = 8;
 
 fn number(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(bytes.get(at..at.checked_add(2)?)?.try_into().ok()?))
@@ -104,8 +104,9 @@ fn opt(bytes: &[u8]) -> Option<(u16, bool)> {
         return None;
     }
     while !options.is_empty() {
-        let (code, len) = (number(options, 0)?, usize::from(number(options, 2)?));
-        if code == SUBNET {
+        let code = number(options, 0)?;
+        let len = usize::from(number(options, 2)?);
+        if code == SUBNET_OPTION {
             return None;
         }
         options = options.get(4 + len..)?;
@@ -114,7 +115,7 @@ fn opt(bytes: &[u8]) -> Option<(u16, bool)> {
 }
 
 /// Writes the cache key of a query, which ignores ID, flags and case. Returns its length.
-pub fn key(of: &FastQuery<'_>, into: &mut [u8; MAX_KEY]) -> usize {
+pub fn key(of: &FastQuery<'_>, into: &mut [u8; MAX_KEY_BYTES]) -> usize {
     let mut len = 0;
     let (size, flags) = match of.edns {
         None => (0, 0),
@@ -212,10 +213,11 @@ mod tests {
 
     #[test]
     fn keys_ignore_case_and_id() {
-        let (a, b) = (packet("Web.service.consul", &[], 0), packet("web.SERVICE.consul", &[], 0));
+        let a = packet("Web.service.consul", &[], 0);
+        let b = packet("web.SERVICE.consul", &[], 0);
         let keyed = |bytes: &[u8]| {
             let Packet::FastQuery(plain) = read(bytes) else { panic!() };
-            let mut buffer = [0; MAX_KEY];
+            let mut buffer = [0; MAX_KEY_BYTES];
             let len = key(&plain, &mut buffer);
             buffer[..len].to_vec()
         };

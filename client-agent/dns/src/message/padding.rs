@@ -3,23 +3,23 @@
 use crate::message::layout;
 
 /// Code of the option.
-const PADDING: u16 = 12;
+const PADDING_OPTION: u16 = 12;
 /// Responses are padded to a multiple of this (RFC 8467, section 4.1).
-const BLOCK: usize = 468;
+const BLOCK_BYTES: usize = 468;
 
 /// Whether the client padded its query and so expects a padded response.
 pub(crate) fn is_padded(query: &[u8]) -> bool {
     let options = layout::read(query).and_then(|layout| query.get(layout.opt?.options));
-    options.is_some_and(|options| layout::has_option(options, PADDING))
+    options.is_some_and(|options| layout::has_option(options, PADDING_OPTION))
 }
 
 /// Pads a response.
 pub(crate) fn pad(answer: &mut Vec<u8>) {
     let bare = answer.len() + 4;
-    let padding = bare.next_multiple_of(BLOCK).min(usize::from(u16::MAX)).saturating_sub(bare);
+    let padding = bare.next_multiple_of(BLOCK_BYTES).min(usize::from(u16::MAX)).saturating_sub(bare);
     let Ok(length) = u16::try_from(padding) else { return };
     if bare <= usize::from(u16::MAX) {
-        let head = [PADDING.to_be_bytes(), length.to_be_bytes()].concat();
+        let head = [PADDING_OPTION.to_be_bytes(), length.to_be_bytes()].concat();
         layout::add_option(answer, &[head, vec![0; padding]].concat());
     }
 }
@@ -40,7 +40,7 @@ mod tests {
             let mut query = Message::new(0, MessageType::Query, OpCode::Query);
             query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
             let mut edns = Edns::new();
-            edns.options_mut().insert(EdnsOption::Unknown(if padded { PADDING } else { 10 }, vec![0; 20]));
+            edns.options_mut().insert(EdnsOption::Unknown(if padded { PADDING_OPTION } else { 10 }, vec![0; 20]));
             query.set_edns(edns);
             let query = query.to_vec().unwrap();
             let mut answer = Message::from_vec(&query).unwrap().into_response();
@@ -50,7 +50,7 @@ mod tests {
             if is_padded(&query) {
                 pad(&mut answer);
             }
-            assert_eq!(answer.len(), if padded { BLOCK } else { bare }, "{name}");
+            assert_eq!(answer.len(), if padded { BLOCK_BYTES } else { bare }, "{name}");
             assert!(Message::from_vec(&answer).is_ok());
         }
     }
@@ -60,7 +60,7 @@ mod tests {
         let mut query = Message::new(0, MessageType::Query, OpCode::Query);
         query.add_query(Query::query(Name::from_ascii("a.").unwrap(), RecordType::A));
         let mut edns = Edns::new();
-        edns.options_mut().insert(EdnsOption::Unknown(PADDING, Vec::new()));
+        edns.options_mut().insert(EdnsOption::Unknown(PADDING_OPTION, Vec::new()));
         query.set_edns(edns);
         let query = query.to_vec().unwrap();
         for len in [65_000, 65_530, 65_531, 65_532, 65_535] {
@@ -68,7 +68,8 @@ mod tests {
             let mut answer = Message::from_vec(&query).unwrap().into_response();
             answer.edns = Some(Edns::new());
             let mut answer = answer.to_vec().unwrap();
-            let (at, more) = (answer.len() - 11, len - answer.len());
+            let at = answer.len() - 11;
+            let more = len - answer.len();
             let head = [&[0, 0, 16, 0, 1, 0, 0, 0, 0][..], &u16::try_from(more - 11).unwrap().to_be_bytes()].concat();
             answer.splice(at..at, [head, vec![0; more - 11]].concat());
             answer[7] = 1;

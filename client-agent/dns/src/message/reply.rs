@@ -82,7 +82,7 @@ impl RequestHeader {
     }
 
     /// Maximum size of a response over UDP.
-    pub fn most_udp(&self) -> usize {
+    pub fn max_udp_bytes(&self) -> usize {
         self.edns.as_ref().map_or(512, |e| usize::from(e.payload.clamp(512, MAX_UDP)))
     }
 }
@@ -118,7 +118,7 @@ pub struct Reply {
     /// Text of the extended error; may be empty.
     pub ede_text: String,
     /// Whether answers were already left out.
-    pub cut: bool,
+    pub truncated: bool,
     /// Whether the answers are sent completely or not at all, even though they are authoritative.
     pub indivisible: bool,
     /// Whether the response is valid only for the client's subnet.
@@ -139,7 +139,7 @@ impl Reply {
             glue: Vec::new(),
             ede: None,
             ede_text: String::new(),
-            cut: false,
+            truncated: false,
             indivisible: false,
             by_client: false,
             follow: None,
@@ -164,22 +164,22 @@ impl Reply {
     }
 
     /// Header of the message.
-    pub fn metadata(&self, head: &RequestHeader, style: Style, cut: bool) -> Metadata {
-        let mut metadata = Metadata::new(head.id, MessageType::Response, head.op_code);
+    pub fn metadata(&self, header: &RequestHeader, style: Style, truncated: bool) -> Metadata {
+        let mut metadata = Metadata::new(header.id, MessageType::Response, header.op_code);
         metadata.authoritative = self.authoritative;
         metadata.authentic_data = self.authentic;
         // Clients need complete record sets of other zones. For service instances, `enable_truncate` decides.
-        metadata.truncation = cut && (style.truncate || self.is_indivisible());
-        metadata.recursion_desired = head.recursion_desired;
+        metadata.truncation = truncated && (style.truncate || self.is_indivisible());
+        metadata.recursion_desired = header.recursion_desired;
         metadata.recursion_available = style.recursion_available;
-        metadata.checking_disabled = head.checking_disabled;
+        metadata.checking_disabled = header.checking_disabled;
         metadata.response_code = self.code;
         metadata
     }
 
     /// OPT record of the message, if the client sent one.
-    pub fn edns(&self, head: &RequestHeader) -> Option<Edns> {
-        let client = head.edns.as_ref()?;
+    pub fn edns(&self, header: &RequestHeader) -> Option<Edns> {
+        let client = header.edns.as_ref()?;
         let mut edns = Edns::new();
         edns.set_max_payload(client.payload).set_dnssec_ok(client.dnssec_ok);
         if let Some(subnet) = client.subnet {
@@ -194,22 +194,23 @@ impl Reply {
         Some(edns)
     }
 
-    /// Encodes the response in at most `most` bytes. Leaves out nodes' metadata first, then answers from the end with their glue. Fails
+    /// Encodes the response in at most `max_bytes` bytes. Leaves out nodes' metadata first, then answers from the end with their glue. Fails
     /// only if the question alone does not fit.
     pub fn encode(
         &self,
-        head: &RequestHeader,
+        header: &RequestHeader,
         query: Option<&Query>,
         style: Style,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<Vec<u8>, ProtoError> {
-        let write = |answers, text, cut| self.write(head, query, style, most, Part { answers, text, cut });
-        let mut written = match write(self.answers.len(), true, self.cut)? {
+        let write =
+            |answers, text, truncated| self.write(header, query, style, max_bytes, Part { answers, text, truncated });
+        let mut written = match write(self.answers.len(), true, self.truncated)? {
             Ok(whole) => return Ok(whole),
             Err(written) => written,
         };
         if self.glue.iter().any(|(_, record)| record.record_type() == RecordType::TXT) {
-            written = match write(self.answers.len(), false, self.cut)? {
+            written = match write(self.answers.len(), false, self.truncated)? {
                 Ok(bare) => return Ok(bare),
                 Err(written) => written,
             };
@@ -220,7 +221,8 @@ impl Reply {
                 // Authority records and the extended error can be too long as well.
                 let Self { authoritative, authentic, indivisible, by_client, .. } = *self;
                 let bare = Self { authoritative, authentic, indivisible, by_client, ..Self::empty(self.code) };
-                let written = bare.write(head, query, style, most, Part { answers: 0, text: false, cut: true })?;
+                let written =
+                    bare.write(header, query, style, max_bytes, Part { answers: 0, text: false, truncated: true })?;
                 written.map_err(|_| ProtoError::Message("the question alone does not fit"))?
             }
         };
@@ -229,7 +231,9 @@ impl Reply {
             return Ok(best);
         }
         // Starts with the number that fitted before the limit. It is right unless glue follows.
-        let (mut fits, mut fails, mut next) = (0, self.answers.len().min(written + 1), written);
+        let mut fits = 0;
+        let mut fails = self.answers.len().min(written + 1);
+        let mut next = written;
         while fits + 1 < fails {
             let answers = next.clamp(fits + 1, fails - 1);
             match write(answers, false, true)? {
@@ -244,18 +248,18 @@ impl Reply {
     /// The message or, if it exceeds the limit, the number of answers that fitted.
     fn write(
         &self,
-        head: &RequestHeader,
+        header: &RequestHeader,
         query: Option<&Query>,
         style: Style,
-        most: usize,
+        max_bytes: usize,
         part: Part,
     ) -> Result<Result<Vec<u8>, usize>, ProtoError> {
-        let edns = self.edns(head).map(|mut edns| {
+        let edns = self.edns(header).map(|mut edns| {
             edns.set_rcode_high(self.code.high());
             edns
         });
         let names = if style.compress { 2 + part.answers + self.glue.len() } else { 0 };
-        let mut writer = Writer::new(most, names, edns.as_ref())?;
+        let mut writer = Writer::new(max_bytes, names, edns.as_ref())?;
         if let Some(query) = query {
             writer.question(query);
         }
@@ -276,7 +280,7 @@ impl Reply {
         if !writer.fits() {
             return Ok(Err(part.answers));
         }
-        writer.finish(self.metadata(head, style, part.cut)).map(Ok)
+        writer.finish(self.metadata(header, style, part.truncated)).map(Ok)
     }
 }
 
@@ -284,5 +288,5 @@ impl Reply {
 struct Part {
     answers: usize,
     text: bool,
-    cut: bool,
+    truncated: bool,
 }

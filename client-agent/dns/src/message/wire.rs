@@ -8,13 +8,13 @@ use hickory_proto::op::{Edns, Header, HeaderCounts, Metadata, Query};
 use hickory_proto::rr::{Name, RData, Record};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// Mark of a compression pointer.
-const POINTER: u16 = 0xc000;
+const POINTER_MARK: u16 = 0xc000;
 /// Maximum offset that a compression pointer can hold.
-const REACH: u16 = 0x3fff;
+const MAX_POINTER_OFFSET: u16 = 0x3fff;
 /// Number of slots that are searched for a name.
-const PROBES: usize = 8;
+const MAX_PROBES: usize = 8;
 
 /// A message under construction.
 #[derive(Debug)]
@@ -22,9 +22,9 @@ pub struct Writer {
     bytes: Vec<u8>,
     /// The OPT record. It comes last, and its space is reserved.
     opt: Vec<u8>,
-    most: usize,
+    max_bytes: usize,
     /// Offsets of names, in slots by their hash (open addressing); 0: a free slot. Empty: names are not compressed.
-    places: Vec<u16>,
+    offsets: Vec<u16>,
     /// Buffer for the current name, without the root label.
     name: Vec<u8>,
     counts: HeaderCounts,
@@ -42,20 +42,22 @@ pub enum Section {
 }
 
 impl Writer {
-    /// Begins a message of at most `most` bytes. `names`: approximate number of names; 0 disables compression.
-    pub fn new(most: usize, names: usize, edns: Option<&Edns>) -> Result<Self, ProtoError> {
+    /// Begins a message of at most `max_bytes` bytes. `names`: approximate number of names; 0 disables compression.
+    pub fn new(max_bytes: usize, names: usize, edns: Option<&Edns>) -> Result<Self, ProtoError> {
         let opt = edns.map(BinEncodable::to_bytes).transpose()?.unwrap_or_default();
         // Three new labels for each name, and free slots between them.
-        let places = if names == 0 { 0 } else { (names * 4).next_power_of_two().clamp(32, usize::from(REACH) + 1) };
-        let (bytes, counts) = (Vec::with_capacity(most.min(512)), HeaderCounts::default());
-        let mut new = Self { bytes, opt, most, places: vec![0; places], name: Vec::new(), counts };
-        new.bytes.resize(HEADER, 0);
+        let offsets =
+            if names == 0 { 0 } else { (names * 4).next_power_of_two().clamp(32, usize::from(MAX_POINTER_OFFSET) + 1) };
+        let bytes = Vec::with_capacity(max_bytes.min(512));
+        let counts = HeaderCounts::default();
+        let mut new = Self { bytes, opt, max_bytes, offsets: vec![0; offsets], name: Vec::new(), counts };
+        new.bytes.resize(HEADER_BYTES, 0);
         Ok(new)
     }
 
     /// Whether the message is within its limit.
     pub fn fits(&self) -> bool {
-        self.bytes.len() + self.opt.len() <= self.most
+        self.bytes.len() + self.opt.len() <= self.max_bytes
     }
 
     /// Adds the question.
@@ -77,8 +79,8 @@ impl Writer {
         self.data(&record.data)?;
         let long = ProtoError::Message("a record of more than 65535 bytes");
         let written = u16::try_from(self.bytes.len() - length - 2).map_err(|_| long)?;
-        if let Some(place) = self.bytes.get_mut(length..length + 2) {
-            place.copy_from_slice(&written.to_be_bytes());
+        if let Some(offset) = self.bytes.get_mut(length..length + 2) {
+            offset.copy_from_slice(&written.to_be_bytes());
         }
         let count = match section {
             Section::Answer => &mut self.counts.answers,
@@ -95,8 +97,8 @@ impl Writer {
         self.counts.additionals += u16::from(!self.opt.is_empty());
         self.bytes.extend_from_slice(&self.opt);
         let header = Header { metadata, counts: self.counts }.to_bytes()?;
-        if let Some(place) = self.bytes.get_mut(..HEADER) {
-            place.copy_from_slice(&header);
+        if let Some(offset) = self.bytes.get_mut(..HEADER_BYTES) {
+            offset.copy_from_slice(&header);
         }
         Ok(self.bytes)
     }
@@ -142,8 +144,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a name. `shorten`: whether it may be compressed.
-    fn name(&mut self, name: &Name, shorten: bool) {
+    /// Writes a name. `compress`: whether it may be compressed.
+    fn name(&mut self, name: &Name, compress: bool) {
         let mut whole = std::mem::take(&mut self.name);
         whole.clear();
         for label in name.iter() {
@@ -151,19 +153,19 @@ impl Writer {
             whole.push(u8::try_from(label.len()).unwrap_or(u8::MAX));
             whole.extend_from_slice(label);
         }
-        self.labels(&whole, shorten);
+        self.labels(&whole, compress);
         self.name = whole;
     }
 
     /// Writes labels until the rest of the name is already in the message.
-    fn labels(&mut self, mut rest: &[u8], shorten: bool) {
+    fn labels(&mut self, mut rest: &[u8], compress: bool) {
         while let Some(length) = rest.first() {
             let (label, after) = rest.split_at_checked(usize::from(*length) + 1).unwrap_or((rest, &[]));
-            let here = u16::try_from(self.bytes.len()).ok().filter(|here| *here <= REACH);
-            match self.place(label, rest) {
-                Some(Offset::Taken(place)) if shorten => return self.number(POINTER | place),
+            let here = u16::try_from(self.bytes.len()).ok().filter(|here| *here <= MAX_POINTER_OFFSET);
+            match self.offset(label, rest) {
+                Some(Offset::Taken(offset)) if compress => return self.number(POINTER_MARK | offset),
                 Some(Offset::Free(slot)) => {
-                    if let (Some(free), Some(here)) = (self.places.get_mut(slot), here) {
+                    if let (Some(free), Some(here)) = (self.offsets.get_mut(slot), here) {
                         *free = here;
                     }
                 }
@@ -176,16 +178,16 @@ impl Writer {
     }
 
     /// Offset of a name in the message, or a free slot for it. `None`: its slots are taken, so it will be written in full again.
-    fn place(&self, label: &[u8], name: &[u8]) -> Option<Offset> {
-        let last = self.places.len().checked_sub(1)?;
+    fn offset(&self, label: &[u8], name: &[u8]) -> Option<Offset> {
+        let last = self.offsets.len().checked_sub(1)?;
         // FNV-1a of the first label and the length of the name. Few names collide.
         let mix = |hash: usize, byte: &u8| (hash ^ usize::from(*byte)).wrapping_mul(0x0100_0193);
         let hash = label.iter().fold(0x811c_9dc5 ^ name.len(), mix);
-        (0..PROBES).map(|step| (hash ^ hash >> 15).wrapping_add(step) & last).find_map(|slot| {
-            let place = *self.places.get(slot)?;
-            match place {
+        (0..MAX_PROBES).map(|step| (hash ^ hash >> 15).wrapping_add(step) & last).find_map(|slot| {
+            let offset = *self.offsets.get(slot)?;
+            match offset {
                 0 => Some(Offset::Free(slot)),
-                _ => is_at(&self.bytes, usize::from(place), name).then_some(Offset::Taken(place)),
+                _ => is_at(&self.bytes, usize::from(offset), name).then_some(Offset::Taken(offset)),
             }
         })
     }
@@ -199,17 +201,17 @@ enum Offset {
 }
 
 /// Whether this name, without the root label, is at this offset of the message.
-fn is_at(message: &[u8], mut place: usize, mut name: &[u8]) -> bool {
+fn is_at(message: &[u8], mut offset: usize, mut name: &[u8]) -> bool {
     loop {
-        let Some((length, after)) = message.get(place..).and_then(<[u8]>::split_first) else { return false };
+        let Some((length, after)) = message.get(offset..).and_then(<[u8]>::split_first) else { return false };
         match (*length, after.first()) {
             (0, _) => return name.is_empty(),
             // Pointers lead back, so the loop ends.
-            (high @ 0xc0.., Some(low)) => place = usize::from(u16::from_be_bytes([high, *low]) & REACH),
+            (high @ 0xc0.., Some(low)) => offset = usize::from(u16::from_be_bytes([high, *low]) & MAX_POINTER_OFFSET),
             _ => {
                 let end = usize::from(*length) + 1;
-                match (message.get(place..place + end), name.split_at_checked(end)) {
-                    (Some(there), Some((label, rest))) if there == label => (place, name) = (place + end, rest),
+                match (message.get(offset..offset + end), name.split_at_checked(end)) {
+                    (Some(there), Some((label, rest))) if there == label => (offset, name) = (offset + end, rest),
                     _ => return false,
                 }
             }
@@ -263,9 +265,9 @@ mod tests {
             writer.question(&query);
             message.add_query(query);
             // Some messages are longer than a pointer can reach.
-            let most = if seed % 10 == 0 { 900 } else { 30 };
+            let max_bytes = if seed % 10 == 0 { 900 } else { 30 };
             for section in [Section::Answer, Section::Authority, Section::Additional] {
-                for _ in 0..rng.random_range(0..most) {
+                for _ in 0..rng.random_range(0..max_bytes) {
                     let record = Record::from_rdata(some_name(&mut rng), rng.random(), some_data(&mut rng));
                     if !writer.record(section, &record).unwrap() {
                         continue 'messages;

@@ -8,17 +8,17 @@ use siphasher::sip::SipHasher24;
 /// Code of the option.
 pub const OPTION: u16 = 10;
 /// Size of the client cookie in bytes.
-const CLIENT: usize = 8;
+const CLIENT_COOKIE_BYTES: usize = 8;
 /// Size of the server cookie in bytes.
-const SERVER: usize = 16;
+const SERVER_COOKIE_BYTES: usize = 16;
 /// Size of the option with both cookies, in bytes.
-pub const LEN: usize = 4 + CLIENT + SERVER;
+pub const OPTION_BYTES: usize = 4 + CLIENT_COOKIE_BYTES + SERVER_COOKIE_BYTES;
 /// Validity of a cookie in seconds.
-const VALID: u32 = 3600;
+const LIFETIME_SECS: u32 = 3600;
 /// Age in seconds from which a cookie is renewed.
-const FRESH: u32 = 1800;
+const RENEWAL_AGE_SECS: u32 = 1800;
 /// Tolerated clock skew into the future, in seconds.
-const AHEAD: u32 = 300;
+const MAX_CLOCK_SKEW_SECS: u32 = 300;
 
 /// Validity of a query's cookie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub enum CookieStatus {
     /// The cookie has an invalid length: FORMERR.
     Malformed,
     /// A client cookie without a valid server cookie. Contains the option for the response.
-    Unproven([u8; LEN]),
+    Unproven([u8; OPTION_BYTES]),
     /// A valid server cookie for this address. Contains the option for the response.
-    Proven([u8; LEN]),
+    Proven([u8; OPTION_BYTES]),
 }
 
 /// Makes and verifies cookies. The key is random at each start, so older cookies are invalid and are replaced in the next response.
@@ -57,24 +57,26 @@ impl CookieSigner {
         if !matches!(cookie.len(), 8 | 16..=40) {
             return CookieStatus::Malformed;
         }
-        let Some((client, server)) = cookie.split_first_chunk::<CLIENT>() else { return CookieStatus::Malformed };
+        let Some((client, server)) = cookie.split_first_chunk::<CLIENT_COOKIE_BYTES>() else {
+            return CookieStatus::Malformed;
+        };
         let made = |time| option(client, &self.sign(client, time, from));
-        if let Ok(server) = <&[u8; SERVER]>::try_from(server) {
+        if let Ok(server) = <&[u8; SERVER_COOKIE_BYTES]>::try_from(server) {
             let [1, 0, 0, 0, a, b, c, d, ..] = *server else { return CookieStatus::Unproven(made(now)) };
             let time = u32::from_be_bytes([a, b, c, d]);
             let age = now.wrapping_sub(time);
             // Not compared in constant time: timing reveals too little of the 64-bit hash within its validity of an hour.
             let ours = *server == self.sign(client, time, from);
-            if ours && (age <= VALID || age.wrapping_neg() <= AHEAD) {
-                let young = age <= FRESH || age.wrapping_neg() <= AHEAD;
+            if ours && (age <= LIFETIME_SECS || age.wrapping_neg() <= MAX_CLOCK_SKEW_SECS) {
+                let young = age <= RENEWAL_AGE_SECS || age.wrapping_neg() <= MAX_CLOCK_SKEW_SECS;
                 return CookieStatus::Proven(made(if young { time } else { now }));
             }
         }
         CookieStatus::Unproven(made(now))
     }
 
-    fn sign(&self, client: &[u8; CLIENT], time: u32, from: IpAddr) -> [u8; SERVER] {
-        let mut cookie = [0; SERVER];
+    fn sign(&self, client: &[u8; CLIENT_COOKIE_BYTES], time: u32, from: IpAddr) -> [u8; SERVER_COOKIE_BYTES] {
+        let mut cookie = [0; SERVER_COOKIE_BYTES];
         cookie[0] = 1;
         cookie[4..8].copy_from_slice(&time.to_be_bytes());
         let mut hasher = SipHasher24::new_with_keys(self.key.0, self.key.1);
@@ -89,12 +91,12 @@ impl CookieSigner {
     }
 }
 
-fn option(client: &[u8; CLIENT], server: &[u8; SERVER]) -> [u8; LEN] {
-    let mut option = [0; LEN];
+fn option(client: &[u8; CLIENT_COOKIE_BYTES], server: &[u8; SERVER_COOKIE_BYTES]) -> [u8; OPTION_BYTES] {
+    let mut option = [0; OPTION_BYTES];
     option[..2].copy_from_slice(&OPTION.to_be_bytes());
-    option[3] = (CLIENT + SERVER) as u8;
-    option[4..4 + CLIENT].copy_from_slice(client);
-    option[4 + CLIENT..].copy_from_slice(server);
+    option[3] = (CLIENT_COOKIE_BYTES + SERVER_COOKIE_BYTES) as u8;
+    option[4..4 + CLIENT_COOKIE_BYTES].copy_from_slice(client);
+    option[4 + CLIENT_COOKIE_BYTES..].copy_from_slice(server);
     option
 }
 
@@ -124,7 +126,7 @@ mod tests {
         CookieSigner::new((half(0), half(8)))
     }
 
-    fn asked(cookie: &str) -> Vec<u8> {
+    fn cookie_option(cookie: &str) -> Vec<u8> {
         let cookie = hex(cookie);
         [&[0, 3, 0, 1, 7, 0, 10, 0, u8::try_from(cookie.len()).unwrap()][..], &cookie].concat()
     }
@@ -138,11 +140,11 @@ mod tests {
         let from = "198.51.100.100".parse().unwrap();
         let made = hex("000a00182464c4abcf10c957010000005cf79f111f8130c3eee29480");
         assert_eq!(
-            signer.verify(&asked("2464c4abcf10c957"), from, 0x5cf7_9f11),
+            signer.verify(&cookie_option("2464c4abcf10c957"), from, 0x5cf7_9f11),
             CookieStatus::Unproven(made.try_into().unwrap())
         );
-        let held = asked("2464c4abcf10c957010000005cf79f111f8130c3eee29480");
-        let CookieStatus::Proven(renewed) = signer.verify(&held, from, 0x5cf7_9f11 + 1801) else {
+        let options = cookie_option("2464c4abcf10c957010000005cf79f111f8130c3eee29480");
+        let CookieStatus::Proven(renewed) = signer.verify(&options, from, 0x5cf7_9f11 + 1801) else {
             panic!("not known again")
         };
         assert_eq!(renewed[4..12], hex("2464c4abcf10c957"));
@@ -151,9 +153,12 @@ mod tests {
 
     #[test]
     fn only_what_we_made_for_this_address_and_of_late_proves_anything() {
-        let (signer, now) = (signer(SECRET), 1_000_000);
+        let signer = signer(SECRET);
+        let now = 1_000_000;
         let from = "192.0.2.1".parse().unwrap();
-        let CookieStatus::Unproven(made) = signer.verify(&asked("0102030405060708"), from, now) else { panic!() };
+        let CookieStatus::Unproven(made) = signer.verify(&cookie_option("0102030405060708"), from, now) else {
+            panic!()
+        };
         let proven = |options: &[u8], from: &str, now: u32| {
             matches!(signer.verify(options, from.parse().unwrap(), now), CookieStatus::Proven(_))
         };
@@ -161,7 +166,7 @@ mod tests {
         assert!(proven(&made, "192.0.2.1", now - 300), "a clock that was set back a little");
         assert!(!proven(&made, "192.0.2.2", now), "of another");
         assert!(!proven(&made, "192.0.2.1", now + 3601) && !proven(&made, "192.0.2.1", now - 301));
-        for at in 4..LEN {
+        for at in 4..OPTION_BYTES {
             let mut other = made;
             other[at] ^= 1;
             assert!(!proven(&other, "192.0.2.1", now), "byte {at}");
@@ -175,10 +180,10 @@ mod tests {
         let signer = signer(SECRET);
         let look = |options: &[u8]| signer.verify(options, [192, 0, 2, 1].into(), 1);
         for bad in [0, 7, 9, 15, 41] {
-            assert_eq!(look(&asked(&"00".repeat(bad))), CookieStatus::Malformed, "{bad}");
+            assert_eq!(look(&cookie_option(&"00".repeat(bad))), CookieStatus::Malformed, "{bad}");
         }
         for strange in [16, 24, 40] {
-            assert!(matches!(look(&asked(&"00".repeat(strange))), CookieStatus::Unproven(_)), "{strange}");
+            assert!(matches!(look(&cookie_option(&"00".repeat(strange))), CookieStatus::Unproven(_)), "{strange}");
         }
         for none in [&[][..], &[0, 10], &[0, 10, 0, 9, 1], &[0, 3, 0, 0]] {
             assert_eq!(look(none), CookieStatus::Absent, "{none:?}");

@@ -13,9 +13,9 @@ use std::time::Duration;
 use siphasher::sip::SipHasher13;
 
 /// Number of slots in each of the two rows, a power of two: 128 KiB in total.
-const PLACES: usize = 8192;
+const SLOTS_PER_ROW: usize = 8192;
 /// Burst: the allowance of this time may be used at once.
-const BURST: Duration = Duration::from_secs(1);
+const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 /// The table of slots.
 pub struct Rates {
@@ -32,7 +32,7 @@ impl std::fmt::Debug for Rates {
 impl Rates {
     /// Creates an empty table. `key`: random, so that attackers cannot target another network's slots.
     pub fn new(key: (u64, u64)) -> Self {
-        let row = || std::iter::repeat_with(AtomicU64::default).take(PLACES).collect();
+        let row = || std::iter::repeat_with(AtomicU64::default).take(SLOTS_PER_ROW).collect();
         Self { rows: [row(), row()], key }
     }
 
@@ -46,20 +46,20 @@ impl Rates {
         let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
         let mut left = false;
         for (row, hash) in self.rows.iter().zip([hash, hash >> 32]) {
-            let place = usize::try_from(hash % PLACES as u64).ok().and_then(|at| row.get(at));
+            let slot = usize::try_from(hash % SLOTS_PER_ROW as u64).ok().and_then(|at| row.get(at));
             // Both are updated, since either may be shared.
-            left |= place.is_some_and(|place| spend(place, now, step.max(1)));
+            left |= slot.is_some_and(|slot| spend(slot, now, step.max(1)));
         }
         left
     }
 }
 
 /// Updates one slot; `false`: its allowance is used up.
-fn spend(place: &AtomicU64, now: u64, step: u64) -> bool {
-    let most = now.saturating_add(u64::try_from(BURST.as_nanos()).unwrap_or(u64::MAX));
-    let next = |until: u64| Some(until.max(now).saturating_add(step)).filter(|next| *next <= most);
+fn spend(slot: &AtomicU64, now: u64, step: u64) -> bool {
+    let burst_end = now.saturating_add(u64::try_from(BURST_WINDOW.as_nanos()).unwrap_or(u64::MAX));
+    let next = |until: u64| Some(until.max(now).saturating_add(step)).filter(|next| *next <= burst_end);
     // No other memory depends on it.
-    place.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
 }
 
 /// The network of an address: its /24, or /56 for IPv6. A client that controls one address there may control all.

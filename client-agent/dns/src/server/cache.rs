@@ -17,18 +17,18 @@ const MAX_BYTES: usize = 16 << 20;
 /// Maximum number of cached queries.
 const MAX_ENTRIES: usize = 8192;
 /// Approximate maximum size of an entry in bytes.
-const ENTRY_BYTES: usize = 16 << 10;
+const MAX_ENTRY_BYTES: usize = 16 << 10;
 /// Maximum number of orders of a response.
 const MAX_ORDERS: usize = 64;
 /// Number of times that each order is served before new ones are drawn.
-const USES: usize = 64;
+const USES_PER_ORDER: usize = 64;
 
 struct Entry {
     source: Source,
     /// Whether the case of a query can be written into the response: it contains no other name.
     any_case: bool,
     orders: Vec<Box<[u8]>>,
-    wanted: usize,
+    target_orders: usize,
     next: usize,
     used: usize,
 }
@@ -41,7 +41,7 @@ impl Entry {
 
     /// Whether new orders must be drawn.
     fn is_used_up(&self) -> bool {
-        self.wanted > 1 && self.used >= self.wanted * USES
+        self.target_orders > 1 && self.used >= self.target_orders * USES_PER_ORDER
     }
 
     /// Writes the next order into `answer`; `false`: there is none.
@@ -83,7 +83,7 @@ impl AnswerCache {
             }
             return Err(0);
         }
-        let complete = entry.orders.len() >= entry.wanted && (entry.any_case || packet::is_lower(query.name));
+        let complete = entry.orders.len() >= entry.target_orders && (entry.any_case || packet::is_lower(query.name));
         if complete && entry.is_used_up() {
             self.bytes = self.bytes.saturating_sub(entry.bytes());
             entry.used = 0;
@@ -108,16 +108,16 @@ impl AnswerCache {
         let addresses = [RecordType::A, RecordType::AAAA];
         let any_case =
             compressed && reply.glue.is_empty() && reply.answers.iter().all(|r| addresses.contains(&r.record_type()));
-        if !(any_case || packet::is_lower(query.name)) || message.len() > ENTRY_BYTES {
+        if !(any_case || packet::is_lower(query.name)) || message.len() > MAX_ENTRY_BYTES {
             return;
         }
         if self.bytes + message.len() > MAX_BYTES || self.entries.len() >= MAX_ENTRIES {
             self.clear();
         }
-        let wanted = source.orders.min(ENTRY_BYTES / message.len().max(1)).clamp(1, MAX_ORDERS);
+        let target_orders = source.orders.min(MAX_ENTRY_BYTES / message.len().max(1)).clamp(1, MAX_ORDERS);
         match self.entries.get_mut(key) {
             Some(entry) => {
-                if entry.orders.len() < entry.wanted
+                if entry.orders.len() < entry.target_orders
                     && entry.source.version == source.version
                     && entry.source.is_current()
                 {
@@ -128,7 +128,7 @@ impl AnswerCache {
             None => {
                 self.bytes += key.len() + message.len();
                 let orders = vec![message.into()];
-                self.entries.insert(key.into(), Entry { source, any_case, orders, wanted, next: 0, used: 0 });
+                self.entries.insert(key.into(), Entry { source, any_case, orders, target_orders, next: 0, used: 0 });
             }
         }
     }
@@ -163,11 +163,13 @@ mod tests {
     /// After a pause of the process, a query may be read before the view is marked as silent.
     #[test]
     fn a_silent_view_is_not_served_from_the_cache() {
-        let (now, key) = (Instant::now(), &b"key"[..]);
+        let now = Instant::now();
+        let key = &b"key"[..];
         let view_version = Arc::new(ViewVersion::new(now));
         view_version.hear(now);
-        let (mut cache, mut answer) = (AnswerCache::default(), Vec::new());
-        let source = Source { view_version, version: 0, orders: 1, guard: None, ways: None };
+        let mut cache = AnswerCache::default();
+        let mut answer = Vec::new();
+        let source = Source { view_version, version: 0, orders: 1, guard: None, addressing: None };
         cache.insert(key, &QUERY, &Reply::empty(ResponseCode::NoError), source, vec![0; 100], true);
         assert_eq!(cache.serve(key, &QUERY, now, &mut answer), Ok(()));
         assert_eq!(cache.serve(key, &QUERY, now + Duration::from_secs(60), &mut answer), Err(0));
@@ -175,13 +177,16 @@ mod tests {
 
     #[test]
     fn orders_that_are_drawn_again_count_once() {
-        let (now, key) = (Instant::now(), &b"key"[..]);
+        let now = Instant::now();
+        let key = &b"key"[..];
         let view_version = Arc::new(ViewVersion::new(now));
-        let (mut cache, mut answer, mut drawn) = (AnswerCache::default(), Vec::new(), 0);
-        for _ in 0..20 * USES {
+        let mut cache = AnswerCache::default();
+        let mut answer = Vec::new();
+        let mut drawn = 0;
+        for _ in 0..20 * USES_PER_ORDER {
             if cache.serve(key, &QUERY, now, &mut answer).is_err() {
                 let source =
-                    Source { view_version: view_version.clone(), version: 0, orders: 3, guard: None, ways: None };
+                    Source { view_version: view_version.clone(), version: 0, orders: 3, guard: None, addressing: None };
                 cache.insert(key, &QUERY, &Reply::empty(ResponseCode::NoError), source, vec![0; 100], true);
                 drawn += 1;
             }

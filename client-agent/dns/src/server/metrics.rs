@@ -19,7 +19,7 @@ const CODES: [&str; 12] = [
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Tally([u32; CODES.len()]);
 
-fn place(code: u8) -> usize {
+fn code_index(code: u8) -> usize {
     usize::from(code).min(CODES.len() - 1)
 }
 
@@ -28,7 +28,7 @@ impl Tally {
     pub fn add(&mut self, message: &[u8]) {
         // The low four bits of the fourth byte.
         let code = message.get(3).map_or(u8::MAX, |b| b & 0x0f);
-        if let Some(count) = self.0.get_mut(place(code)) {
+        if let Some(count) = self.0.get_mut(code_index(code)) {
             *count += 1;
         }
     }
@@ -63,7 +63,7 @@ impl DnsMetrics {
     /// Counts responses: codes with their numbers.
     pub fn answered(&self, codes: &[(u8, u64)]) {
         for (code, count) in codes {
-            if let Some(counter) = self.codes.get(place(*code)) {
+            if let Some(counter) = self.codes.get(code_index(*code)) {
                 counter.increment(*count);
             }
         }

@@ -25,11 +25,11 @@ use crate::message::reply::{ClientEdns, Reply, RequestHeader};
 #[derive(Debug, Clone)]
 pub struct ParsedQuery {
     /// Header of the query.
-    pub head: RequestHeader,
+    pub header: RequestHeader,
     /// Question of the query.
     pub query: Query,
     /// Input for the lookup.
-    pub ask: QueryContext,
+    pub context: QueryContext,
     /// Whether the query was encrypted and padded, so that the response is padded too.
     padded: bool,
 }
@@ -37,8 +37,8 @@ pub struct ParsedQuery {
 impl ParsedQuery {
     /// Encodes the response within the size limit of the query's transport.
     pub fn encode(&self, setup: &Setup, reply: &Reply) -> Option<Vec<u8>> {
-        let max_bytes = self.ask.udp.unwrap_or(usize::from(u16::MAX));
-        let mut message = reply.encode(&self.head, Some(&self.query), setup.style(), max_bytes).ok()?;
+        let max_bytes = self.context.udp.unwrap_or(usize::from(u16::MAX));
+        let mut message = reply.encode(&self.header, Some(&self.query), setup.style(), max_bytes).ok()?;
         if self.padded {
             pad(&mut message);
         }
@@ -73,9 +73,15 @@ impl Handler<'_> {
         let parsed = self.read_query(request).ok_or_else(|| parse_error(request.as_slice()))?;
         let reply = match early_error(self.setup, &parsed) {
             Some(code) => Some(Reply { authoritative: false, ..Reply::empty(code) }.into()),
-            None => {
-                resolve::cached(self.setup, self.views, self.failover, &parsed.ask, self.now, self.first_instance, rng)
-            }
+            None => resolve::cached(
+                self.setup,
+                self.views,
+                self.failover,
+                &parsed.context,
+                self.now,
+                self.first_instance,
+                rng,
+            ),
         };
         Ok((parsed, reply))
     }
@@ -88,28 +94,33 @@ impl Handler<'_> {
         let is_encrypted = !is_udp && request.protocol() != Protocol::Tcp;
 
         let max_payload = if is_udp { self.max_udp_bytes } else { u16::MAX };
-        let head = RequestHeader {
+        let header = RequestHeader {
             id: metadata.id,
             op_code: metadata.op_code,
             recursion_desired: metadata.recursion_desired,
             checking_disabled: metadata.checking_disabled,
             edns: request.edns.as_ref().map(|edns| client_edns(edns, max_payload)),
         };
-        let ask = QueryContext {
+        let context = QueryContext {
             owner: query.name().clone(),
             qtype: query.query_type(),
-            udp: is_udp.then(|| head.most_udp()),
-            edns: head.edns.is_some(),
+            udp: is_udp.then(|| header.max_udp_bytes()),
+            edns: header.edns.is_some(),
             unix: self.unix,
             local: uses_virtual_addresses(self.setup, request.src()),
-            from: Some(head.client().unwrap_or(request.src().ip()).to_canonical()),
+            from: Some(header.client().unwrap_or(request.src().ip()).to_canonical()),
             dnssec: Dnssec {
-                ok: head.edns.as_ref().is_some_and(|edns| edns.dnssec_ok),
+                ok: header.edns.as_ref().is_some_and(|edns| edns.dnssec_ok),
                 checking_disabled: metadata.checking_disabled,
                 authentic_data: metadata.authentic_data,
             },
         };
-        Some(ParsedQuery { head, query: query.clone(), ask, padded: is_encrypted && is_padded(request.as_slice()) })
+        Some(ParsedQuery {
+            header,
+            query: query.clone(),
+            context,
+            padded: is_encrypted && is_padded(request.as_slice()),
+        })
     }
 }
 
@@ -123,19 +134,19 @@ pub(crate) fn parse(bytes: &[u8], client: SocketAddr, protocol: Protocol) -> Res
 
 /// Whether a client gets virtual addresses for other datacenters: the tunnel is on, and the client runs on this machine.
 pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool {
-    setup.reach.is_some() && client.ip().to_canonical().is_loopback()
+    setup.tunnel.is_some() && client.ip().to_canonical().is_loopback()
 }
 
 /// The error for a query that is refused before any lookup.
 pub(crate) fn early_error(setup: &Setup, parsed: &ParsedQuery) -> Option<ResponseCode> {
-    let is_transfer = matches!(parsed.ask.qtype, RecordType::AXFR | RecordType::IXFR);
-    if (is_transfer || parsed.head.op_code == OpCode::Update) && setup.config.zones.contains(&parsed.ask.owner) {
+    let is_transfer = matches!(parsed.context.qtype, RecordType::AXFR | RecordType::IXFR);
+    if (is_transfer || parsed.header.op_code == OpCode::Update) && setup.config.zones.contains(&parsed.context.owner) {
         return Some(ResponseCode::Refused);
     }
-    if parsed.head.op_code != OpCode::Query {
+    if parsed.header.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
     }
-    if parsed.head.edns.as_ref().is_some_and(|edns| edns.version != 0) {
+    if parsed.header.edns.as_ref().is_some_and(|edns| edns.version != 0) {
         return Some(ResponseCode::BADVERS);
     }
     if !matches!(parsed.query.query_class(), DNSClass::IN | DNSClass::ANY) {

@@ -32,7 +32,7 @@ pub struct Clock {
     /// Wall-clock time.
     pub unix: fn() -> SystemTime,
     /// An unpredictable random number.
-    pub chance: fn() -> u64,
+    pub random: fn() -> u64,
 }
 
 impl Clock {
@@ -92,32 +92,33 @@ pub enum StreamOutcome {
 
 impl Shared {
     /// Resolves a question that must wait, under a new trace that all its calls carry.
-    pub async fn resolve(&self, setup: &Setup, ask: &QueryContext, deadline: Instant) -> Reply {
-        let chance = self.clock.chance;
+    pub async fn resolve(&self, setup: &Setup, context: &QueryContext, deadline: Instant) -> Reply {
+        let random = self.clock.random;
         let began = (self.clock.now)();
-        let trace = Trace::begin((u128::from(chance()) << 64) | u128::from(chance()), chance());
-        let (id, own) = (trace.id(), trace.span());
-        let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %ask.owner, kind = %ask.qtype);
+        let trace = Trace::begin((u128::from(random()) << 64) | u128::from(random()), random());
+        let id = trace.id();
+        let own = trace.span();
+        let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %context.owner, kind = %context.qtype);
 
         let views = self.views.under(trace);
-        let tcp = ask.udp.is_none();
-        let work = resolve::resolve(setup, &views, self.failover.as_ref(), ask, tcp, deadline, self.clock.now)
+        let tcp = context.udp.is_none();
+        let work = resolve::resolve(setup, &views, self.failover.as_ref(), context, tcp, deadline, self.clock.now)
             .instrument(span.clone());
         let late = || Reply::empty(ResponseCode::ServFail);
         let reply = tokio::time::timeout_at(deadline.into(), work).await.unwrap_or_else(|_| late());
 
-        let took = (self.clock.now)().saturating_duration_since(began);
-        self.metrics.waited(took);
-        let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let elapsed = (self.clock.now)().saturating_duration_since(began);
+        self.metrics.waited(elapsed);
+        let ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         span.in_scope(|| tracing::debug!(ms, code = %reply.code, answers = reply.answers.len(), "DNS query answered"));
         reply
     }
 
     /// Timeout of a query: the configured one, or the sum of the recursors' timeouts if that is longer, up to 10 s.
-    pub fn patience(&self, setup: &Setup) -> Duration {
+    pub fn query_timeout(&self, setup: &Setup) -> Duration {
         let recursors = u32::try_from(setup.config.recursors.len()).unwrap_or(u32::MAX);
         let recursion = setup.config.recursor_timeout.saturating_mul(recursors);
-        recursion.min(Duration::from_secs(10)).max(setup.config.patience)
+        recursion.min(Duration::from_secs(10)).max(setup.config.query_timeout)
     }
 
     /// Answers a message over a stream; `None`: it gets no response.
@@ -145,7 +146,7 @@ impl Shared {
             max_udp_bytes: MAX_UDP,
             first_instance: None,
         };
-        let mut rng = SmallRng::seed_from_u64((self.clock.chance)());
+        let mut rng = SmallRng::seed_from_u64((self.clock.random)());
         let request = request::parse(bytes, client, protocol);
 
         let answer = match request.and_then(|request| handler.handle(&request, &mut rng)) {
@@ -164,8 +165,8 @@ impl Shared {
         let reply = match self.waiting.try_acquire() {
             Err(_) => Reply::empty(ResponseCode::ServFail),
             Ok(_permit) => {
-                let deadline = (self.clock.now)() + self.patience(&query.setup);
-                self.resolve(&query.setup, &query.parsed.ask, deadline).await
+                let deadline = (self.clock.now)() + self.query_timeout(&query.setup);
+                self.resolve(&query.setup, &query.parsed.context, deadline).await
             }
         };
         self.answered(&query, &reply)

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use crate::config::TcpLimits;
 
-/// Maximum size of a query in bytes, which no real query reaches.
-pub(crate) const MAX_QUERY: usize = 4096;
+/// Maximum size of a query in bytes; real queries are much smaller.
+pub(crate) const MAX_QUERY_BYTES: usize = 4096;
 /// Maximum number of queries in flight on a connection.
 pub(crate) const MAX_IN_FLIGHT: usize = 32;
 /// Responses are sent together until they exceed this size in bytes.
-pub(crate) const BATCH: usize = 32 * 1024;
+pub(crate) const MAX_BATCH_BYTES: usize = 32 * 1024;
 /// Timeout for receiving a query, from its first byte.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for sending a response.
@@ -70,29 +70,29 @@ impl<T> ConnectionTable<T> {
     /// Adds a connection. Returns its ID and the handles of connections that must be closed for it. `None`: no idle one could be closed.
     pub(crate) fn admit(&mut self, now: Instant, ip: IpAddr, limits: &TcpLimits, handle: T) -> Option<(u64, Vec<T>)> {
         let client = client(ip);
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         // After a reload lowered the limit, several must be closed.
         while self.by_client.get(&client).map_or(0, BTreeSet::len) >= limits.per_client.max(1) {
             let of_this = self.by_client.get(&client)?.iter().filter_map(|id| Some((self.taken.get(id)?.idle?, *id)));
             let (_, oldest) = of_this.min()?;
-            gone.extend(self.leave(oldest));
+            evicted.extend(self.remove(oldest));
         }
         while self.taken.len() >= limits.connections.max(1) {
             let (_, oldest) = *self.idle.first()?;
-            gone.extend(self.leave(oldest));
+            evicted.extend(self.remove(oldest));
         }
         let id = self.next;
         self.next += 1;
         self.taken.insert(id, Connection { client, idle: Some(now), handle });
         self.by_client.entry(client).or_default().insert(id);
         self.idle.insert((now, id));
-        Some((id, gone))
+        Some((id, evicted))
     }
 
     /// Sets whether the connection has queries in flight.
-    pub(crate) fn set_busy(&mut self, now: Instant, id: u64, waited: bool) {
+    pub(crate) fn set_busy(&mut self, now: Instant, id: u64, busy: bool) {
         let Some(connection) = self.taken.get_mut(&id) else { return };
-        match (connection.idle, waited) {
+        match (connection.idle, busy) {
             (Some(since), true) => {
                 self.idle.remove(&(since, id));
                 connection.idle = None;
@@ -106,7 +106,7 @@ impl<T> ConnectionTable<T> {
     }
 
     /// Removes a connection.
-    pub(crate) fn leave(&mut self, id: u64) -> Option<T> {
+    pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         let connection = self.taken.remove(&id)?;
         if let Some(since) = connection.idle {
             self.idle.remove(&(since, id));
@@ -127,16 +127,16 @@ impl<T> ConnectionTable<T> {
 }
 
 /// The next complete query in the buffer, and the bytes that it takes with its length.
-fn next_query(came: &[u8]) -> Result<Option<(&[u8], usize)>, MessageTooLong> {
-    let Some((length, rest)) = came.split_first_chunk::<2>() else { return Ok(None) };
+fn next_query(read_buf: &[u8]) -> Result<Option<(&[u8], usize)>, MessageTooLong> {
+    let Some((length, rest)) = read_buf.split_first_chunk::<2>() else { return Ok(None) };
     let length = usize::from(u16::from_be_bytes(*length));
-    if length > MAX_QUERY {
+    if length > MAX_QUERY_BYTES {
         return Err(MessageTooLong);
     }
     Ok(rest.get(..length).map(|question| (question, length + 2)))
 }
 
-/// The message exceeds [`MAX_QUERY`].
+/// The message exceeds [`MAX_QUERY_BYTES`].
 #[derive(Debug, PartialEq, Eq)]
 struct MessageTooLong;
 
@@ -161,15 +161,15 @@ mod tests {
         // A client that got a response.
         table.set_busy(at(2), a, true);
         table.set_busy(at(3), a, false);
-        let (c, gone) = table.admit(at(4), ip(1), &limits, "c").unwrap();
-        assert_eq!(gone, ["b"], "of the same address");
-        assert!(table.leave(b).is_none());
-        let (_, gone) = table.admit(at(5), ip(2), &limits, "d").unwrap();
-        assert!(gone.is_empty());
+        let (c, evicted) = table.admit(at(4), ip(1), &limits, "c").unwrap();
+        assert_eq!(evicted, ["b"], "of the same address");
+        assert!(table.remove(b).is_none());
+        let (_, evicted) = table.admit(at(5), ip(2), &limits, "d").unwrap();
+        assert!(evicted.is_empty());
         table.set_busy(at(5), a, true);
-        let (_, gone) = table.admit(at(6), ip(3), &limits, "e").unwrap();
-        assert_eq!(gone, ["c"], "of all; one that is waited on stays");
-        assert!(table.leave(c).is_none());
+        let (_, evicted) = table.admit(at(6), ip(3), &limits, "e").unwrap();
+        assert_eq!(evicted, ["c"], "of all; a busy connection stays");
+        assert!(table.remove(c).is_none());
         assert_eq!(table.len(), 3);
     }
 
@@ -184,11 +184,11 @@ mod tests {
         assert!(table.admit(now, "::ffff:10.0.0.1".parse().unwrap(), &limits, 2).is_none(), "in other words");
         let (b, _) = table.admit(now, ip(2), &limits, 3).unwrap();
         table.set_busy(now, b, true);
-        assert!(table.admit(now, ip(3), &limits, 4).is_none(), "all places");
-        assert_eq!(table.leave(a), Some(1));
+        assert!(table.admit(now, ip(3), &limits, 4).is_none(), "all slots are in use");
+        assert_eq!(table.remove(a), Some(1));
         assert!(table.admit(now, ip(3), &limits, 5).is_some());
         for id in [b, b + 1] {
-            table.leave(id);
+            table.remove(id);
         }
         assert!(table.taken.is_empty() && table.by_client.is_empty() && table.idle.is_empty(), "{table:?}");
     }
@@ -212,15 +212,15 @@ mod tests {
         for n in 0..10 {
             table.admit(now, ip(n), &TcpLimits::default(), n).unwrap();
         }
-        let (_, gone) = table.admit(now, ip(99), &TcpLimits { connections: 4, ..TcpLimits::default() }, 99).unwrap();
-        assert_eq!((gone.len(), table.len()), (7, 4));
+        let (_, evicted) = table.admit(now, ip(99), &TcpLimits { connections: 4, ..TcpLimits::default() }, 99).unwrap();
+        assert_eq!((evicted.len(), table.len()), (7, 4));
     }
 
     #[test]
     fn questions_in_pieces() {
-        let came = [0, 3, 1, 2, 3, 0, 1];
-        assert_eq!(next_query(&came), Ok(Some((&[1_u8, 2, 3][..], 5))));
-        for short in [&came[..0], &came[..1], &came[..4], &came[5..]] {
+        let read_buf = [0, 3, 1, 2, 3, 0, 1];
+        assert_eq!(next_query(&read_buf), Ok(Some((&[1_u8, 2, 3][..], 5))));
+        for short in [&read_buf[..0], &read_buf[..1], &read_buf[..4], &read_buf[5..]] {
             assert_eq!(next_query(short), Ok(None));
         }
         assert_eq!(next_query(&[0x10, 0x01]), Err(MessageTooLong));

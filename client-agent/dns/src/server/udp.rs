@@ -21,14 +21,15 @@ use crate::response_limit;
 use crate::response_limit::ClientLimit;
 
 /// Number of packets after which other tasks run.
-const TURN: usize = 64;
+const PACKETS_PER_YIELD: usize = 64;
 
 /// Runs a worker. It reads packets in batches, and answers most of them immediately.
 pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: Tasks, stop: CancellationToken) {
     let rng = SmallRng::seed_from_u64(rand::random());
     let mut worker = Worker::failing_over(shared.views.clone(), shared.failover.clone(), shared.setup.load_full(), rng);
-    let (mut queries, mut responses) = (Batch::default(), Batch::default());
-    let mut turn = 0;
+    let mut queries = Batch::default();
+    let mut responses = Batch::default();
+    let mut since_yield = 0;
     loop {
         tokio::select! {
             biased;
@@ -41,11 +42,12 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
         let setup = shared.setup.load();
         worker.reload(&setup);
         let limits = &setup.config.udp;
-        let (now, unix) = (Instant::now(), shared.clock.seconds());
+        let now = Instant::now();
+        let unix = shared.clock.seconds();
         let mut codes = Tally::default();
         socket.try_recv(&mut queries);
-        for (packet, ends) in queries.packets() {
-            let from = ends.client;
+        for (packet, addresses) in queries.packets() {
+            let from = addresses.client;
             if !response_limit::is_client_port(from.port()) {
                 continue;
             }
@@ -65,10 +67,12 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                 Outcome::Ignored => continue,
                 Outcome::Wait(waiting) => match shared.waiting.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        let (socket, shared, stop) = (socket.clone(), shared.clone(), stop.clone());
+                        let socket = socket.clone();
+                        let shared = shared.clone();
+                        let stop = stop.clone();
                         let client_limit = client_limit.map(|client_limit| (client_limit, packet.to_vec()));
                         tasks.spawn(async move {
-                            wait(&socket, &shared, ends, &waiting, client_limit, &stop).await;
+                            wait(&socket, &shared, addresses, &waiting, client_limit, &stop).await;
                             drop(permit);
                         });
                         continue;
@@ -81,15 +85,15 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
             if let Some(reason) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
                 shared.metrics.limited(reason);
             }
-            responses.push(worker.answer(), ends);
+            responses.push(worker.answer(), addresses);
             codes.add(worker.answer());
         }
         socket.try_send_all(&mut responses);
         shared.metrics.batch(&codes, now.elapsed());
         // A read without packets counts too, since it may fail again at once.
-        turn += queries.packets().count().max(1);
-        if turn >= TURN {
-            turn = 0;
+        since_yield += queries.packets().count().max(1);
+        if since_yield >= PACKETS_PER_YIELD {
+            since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
@@ -99,16 +103,16 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
 async fn wait(
     socket: &AnswerSocket,
     shared: &Shared,
-    ends: QueryAddresses,
+    addresses: QueryAddresses,
     waiting: &ParsedQuery,
     client_limit: Option<(ClientLimit, Vec<u8>)>,
     stop: &CancellationToken,
 ) {
     let setup = shared.setup.load_full();
-    let deadline = Instant::now() + shared.patience(&setup);
+    let deadline = Instant::now() + shared.query_timeout(&setup);
     let reply = tokio::select! {
         () = stop.cancelled() => return,
-        reply = Box::pin(shared.resolve(&setup, &waiting.ask, deadline)) => reply,
+        reply = Box::pin(shared.resolve(&setup, &waiting.context, deadline)) => reply,
     };
     shared.metrics.answered(&[(reply.code.low(), 1)]);
     if let Some(mut message) = waiting.encode(&setup, &reply) {
@@ -116,6 +120,6 @@ async fn wait(
         {
             shared.metrics.limited(reason);
         }
-        let _ = socket.send(&message, ends).await;
+        let _ = socket.send(&message, addresses).await;
     }
 }

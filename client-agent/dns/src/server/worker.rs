@@ -14,12 +14,12 @@ use super::cache::AnswerCache;
 use super::request::{self, Handler, ParsedQuery};
 use crate::lookup::answer::Setup;
 use crate::message::packet;
-use crate::message::packet::{FastQuery, MAX_KEY, Packet};
+use crate::message::packet::{FastQuery, MAX_KEY_BYTES, Packet};
 use crate::message::reply::{MAX_UDP, Reply};
 use crate::response_limit::{Admission, ClientLimit, LimitReason};
 
 /// Flag in cache keys: the response is for clients on this machine.
-const LOCAL: u8 = 4;
+const LOCAL_CLIENT_FLAG: u8 = 4;
 
 /// Result of a packet.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl Worker {
         unix: u64,
     ) -> Outcome {
         match entry {
-            Admission::Answer(most) => self.take_within(bytes, client, now, unix, most),
+            Admission::Answer(max_bytes) => self.handle_within(bytes, client, now, unix, max_bytes),
             Admission::Truncate(reason) => {
                 client_limit.truncate(bytes, &mut self.answer);
                 Outcome::Limited(reason)
@@ -106,34 +106,34 @@ impl Worker {
 
     /// Handles a packet. `unix`: Unix time in seconds.
     pub fn take(&mut self, bytes: &[u8], client: SocketAddr, now: Instant, unix: u64) -> Outcome {
-        self.take_within(bytes, client, now, unix, MAX_UDP)
+        self.handle_within(bytes, client, now, unix, MAX_UDP)
     }
 
-    /// Handles a packet with a response of at most `most` bytes (at least 512), regardless of the client's limit.
-    fn take_within(&mut self, bytes: &[u8], client: SocketAddr, now: Instant, unix: u64, most: u16) -> Outcome {
-        let mut plain = match packet::read(bytes) {
+    /// Handles a packet with a response of at most `max_bytes` bytes (at least 512), regardless of the client's limit.
+    fn handle_within(&mut self, bytes: &[u8], client: SocketAddr, now: Instant, unix: u64, max_bytes: u16) -> Outcome {
+        let mut fast = match packet::read(bytes) {
             Packet::Ignore => return Outcome::Ignored,
-            Packet::Other => return self.handle_uncached(bytes, client, now, unix, most, None),
-            Packet::FastQuery(plain) => plain,
+            Packet::Other => return self.handle_uncached(bytes, client, now, unix, max_bytes, None),
+            Packet::FastQuery(fast) => fast,
         };
 
         // The size is limited before the key is built, so that queries with the same limit share an entry.
-        plain.edns = plain.edns.map(|(size, dnssec_ok)| (size.min(most), dnssec_ok));
-        let mut key = [0; MAX_KEY];
-        let len = packet::key(&plain, &mut key);
+        fast.edns = fast.edns.map(|(size, dnssec_ok)| (size.min(max_bytes), dnssec_ok));
+        let mut key = [0; MAX_KEY_BYTES];
+        let len = packet::key(&fast, &mut key);
         let key = &mut key[..len];
         if let Some(flags) = key.last_mut().filter(|_| request::uses_virtual_addresses(&self.setup, client)) {
-            *flags |= LOCAL;
+            *flags |= LOCAL_CLIENT_FLAG;
         }
 
-        match self.cache.serve(key, &plain, now, &mut self.answer) {
+        match self.cache.serve(key, &fast, now, &mut self.answer) {
             Ok(()) => {
                 self.hits += 1;
                 Outcome::Answered
             }
             Err(cached_orders) => {
-                let miss = CacheMiss { key, query: &plain, cached_orders };
-                self.handle_uncached(bytes, client, now, unix, most, Some(miss))
+                let miss = CacheMiss { key, query: &fast, cached_orders };
+                self.handle_uncached(bytes, client, now, unix, max_bytes, Some(miss))
             }
         }
     }

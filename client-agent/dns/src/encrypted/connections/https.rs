@@ -22,10 +22,10 @@ use super::Traffic;
 use crate::encrypted::https::{Query, QueryError, answered, query, refused};
 use crate::server::shared::Shared;
 use crate::server::tcp::connections::Slot;
-use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY, QUERY_TIMEOUT};
+use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY_BYTES, QUERY_TIMEOUT};
 
 /// Maximum size of a request's head in bytes. It holds the query in the URL, and headers.
-const HEAD: usize = 16 << 10;
+const MAX_HEAD_BYTES: usize = 16 << 10;
 
 /// Spawns the tasks of HTTP/2 streams, which end with their connection.
 #[derive(Clone)]
@@ -47,20 +47,25 @@ pub(crate) async fn serve(
 ) {
     let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
     let traffic = Traffic::new(slot);
-    let asked = traffic.clone();
+    let service_traffic = traffic.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        let (shared, traffic) = (shared.clone(), asked.clone());
+        let shared = shared.clone();
+        let traffic = service_traffic.clone();
         async move { Ok::<_, Infallible>(answer(request, client, &shared, &traffic).await) }
     });
     let io = TokioIo::new(stream);
     let connection = async {
         if http2 {
             let mut builder = http2::Builder::new(Streams(tasks));
-            builder.max_concurrent_streams(MAX_IN_FLIGHT as u32).max_header_list_size(HEAD as u32);
+            builder.max_concurrent_streams(MAX_IN_FLIGHT as u32).max_header_list_size(MAX_HEAD_BYTES as u32);
             builder.serve_connection(io, service).await
         } else {
             // The idle timeout also covers heads.
-            http1::Builder::new().header_read_timeout(None).max_buf_size(HEAD).serve_connection(io, service).await
+            http1::Builder::new()
+                .header_read_timeout(None)
+                .max_buf_size(MAX_HEAD_BYTES)
+                .serve_connection(io, service)
+                .await
         }
     };
     tokio::select! {
@@ -79,9 +84,9 @@ async fn answer(
 ) -> Response<Full<Bytes>> {
     let (parts, body) = request.into_parts();
     let found = match query(&parts) {
-        Ok(Query::Whole(bytes)) if bytes.len() > MAX_QUERY => Err(TOO_LONG),
+        Ok(Query::Whole(bytes)) if bytes.len() > MAX_QUERY_BYTES => Err(TOO_LONG),
         Ok(Query::Whole(bytes)) => Ok(bytes),
-        Ok(Query::InBody) => match timeout(QUERY_TIMEOUT, Limited::new(body, MAX_QUERY).collect()).await {
+        Ok(Query::InBody) => match timeout(QUERY_TIMEOUT, Limited::new(body, MAX_QUERY_BYTES).collect()).await {
             Ok(Ok(body)) => Ok(body.to_bytes().into()),
             Ok(Err(error)) if error.is::<LengthLimitError>() => Err(TOO_LONG),
             Ok(Err(_)) => Err(QueryError(StatusCode::BAD_REQUEST, "the body could not be read")),

@@ -16,10 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{HANDSHAKE, Traffic};
+use super::{HANDSHAKE_TIMEOUT, Traffic};
 use crate::server::shared::Shared;
 use crate::server::tcp::connections::ConnectionLimit;
-use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY, QUERY_TIMEOUT, WRITE_TIMEOUT};
+use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY_BYTES, QUERY_TIMEOUT, WRITE_TIMEOUT};
 
 const ALPN: &[&[u8]] = &[b"doq"];
 /// The protocol of requests. hickory has a variant for QUIC only together with its own QUIC transport, which is not built. Responses are
@@ -27,7 +27,7 @@ const ALPN: &[&[u8]] = &[b"doq"];
 const PROTOCOL: Protocol = Protocol::Tls;
 /// Maximum number of handshakes with clients that have not proven their address. Further clients must prove it first, which takes a round
 /// trip.
-const UNPROVEN: usize = 64;
+const MAX_UNPROVEN_HANDSHAKES: usize = 64;
 
 // Error codes of RFC 9250, section 4.3.
 const NO_ERROR: VarInt = VarInt::from_u32(0);
@@ -42,7 +42,7 @@ pub(crate) fn listen(socket: UdpSocket, material: &Arc<Material>) -> io::Result<
         .max_concurrent_bidi_streams(VarInt::from_u32(MAX_IN_FLIGHT as u32))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None)
-        .stream_receive_window(VarInt::from_u32(2 * MAX_QUERY as u32))
+        .stream_receive_window(VarInt::from_u32(2 * MAX_QUERY_BYTES as u32))
         .send_window(256 << 10);
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     server.transport_config(Arc::new(transport));
@@ -57,7 +57,7 @@ pub(crate) async fn accept(
     tasks: Tasks,
     stop: CancellationToken,
 ) {
-    let unproven = Arc::new(Semaphore::new(UNPROVEN));
+    let unproven = Arc::new(Semaphore::new(MAX_UNPROVEN_HANDSHAKES));
     while let Some(Some(incoming)) = stop.run_until_cancelled(endpoint.accept()).await {
         if !shared.setup.load().config.encrypted.admits(incoming.remote_address().ip()) {
             incoming.refuse();
@@ -72,7 +72,9 @@ pub(crate) async fn accept(
                 continue;
             }
         };
-        let (shared, limit, stop) = (shared.clone(), limit.clone(), stop.clone());
+        let shared = shared.clone();
+        let limit = limit.clone();
+        let stop = stop.clone();
         tasks.spawn(Box::pin(connection(incoming, permit, shared, limit, stop)));
     }
     endpoint.close(NO_ERROR, b"");
@@ -96,7 +98,9 @@ async fn connection(
         },
     };
     let Ok(connecting) = incoming.accept() else { return };
-    let Some(Ok(Ok(connection))) = stop.run_until_cancelled(timeout(HANDSHAKE, connecting)).await else { return };
+    let Some(Ok(Ok(connection))) = stop.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, connecting)).await else {
+        return;
+    };
     drop(unproven);
     let Some(slot) = early.or_else(|| limit.admit(&shared, client.ip(), &stop)) else {
         return connection.close(EXCESSIVE_LOAD, b"all connections are in use");
@@ -164,7 +168,7 @@ async fn read(from: &mut RecvStream) -> Result<Option<Vec<u8>>, VarInt> {
         return Ok(None);
     }
     let length = usize::from(u16::from_be_bytes(length));
-    if length > MAX_QUERY {
+    if length > MAX_QUERY_BYTES {
         return Err(PROTOCOL_ERROR);
     }
     let mut query = vec![0; length];

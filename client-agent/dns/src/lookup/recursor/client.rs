@@ -13,11 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout_at;
 
-use super::{Dnssec, RecursorReply, judge, order, question};
+use super::{Dnssec, RecursorReply, classify, order, question};
 use crate::config::Config;
 
 /// Asks the recursors in order; `None`: none has answered.
-pub async fn ask(
+pub async fn forward(
     config: &Config,
     connections: &Connections,
     query: &Query,
@@ -27,16 +27,16 @@ pub async fn ask(
 ) -> Option<Message> {
     let recursors = order(config, &mut rand::rng());
     for recursor in recursors {
-        let within = config.recursor_timeout.clamp(Duration::from_millis(1), Duration::from_secs(30));
-        let deadline = Instant::now() + within;
-        let asked = question(rand::random(), query, payload, dnssec);
+        let timeout = config.recursor_timeout.clamp(Duration::from_millis(1), Duration::from_secs(30));
+        let deadline = Instant::now() + timeout;
+        let request = question(rand::random(), query, payload, dnssec);
         let answer = async {
             if recursor.is_encrypted() {
-                let answer = connections.ask(&recursor, &asked, within).await.map_err(io::Error::other)?;
+                let answer = connections.forward(&recursor, &request, timeout).await.map_err(io::Error::other)?;
                 let refused = matches!(answer.metadata.response_code, ResponseCode::ServFail | ResponseCode::Refused);
-                return Ok((!refused && answer.queries == asked.queries).then_some(answer));
+                return Ok((!refused && answer.queries == request.queries).then_some(answer));
             }
-            one(recursor.addr, &asked, tcp).await
+            exchange_unencrypted(recursor.addr, &request, tcp).await
         };
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(Some(answer))) => return Some(answer),
@@ -48,8 +48,8 @@ pub async fn ask(
     None
 }
 
-async fn one(recursor: SocketAddr, asked: &Message, tcp: bool) -> io::Result<Option<Message>> {
-    let bytes = asked.to_vec().map_err(io::Error::other)?;
+async fn exchange_unencrypted(recursor: SocketAddr, request: &Message, tcp: bool) -> io::Result<Option<Message>> {
+    let bytes = request.to_vec().map_err(io::Error::other)?;
     if !tcp {
         // A new socket for each query: the system chooses a random port, and a connected socket receives only from this recursor.
         let any: SocketAddr =
@@ -60,7 +60,7 @@ async fn one(recursor: SocketAddr, asked: &Message, tcp: bool) -> io::Result<Opt
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let len = socket.recv(&mut buffer).await?;
-            match judge(buffer.get(..len).unwrap_or_default(), asked, false) {
+            match classify(buffer.get(..len).unwrap_or_default(), request, false) {
                 RecursorReply::Take(answer) => return Ok(Some(*answer)),
                 RecursorReply::Next => return Ok(None),
                 RecursorReply::Tcp => break,
@@ -74,7 +74,7 @@ async fn one(recursor: SocketAddr, asked: &Message, tcp: bool) -> io::Result<Opt
     let len = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(len)];
     stream.read_exact(&mut buffer).await?;
-    match judge(&buffer, asked, true) {
+    match classify(&buffer, request, true) {
         RecursorReply::Take(answer) => Ok(Some(*answer)),
         RecursorReply::Next | RecursorReply::Tcp | RecursorReply::Ignore => Ok(None),
     }

@@ -3,18 +3,19 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hickory_net::xfer::Protocol;
 use metrics::{Counter, Gauge, counter, gauge};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{BATCH, ConnectionTable, MAX_IN_FLIGHT, QUERY_TIMEOUT, WRITE_TIMEOUT, next_query};
+use super::{ConnectionTable, MAX_BATCH_BYTES, MAX_IN_FLIGHT, QUERY_TIMEOUT, WRITE_TIMEOUT, next_query};
 use crate::server::shared::{Shared, StreamOutcome};
 
 /// Limits the connections of all listeners.
@@ -43,27 +44,23 @@ impl Default for ConnectionLimit {
 }
 
 impl ConnectionLimit {
-    fn table(&self) -> MutexGuard<'_, ConnectionTable<CancellationToken>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a slot for a connection; `None`: all slots are in use.
     pub(crate) fn admit(self: &Arc<Self>, shared: &Shared, ip: IpAddr, stop: &CancellationToken) -> Option<Slot> {
         let limits = shared.setup.load().config.tcp;
         let end = stop.child_token();
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if let Some(limit) = table.limit_reached(ip, &limits) {
             // Either this connection is refused, or an idle one is closed for it.
             causeway_rpc::serve::dropped_at_limit("dns", limit, Some(ip));
         }
-        let Some((id, gone)) = table.admit(Instant::now(), ip, &limits, end.clone()) else {
+        let Some((id, evicted)) = table.admit(Instant::now(), ip, &limits, end.clone()) else {
             self.refused.increment(1);
             return None;
         };
         self.open.set(table.len() as f64);
         drop(table);
-        self.closed.increment(gone.len() as u64);
-        for end in gone {
+        self.closed.increment(evicted.len() as u64);
+        for end in evicted {
             end.cancel();
         }
         Some(Slot { limit: self.clone(), id, end, idle: limits.idle })
@@ -86,15 +83,15 @@ impl Slot {
     }
 
     /// Sets whether the client is waiting for a response.
-    pub(crate) fn set_busy(&self, waited: bool) {
-        self.limit.table().set_busy(Instant::now(), self.id, waited);
+    pub(crate) fn set_busy(&self, busy: bool) {
+        self.limit.table.lock().set_busy(Instant::now(), self.id, busy);
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut table = self.limit.table();
-        table.leave(self.id);
+        let mut table = self.limit.table.lock();
+        table.remove(self.id);
         self.limit.open.set(table.len() as f64);
     }
 }
@@ -108,60 +105,61 @@ pub(crate) async fn serve_connection(
     slot: &Slot,
     protocol: Protocol,
 ) {
-    let mut came: Vec<u8> = Vec::with_capacity(512);
+    let mut read_buf: Vec<u8> = Vec::with_capacity(512);
     // Immediate responses are sent together: a system call for each would cost more than the responses.
-    let mut ready: Vec<u8> = Vec::new();
-    let mut working = FuturesUnordered::new();
-    let (mut since, mut heard_all) = (Instant::now(), false);
+    let mut write_buf: Vec<u8> = Vec::new();
+    let mut in_flight = FuturesUnordered::new();
+    let mut since = Instant::now();
+    let mut read_closed = false;
     loop {
-        while working.len() < MAX_IN_FLIGHT {
-            let Ok(next) = next_query(&came) else { return };
-            let Some((asked, taken)) = next else { break };
-            match shared.begin(asked, client, protocol) {
+        while in_flight.len() < MAX_IN_FLIGHT {
+            let Ok(next) = next_query(&read_buf) else { return };
+            let Some((message, taken)) = next else { break };
+            match shared.begin(message, client, protocol) {
                 // After a message that gets no response, no further queries are read. Earlier ones are still answered.
                 StreamOutcome::Ignored => {
-                    heard_all = true;
-                    came.clear();
+                    read_closed = true;
+                    read_buf.clear();
                     break;
                 }
-                StreamOutcome::Answered(answer) => append(&mut ready, &answer.message),
-                StreamOutcome::Waits(query) => working.push(shared.finish(*query)),
+                StreamOutcome::Answered(answer) => append(&mut write_buf, &answer.message),
+                StreamOutcome::Waits(query) => in_flight.push(shared.finish(*query)),
             }
-            came.drain(..taken);
+            read_buf.drain(..taken);
             since = Instant::now();
-            if ready.len() > BATCH {
+            if write_buf.len() > MAX_BATCH_BYTES {
                 break;
             }
         }
-        if !ready.is_empty() {
+        if !write_buf.is_empty() {
             slot.set_busy(true);
-            let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &ready)).await else { return };
-            ready.clear();
-            if came.is_empty() {
+            let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &write_buf)).await else { return };
+            write_buf.clear();
+            if read_buf.is_empty() {
                 since = Instant::now();
             }
             continue;
         }
-        let waits = !working.is_empty();
+        let waits = !in_flight.is_empty();
         slot.set_busy(waits);
-        if heard_all && !waits {
+        if read_closed && !waits {
             return;
         }
         // Waiting queries have timeouts of their own.
-        let deadline = match (came.is_empty(), waits) {
-            (false, _) if working.len() < MAX_IN_FLIGHT => Some(since + QUERY_TIMEOUT),
+        let deadline = match (read_buf.is_empty(), waits) {
+            (false, _) if in_flight.len() < MAX_IN_FLIGHT => Some(since + QUERY_TIMEOUT),
             (true, false) => Some(since + slot.idle),
             _ => None,
         };
-        let begins = came.is_empty();
+        let begins = read_buf.is_empty();
         tokio::select! {
             biased;
-            Some(answer) = working.next(), if waits => match answer {
-                Some(answer) => append(&mut ready, &answer.message),
+            Some(answer) = in_flight.next(), if waits => match answer {
+                Some(answer) => append(&mut write_buf, &answer.message),
                 None => return,
             },
-            read = reader.read_buf(&mut came), if working.len() < MAX_IN_FLIGHT && !heard_all => match read {
-                Ok(0) => heard_all = true,
+            read = reader.read_buf(&mut read_buf), if in_flight.len() < MAX_IN_FLIGHT && !read_closed => match read {
+                Ok(0) => read_closed = true,
                 // The timeout of a query starts with its first byte.
                 Ok(_) if begins => since = Instant::now(),
                 Ok(_) => {}

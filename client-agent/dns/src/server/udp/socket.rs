@@ -1,7 +1,7 @@
-//! UDP sockets that answer from the address that was asked (RFC 2181, section 4.1).
+//! UDP sockets that answer from the address that received the query (RFC 2181, section 4.1).
 //!
 //! A socket bound to all addresses leaves the source of an answer to the routing table, and clients drop what comes from another
-//! address than they asked. On Linux such a socket is told each packet's destination, and sends the answer from there: ip(7),
+//! address than they queried. On Linux such a socket receives each packet's destination, and sends the answer from there: ip(7),
 //! `IP_PKTINFO`; RFC 3542, section 6. Elsewhere the routing table decides.
 
 use std::io;
@@ -12,9 +12,9 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 /// Maximum number of packets in a [`Batch`].
-const BATCH: usize = 32;
+const MAX_BATCH_PACKETS: usize = 32;
 /// Maximum size of a query in bytes. The system truncates longer ones, which are then answered as malformed.
-const MAX_QUERY: usize = 4096;
+const MAX_QUERY_BYTES: usize = 4096;
 
 /// Addresses of a query: of the client, and of this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) struct QueryAddresses {
     /// Address of the client.
     pub(super) client: SocketAddr,
     /// Local address that received the query; `None`: the address of the socket.
-    pub(super) asked: Option<IpAddr>,
+    pub(super) local: Option<IpAddr>,
 }
 
 /// UDP socket of a worker.
@@ -30,7 +30,7 @@ pub(super) struct QueryAddresses {
 pub(crate) struct AnswerSocket {
     io: UdpSocket,
     /// Whether it is bound to all addresses.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux tells the destination"))]
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux reports the destination"))]
     all: bool,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Batch {
 impl Batch {
     /// Its packets, in order.
     pub(super) fn packets(&self) -> impl Iterator<Item = (&[u8], QueryAddresses)> {
-        self.packets.iter().map(|(at, ends)| (self.bytes.get(at.clone()).unwrap_or_default(), *ends))
+        self.packets.iter().map(|(at, addresses)| (self.bytes.get(at.clone()).unwrap_or_default(), *addresses))
     }
 
     /// Adds a packet to send.
@@ -61,7 +61,7 @@ impl AnswerSocket {
         let ip = socket.local_addr()?.ip();
         #[cfg(target_os = "linux")]
         if ip.is_unspecified() {
-            linux::tell_destinations(&socket, ip)?;
+            linux::enable_destinations(&socket, ip)?;
         }
         Ok(Self { io: UdpSocket::from_std(socket)?, all: ip.is_unspecified() })
     }
@@ -74,12 +74,12 @@ impl AnswerSocket {
     /// Replaces the packets of a batch with those that are waiting, if any.
     pub(super) fn try_recv(&self, batch: &mut Batch) {
         batch.packets.clear();
-        batch.bytes.resize(BATCH * MAX_QUERY, 0);
+        batch.bytes.resize(MAX_BATCH_PACKETS * MAX_QUERY_BYTES, 0);
         // Other errors are about earlier responses that could not be delivered, and leave the socket readable.
         let _ = self.io.try_io(Interest::READABLE, || {
             self.receive(batch)?;
             // A batch with room has emptied the queue. Saying so saves the system call that would find it out.
-            if batch.packets.len() < BATCH { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            if batch.packets.len() < MAX_BATCH_PACKETS { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
         });
     }
 
@@ -90,9 +90,9 @@ impl AnswerSocket {
 
     #[cfg(not(target_os = "linux"))]
     fn receive(&self, batch: &mut Batch) -> io::Result<()> {
-        for (slot, buffer) in batch.bytes.chunks_mut(MAX_QUERY).enumerate() {
+        for (slot, buffer) in batch.bytes.chunks_mut(MAX_QUERY_BYTES).enumerate() {
             let (len, client) = self.io.try_recv_from(buffer)?;
-            batch.packets.push((in_slot(slot, len), QueryAddresses { client, asked: None }));
+            batch.packets.push((in_slot(slot, len), QueryAddresses { client, local: None }));
         }
         Ok(())
     }
@@ -113,7 +113,7 @@ impl AnswerSocket {
     /// Sends a response, unless the buffer is full.
     fn try_send(&self, answer: &[u8], to: QueryAddresses) -> io::Result<()> {
         #[cfg(target_os = "linux")]
-        if let Some(source) = to.asked {
+        if let Some(source) = to.local {
             return self.io.try_io(Interest::WRITABLE, || linux::send(&self.io, answer, to.client, source));
         }
         self.io.try_send_to(answer, to.client).map(drop)
@@ -122,7 +122,7 @@ impl AnswerSocket {
     /// Sends a response, and waits if the buffer is full.
     pub(super) async fn send(&self, answer: &[u8], to: QueryAddresses) -> io::Result<()> {
         #[cfg(target_os = "linux")]
-        if let Some(source) = to.asked {
+        if let Some(source) = to.local {
             let send = || linux::send(&self.io, answer, to.client, source);
             return self.io.async_io(Interest::WRITABLE, send).await;
         }
@@ -132,7 +132,7 @@ impl AnswerSocket {
 
 /// Where a received packet of this length is in its batch.
 fn in_slot(slot: usize, len: usize) -> Range<usize> {
-    slot * MAX_QUERY..slot * MAX_QUERY + len.min(MAX_QUERY)
+    slot * MAX_QUERY_BYTES..slot * MAX_QUERY_BYTES + len.min(MAX_QUERY_BYTES)
 }
 
 #[cfg(target_os = "linux")]
@@ -150,9 +150,9 @@ mod linux {
     use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
     use tokio::net::UdpSocket;
 
-    use super::{BATCH, Batch, MAX_QUERY, QueryAddresses, in_slot};
+    use super::{Batch, MAX_BATCH_PACKETS, MAX_QUERY_BYTES, QueryAddresses, in_slot};
 
-    pub(super) fn tell_destinations(socket: &std::net::UdpSocket, ip: IpAddr) -> io::Result<()> {
+    pub(super) fn enable_destinations(socket: &std::net::UdpSocket, ip: IpAddr) -> io::Result<()> {
         match ip {
             IpAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &true),
             IpAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true),
@@ -160,24 +160,24 @@ mod linux {
         .map_err(io::Error::from)
     }
 
-    /// `destinations`: whether the socket is told them.
+    /// `destinations`: whether the socket reports them.
     pub(super) fn receive(socket: &UdpSocket, destinations: bool, batch: &mut Batch) -> io::Result<()> {
         // Room for the larger of both types. The headers hold pointers, so a task cannot keep them.
         let control = destinations.then(|| nix::cmsg_space!(in6_pktinfo));
-        let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(BATCH, control);
-        let mut slots: Vec<_> = batch.bytes.chunks_mut(MAX_QUERY).map(|slot| [IoSliceMut::new(slot)]).collect();
+        let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(MAX_BATCH_PACKETS, control);
+        let mut slots: Vec<_> = batch.bytes.chunks_mut(MAX_QUERY_BYTES).map(|slot| [IoSliceMut::new(slot)]).collect();
         let received = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slots, MsgFlags::empty(), None)?;
         for (slot, got) in received.enumerate() {
             // Port 0 gets no response.
             let client = got.address.as_ref().and_then(address).unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-            let asked = got.cmsgs().ok().and_then(|mut told| told.find_map(destination));
-            batch.packets.push((in_slot(slot, got.bytes), QueryAddresses { client, asked }));
+            let local = got.cmsgs().ok().and_then(|mut control_message| control_message.find_map(destination));
+            batch.packets.push((in_slot(slot, got.bytes), QueryAddresses { client, local }));
         }
         Ok(())
     }
 
-    fn destination(told: ControlMessageOwned) -> Option<IpAddr> {
-        match told {
+    fn destination(control_message: ControlMessageOwned) -> Option<IpAddr> {
+        match control_message {
             // The local address, which for a broadcast differs from the destination.
             ControlMessageOwned::Ipv4PacketInfo(info) => {
                 Some(Ipv4Addr::from(info.ipi_spec_dst.s_addr.to_ne_bytes()).into())
@@ -207,7 +207,8 @@ mod linux {
         // Interface 0: the routing table selects it, and a link-local client names its own.
         match source {
             IpAddr::V4(ip) => {
-                let (own, none) = (in_addr { s_addr: u32::from_ne_bytes(ip.octets()) }, in_addr { s_addr: 0 });
+                let own = in_addr { s_addr: u32::from_ne_bytes(ip.octets()) };
+                let none = in_addr { s_addr: 0 };
                 send(ControlMessage::Ipv4PacketInfo(&in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: own, ipi_addr: none }))
             }
             IpAddr::V6(ip) => {
@@ -227,7 +228,7 @@ mod linux {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PATIENCE;
+    use crate::TEST_TIMEOUT;
 
     /// More than two batches wait when the socket is first read. The system refuses one response in the middle of each.
     #[tokio::test]
@@ -238,29 +239,31 @@ mod tests {
             let port = socket.local_addr().unwrap().port();
             let socket = AnswerSocket::new(socket).unwrap();
             let mut clients = Vec::new();
-            for n in 1..=2 * BATCH + 5 {
+            for n in 1..=2 * MAX_BATCH_PACKETS + 5 {
                 let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
                 client.connect(("127.0.0.1", port)).await.unwrap();
                 let query = n.to_string().repeat(n).into_bytes();
                 client.send(&query).await.unwrap();
                 clients.push((client, query));
             }
-            let (mut queries, mut responses, mut answered) = (Batch::default(), Batch::default(), 0);
+            let mut queries = Batch::default();
+            let mut responses = Batch::default();
+            let mut answered = 0;
             while answered < clients.len() {
-                tokio::time::timeout(PATIENCE, socket.readable()).await.expect("the rest of the burst").unwrap();
+                tokio::time::timeout(TEST_TIMEOUT, socket.readable()).await.expect("the rest of the burst").unwrap();
                 socket.try_recv(&mut queries);
-                for (n, (query, ends)) in queries.packets().enumerate() {
+                for (n, (query, addresses)) in queries.packets().enumerate() {
                     if n == 2 {
-                        responses.push(query, QueryAddresses { client: ([127, 0, 0, 1], 0).into(), ..ends });
+                        responses.push(query, QueryAddresses { client: ([127, 0, 0, 1], 0).into(), ..addresses });
                     }
-                    responses.push(query, ends);
+                    responses.push(query, addresses);
                     answered += 1;
                 }
                 socket.try_send_all(&mut responses);
             }
             for (client, query) in clients {
                 let mut buffer = [0; 512];
-                let len = tokio::time::timeout(PATIENCE, client.recv(&mut buffer)).await.expect(bound).unwrap();
+                let len = tokio::time::timeout(TEST_TIMEOUT, client.recv(&mut buffer)).await.expect(bound).unwrap();
                 assert_eq!(buffer[..len], query, "{bound}");
             }
         }

@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::config::{Recursor, Transport};
 
 /// Maximum number of queries in flight to a recursor.
-const IN_FLIGHT: usize = 1024;
+const MAX_IN_FLIGHT: usize = 1024;
 
 type Exchange = DnsExchange<TokioRuntimeProvider>;
 
@@ -69,22 +69,22 @@ impl Connections {
     }
 
     /// Asks an encrypted recursor. If a connection broke while it was idle, a new one is opened.
-    pub(super) async fn ask(
+    pub(super) async fn forward(
         &self,
         recursor: &Recursor,
         query: &Message,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Message, NetError> {
         let connection = self.all.get(recursor).ok_or(NetError::Message("no certificates were read for it"))?;
         loop {
-            let (number, exchange, new) = connection.exchange(recursor, within, self.provider.clone()).await?;
+            let (number, exchange, new) = connection.exchange(recursor, timeout, self.provider.clone()).await?;
             let request = DnsRequest::new(query.clone(), DnsRequestOptions::default());
             let error = match exchange.send(request).next().await {
                 Some(Ok(answer)) => return Ok(answer.into_message()),
                 Some(Err(error)) => error,
                 None => NetError::Message("the connection ended"),
             };
-            connection.lost(number).await;
+            connection.discard(number).await;
             if new {
                 return Err(error);
             }
@@ -97,7 +97,7 @@ impl Connection {
     async fn exchange(
         &self,
         recursor: &Recursor,
-        within: Duration,
+        timeout: Duration,
         provider: TokioRuntimeProvider,
     ) -> Result<(u64, Exchange, bool), NetError> {
         let mut current = self.current.lock().await;
@@ -107,13 +107,13 @@ impl Connection {
         let exchange = match &recursor.transport {
             Transport::Https { name, path } => {
                 let mut builder = HttpsClientStream::builder(self.tls.clone(), provider);
-                builder.request_timeout(within);
+                builder.request_timeout(timeout);
                 builder.exchange(recursor.addr, name.as_str().into(), path.as_str().into()).await?
             }
             Transport::Tls { name } => {
                 let name =
                     ServerName::try_from(name.clone()).map_err(|_| NetError::Message("no name of a certificate"))?;
-                tls_exchange(recursor.addr, name, (*self.tls).clone(), within, Some(IN_FLIGHT), provider).await?
+                tls_exchange(recursor.addr, name, (*self.tls).clone(), timeout, Some(MAX_IN_FLIGHT), provider).await?
             }
             Transport::Clear => return Err(NetError::Message("it is not encrypted")),
         };
@@ -121,7 +121,7 @@ impl Connection {
         Ok((current.0, exchange, true))
     }
 
-    async fn lost(&self, number: u64) {
+    async fn discard(&self, number: u64) {
         let mut current = self.current.lock().await;
         if current.0 == number {
             current.1 = None;
