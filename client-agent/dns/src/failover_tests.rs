@@ -14,7 +14,7 @@ use crate::lookup::resolve;
 use crate::{Config, TEST_TIMEOUT};
 
 #[tokio::test]
-async fn dns_says_which_site() {
+async fn answers_name_the_datacenter_that_failover_selects() {
     let s = stage();
     s.failover.define(&[entry("web", &[], true, "0s")]);
     let zones = crate::zone_tests::zones(&[("corp.example", "web CNAME web.service.consul.")]);

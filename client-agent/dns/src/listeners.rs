@@ -118,18 +118,21 @@ impl Dns {
             limiter: ResponseLimiter::new(rand::random()),
             began: Instant::now(),
         });
+
         let tasks = Tasks::new();
         let limit = Arc::new(ConnectionLimit::default());
         let workers = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_SOCKETS);
         let mut addrs = Vec::new();
         let mut sockets = Vec::new();
         let mut streams = Vec::new();
+
         for addr in listen {
             let (tcp, udp) = bind::both(addr, workers)?;
             addrs.extend(tcp.local_addr());
             streams.push((tcp, Transport::Clear));
             sockets.extend(udp);
         }
+
         let mut endpoints = Vec::new();
         if !encrypted.is_off() {
             let material = material.ok_or(StartError::NoCertificate)?;
@@ -152,6 +155,7 @@ impl Dns {
                 endpoints.push(listen_quic(socket, &material).map_err(&failed)?);
             }
         }
+
         for (tcp, transport) in streams {
             tasks.spawn(accept(tcp, transport, shared.clone(), limit.clone(), tasks.clone(), stop.clone()));
         }

@@ -129,6 +129,7 @@ impl ResponseLimiter {
         let options = layout.as_ref().and_then(|l| l.opt.as_ref()).and_then(|opt| packet.get(opt.options.clone()));
         let seconds = u32::try_from(unix & u64::from(u32::MAX)).unwrap_or_default();
         let cookie = self.signer.verify(options.unwrap_or_default(), from, seconds);
+
         let entry = match (cookie, &layout) {
             // A response. Answering responses could start an endless exchange between two servers if the source is spoofed.
             _ if packet.get(2).is_none_or(|flags| flags & 0x80 != 0) => Admission::Drop,
@@ -144,6 +145,7 @@ impl ResponseLimiter {
             (_, Some(layout)) if layout.qtype == ANY => Admission::Truncate(LimitReason::Any),
             _ => Admission::Answer(limits.max_size),
         };
+
         let limits = SizeLimits { max_size: limits.max_size, amplification: limits.amplification };
         (entry, ClientLimit { layout, query_bytes: packet.len(), cookie, limits })
     }
@@ -352,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_trusted_and_where_no_client_is() {
+    fn trusted_networks_and_client_ports() {
         let limits = Limits::default();
         for (ip, trusted) in
             [("127.9.9.9", true), ("::1", true), ("::ffff:127.0.0.1", true), ("10.0.0.1", false), ("::2", false)]

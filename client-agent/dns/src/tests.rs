@@ -134,7 +134,7 @@ async fn udp_cold_and_warm() {
 /// Clients drop responses from another address than they sent the query to (RFC 2181, section 4.1).
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn answers_come_from_the_address_that_was_asked() {
+async fn answers_come_from_the_queried_address() {
     let s = stage(Config { listen: vec!["0.0.0.0:0".parse().unwrap()], ..config() });
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for (n, request) in ["127.0.0.1", "127.0.0.2", "127.8.9.10"].into_iter().enumerate() {
@@ -204,7 +204,7 @@ async fn tcp_gives_everything() {
 }
 
 #[tokio::test]
-async fn what_was_asked_over_tcp_before_nonsense_is_answered() {
+async fn tcp_queries_before_a_malformed_message_are_answered() {
     let s = stage(config());
     // The second response comes from the cache.
     for _ in 0..2 {
@@ -219,7 +219,7 @@ async fn what_was_asked_over_tcp_before_nonsense_is_answered() {
 }
 
 #[tokio::test]
-async fn a_broken_stream_is_answered_and_owned_up_to() {
+async fn stale_answers_carry_an_extended_error() {
     let s = stage(config());
     let name = "web.service.dc2.consul.";
     let fresh = query_udp(s.at, name, RecordType::A, Some(1232)).await;
@@ -340,7 +340,7 @@ async fn a_silent_server_is_servfail() {
 }
 
 #[tokio::test]
-async fn changes_reach_ready_answers() {
+async fn catalog_changes_invalidate_cached_answers() {
     let s = stage(config());
     let name = "cn2.service.consul.";
     s.fake.put("dc1", instance("n1", "10.5.0.1", "cn2", "cn2", 1));
@@ -465,7 +465,7 @@ async fn datacenters_are_names() {
 
 /// The flags DO, CD and AD are forwarded, and the response returns them.
 #[tokio::test]
-async fn recursors_hear_of_dnssec() {
+async fn dnssec_flags_are_forwarded_to_recursors() {
     use hickory_proto::rr::rdata::NULL;
     use hickory_proto::rr::{RData, Record};
     let signing = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -572,7 +572,7 @@ fn seed() -> u64 {
 
 /// Cached responses equal new ones: the same records if all fit, the same number if not.
 #[tokio::test]
-async fn ready_made_equals_made_anew() {
+async fn cached_responses_equal_new_ones() {
     let seed = seed();
     let mut rng = SmallRng::seed_from_u64(seed);
     let fake = Fake::new();

@@ -33,7 +33,8 @@ pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     rate_limits::LimitSettings::of(plan)?;
     Sinks::of(&plan.settings)?;
     acl::check(plan)?;
-    apart(plan)?;
+    check_distinct_addresses(plan)?;
+
     let mut warnings = plan.settings.warnings().to_vec();
     warnings.extend(rate_limits::negative_sizes(plan));
     warnings.extend(definitions(plan)?);
@@ -66,6 +67,7 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
     let https = plan.https_tls.as_ref().map(|https| (&https.files, None));
     let dns = plan.encrypted_dns.as_ref().map(|dns| (&dns.files, None));
     let gateway = plan.gateway.as_ref().map(|gateway| (&gateway.tls, Some(Role::Gateway)));
+
     let mut warnings = Vec::from_iter(spared);
     let mut lacks = |missing: Vec<&PathBuf>| {
         let names: Vec<String> = missing.iter().map(|file| file.display().to_string()).collect();
@@ -76,6 +78,7 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
         };
         warnings.push(format!("the agent needs these files, which are not there: {}{from}", names.join(", ")));
     };
+
     for (files, role) in [rpc, https, dns, gateway].into_iter().flatten() {
         let named = files.ca.iter().chain(&files.cert).chain(&files.key);
         let missing: Vec<_> = named.filter(|file| !file.exists()).collect();
@@ -87,6 +90,7 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
         read.and_then(|material| role.map_or(Ok(()), |role| material.require(role, &plan.datacenter)))
             .map_err(|e| ConfigError::new("certificates", e.to_string()))?;
     }
+
     if let Some(gateway) = &plan.gateway {
         if gateway.tls.ca.iter().all(|file| file.exists()) {
             super::gateway::authority(gateway)?;
@@ -103,7 +107,7 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
 }
 
 /// Checks that all listeners have different addresses.
-fn apart(plan: &Plan) -> Result<(), ConfigError> {
+fn check_distinct_addresses(plan: &Plan) -> Result<(), ConfigError> {
     let mut taken: HashMap<SocketAddr, &str> = HashMap::new();
     let http = plan.http.iter().filter_map(|listen| match listen {
         Listen::Tcp(addr) => Some(("HTTP", *addr)),
@@ -125,6 +129,7 @@ fn apart(plan: &Plan) -> Result<(), ConfigError> {
         .chain(plan.https.iter().map(|addr| ("HTTPS", *addr)))
         .chain(servers)
         .chain([("Serf LAN", plan.gossip_bind)]);
+
     for (name, addr) in all.filter(|(_, addr)| addr.port() != 0) {
         if let Some(other) = taken.insert(addr, name).filter(|other| *other != name) {
             let text = format!("{name} address {addr} already configured for {other}: give one of them another port");

@@ -61,11 +61,13 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
     let seconds = |def: &'static causeway_config::options::Def| -> Result<u32, ConfigError> {
         Ok(u32::try_from(s.bounded(def, 0..=i64::from(i32::MAX))?).unwrap_or(0))
     };
+
     let mut service_ttl = BTreeMap::new();
     for (name, text) in s.map(&t::DNS_SERVICE_TTL) {
         let ttl = value::duration(&text).map_err(|e| s.error(&t::DNS_SERVICE_TTL, format!("of {name:?}: {e}")))?;
         service_ttl.insert(name, ttl);
     }
+
     let mut recursors = Vec::new();
     for (def, list) in
         [(&t::RECURSORS, s.list(&t::RECURSORS)), (&t::RECURSOR, s.some_text(&t::RECURSOR).into_iter().collect())]
@@ -83,6 +85,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
             return Err(s.error(&t::DNS_RECURSOR_STRATEGY, format!("is {other:?}; it must be sequential or random")));
         }
     };
+
     let size = |def: &'static causeway_config::options::Def| -> Result<usize, ConfigError> {
         Ok(usize::try_from(s.bounded(def, 0..=100_000)?).unwrap_or(0))
     };
@@ -99,6 +102,7 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
     let encrypted = plan.encrypted_dns.clone();
     let allow_from = s.networks(&t::DNS_ENCRYPTED_ALLOW_FROM)?;
     let max_size = whole(&t::DNS_UDP_MAX_SIZE, 512..=i64::from(causeway_dns::message::reply::MAX_UDP))?;
+
     Ok(causeway_dns::Config {
         datacenter: plan.datacenter.clone(),
         domain: plan.domain.clone(),

@@ -255,6 +255,7 @@ pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) ->
     if context.qtype == RecordType::SRV {
         return reply;
     }
+
     let is_requested = |t: RecordType| context.qtype == t || context.qtype == RecordType::ANY;
     let found = match setup.virtual_address(context, dc, Kind::Node, &node.name.to_lowercase()) {
         Some(address) => Addr::Ip(address.into()),
@@ -270,11 +271,12 @@ pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) ->
         }
         Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
     }
-    let metadata_records = metadata_records(node, &context.owner, ttl);
+
+    let records = metadata_records(node, &context.owner, ttl);
     if is_requested(RecordType::TXT) {
-        reply.answers.extend(metadata_records);
+        reply.answers.extend(records);
     } else if setup.config.enable_additional_node_meta_txt {
-        reply.glue.extend(metadata_records.map(|t| (0, t)));
+        reply.glue.extend(records.map(|t| (0, t)));
     }
     reply
 }
@@ -325,6 +327,7 @@ pub fn service(
     if instances.is_empty() {
         return if is_above_others(of, view) { no_data(setup, context) } else { missing(setup, context) };
     }
+
     if of.reports_datacenter && context.qtype == RecordType::TXT {
         let mut reply = Reply::empty(ResponseCode::NoError);
         // Fails for texts over 255 bytes. Names of datacenters are shorter.
@@ -336,6 +339,7 @@ pub fn service(
     if let Some(address) = setup.virtual_address(context, of.dc, Kind::Service, of.name) {
         return at_address(setup, context, of, address, &instances);
     }
+
     instances.shuffle(rng);
     if let Some(first) = first.map(|f| f % instances.len())
         && let Some(at) = instances.iter().position(|(n, ..)| *n == first)
@@ -445,6 +449,7 @@ fn addresses(
     if limited {
         limit = config.a_record_limit;
     }
+
     let mut reply = Reply::empty(ResponseCode::NoError);
     let translate = setup.translates(of.dc);
     let mut seen = HashSet::new();
@@ -464,6 +469,7 @@ fn addresses(
             Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
         }
     }
+
     let addresses = [RecordType::A, RecordType::AAAA, RecordType::ANY, RecordType::CNAME];
     if reply.answers.is_empty()
         && addresses.contains(&context.qtype)
@@ -489,11 +495,13 @@ fn srv(
     let translate = setup.translates(of.dc);
     let mut seen = HashSet::new();
     let mut glued = HashSet::new();
+
     for (_, instance, status) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
         if !seen.insert((&node.name, &service.address, of.port(service))) {
             continue;
         }
+
         let (own, port) = service_address(service, translate);
         let port = of.named_port(service).unwrap_or(port);
         let (target, glue) = if own.is_empty() {
@@ -515,10 +523,12 @@ fn srv(
             reply.truncated = true;
             break;
         }
+
         let at = reply.answers.len();
         let port = u16::try_from(port).unwrap_or(0);
         let data = SRV::new(1, weight(service.weights.as_ref(), *status), port, target.clone());
         reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::SRV(data)));
+
         if let Some(ip) = glue
             && glued.insert(target.clone())
         {
@@ -532,6 +542,7 @@ fn srv(
             reply.glue.extend(metadata_records(node, &name, node_ttl).map(|t| (at, t)));
         }
     }
+
     if reply.answers.is_empty() { no_data(setup, context) } else { reply }
 }
 

@@ -255,6 +255,7 @@ fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
         [_, dc] | [_, dc, "dc" | "peer"] => Some((*dc).to_owned()),
         _ => return Question::Missing,
     };
+
     let Some((last, tags)) = before.split_last() else {
         return if rest.first().is_some_and(|kind| KINDS.contains(kind) || *kind == "virtual" && dc.is_some()) {
             Question::Empty { dc }
@@ -262,6 +263,7 @@ fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
             Question::Missing
         };
     };
+
     match rest.first().copied() {
         Some("service") => {
             if let [service, tag] = before
@@ -500,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn six() {
+    fn ipv6_addresses_are_parsed() {
         let ip: Ipv6Addr = "fd00::1".parse().unwrap();
         let name = format!("{}.addr.consul.", address_label(ip.into()));
         assert_eq!(parse_name(&name, RecordType::AAAA), Question::Addr(Some(ip.into())));

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn judged() {
+    fn responses_of_recursors_are_classified() {
         let query = Query::query(Name::from_ascii("example.com.").unwrap(), RecordType::A);
         let request = question(7, &query, Some(1232), Dnssec::default());
         let mut answer = request.clone();

@@ -112,6 +112,7 @@ fn from_live<T>(
     if !is_usable(setup, &live, now) {
         return too_old().into();
     }
+
     let mut reply = make(&live.value);
     if let Some(age) = live.age(now) {
         let reason = if live.up { "are silent" } else { "cannot be reached now" };
@@ -122,7 +123,8 @@ fn from_live<T>(
             return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ede_text: text, ..Reply::empty(code) }.into();
         }
         if reply.ede.is_none() {
-            (reply.ede, reply.ede_text) = (Some(ede::STALE_ANSWER), text);
+            reply.ede = Some(ede::STALE_ANSWER);
+            reply.ede_text = text;
         }
         let records = reply.answers.iter_mut().chain(&mut reply.authorities);
         for record in records.chain(reply.glue.iter_mut().map(|(_, record)| record)) {
@@ -130,6 +132,7 @@ fn from_live<T>(
         }
         return reply.into();
     }
+
     let cacheable = reply.code == ResponseCode::NoError && reply.authorities.is_empty() && reply.follow.is_none();
     let source = cacheable.then_some(Source {
         view_version: live.view_version,
@@ -270,6 +273,7 @@ fn cached_step(
     if let Some(reply) = without_views(setup, context, &question) {
         return reply.map(ImmediateReply::from);
     }
+
     let ready = match &question {
         Question::Service { name, tag, dc: in_dc } => {
             let request =
@@ -388,6 +392,7 @@ async fn resolve_step(
     if let Some(Some(reply)) = without_views(setup, context, &question) {
         return reply;
     }
+
     let failed = |error: ViewError| answer::failed(setup, context, &error);
     match &question {
         Question::Service { name, tag, dc: in_dc } => {

@@ -58,6 +58,7 @@ pub fn read(bytes: &[u8]) -> Option<Layout> {
     if question_end > bytes.len() {
         return None;
     }
+
     let records = [6, 8, 10].into_iter().map(|at| number(bytes, at).map(usize::from)).sum::<Option<usize>>()?;
     let mut at = question_end;
     let mut opt = None;
@@ -100,14 +101,19 @@ pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     let layout = read(answer)?;
     let opt = layout.opt.map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
     let room = max_bytes.checked_sub(opt.len()).filter(|_| opt.end == answer.len())?;
-    let (mut retained, mut end, mut at, mut missing) = ([0_u16; 3], layout.question_end, layout.question_end, false);
+
+    let mut retained = [0_u16; 3];
+    let mut end = layout.question_end;
+    let mut at = layout.question_end;
+    let mut missing = false;
     for (section, retained) in retained.iter_mut().enumerate() {
         for _ in 0..number(answer, 6 + 2 * section)? {
             let kind = number(answer, name_end(answer, at)?)?;
             let data = name_end(answer, at)? + 10;
             let next = data + usize::from(number(answer, data - 2)?);
             if at == end && next <= room {
-                (*retained, end) = (*retained + 1, next);
+                *retained += 1;
+                end = next;
             } else if kind != OPT {
                 missing |= kind != TXT || section == 0;
             }
@@ -117,6 +123,7 @@ pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     if retained[0] == 0 {
         return None;
     }
+
     retained[2] += u16::from(!opt.is_empty());
     answer.drain(end..opt.start);
     if let Some(header) = answer.get_mut(..HEADER_BYTES) {
@@ -195,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_comes_is_followed_to_its_end_or_not_at_all() {
+    fn damaged_messages_are_parsed_completely_or_rejected() {
         let good = question(true);
         for len in 0..good.len() {
             assert_eq!(read(&good[..len]), None, "{len}");

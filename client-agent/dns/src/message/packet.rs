@@ -45,14 +45,15 @@ pub fn read(bytes: &[u8]) -> Packet<'_> {
     if header[2] & 0x80 != 0 {
         return Packet::Ignore;
     }
-    plain(rest, header).map_or(Packet::Other, Packet::FastQuery)
+    parse_fast(rest, header).map_or(Packet::Other, Packet::FastQuery)
 }
 
-fn plain<'a>(rest: &'a [u8], header: &[u8; 12]) -> Option<FastQuery<'a>> {
+fn parse_fast<'a>(rest: &'a [u8], header: &[u8; 12]) -> Option<FastQuery<'a>> {
     // Opcode QUERY, not truncated; one question, no answers, at most one additional record.
     if header[2] & 0x7a != 0 || header[4..10] != [0, 1, 0, 0, 0, 0] || header[10] != 0 || header[11] > 1 {
         return None;
     }
+
     let mut at = 0_usize;
     loop {
         let len = usize::from(*rest.get(at)?);
@@ -67,11 +68,13 @@ fn plain<'a>(rest: &'a [u8], header: &[u8; 12]) -> Option<FastQuery<'a>> {
             break;
         }
     }
+
     let name = rest.get(..at)?;
     let qtype = number(rest, at)?;
     if number(rest, at + 2)? != CLASS_IN {
         return None;
     }
+
     let rest = rest.get(at + 4..)?;
     let edns = match header[11] {
         1 => Some(opt(rest)?),
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_is_for_the_full_parser_or_for_nobody() {
+    fn other_packets_are_parsed_fully_or_ignored() {
         let good = packet("web.service.consul", &[], 0);
         assert_eq!(read(&good[..11]), Packet::Ignore);
         let with = |at: usize, byte: u8| {
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_dressed() {
+    fn cached_responses_are_rewritten_for_the_query() {
         let question = packet("WEB", &[], 0);
         let Packet::FastQuery(plain) = read(&question) else { panic!() };
         let mut answer = packet("web", &[], 0);

@@ -215,6 +215,7 @@ impl Reply {
                 Err(written) => written,
             };
         }
+
         let mut best = match write(0, false, true)? {
             Ok(none) => none,
             Err(_) => {
@@ -230,6 +231,7 @@ impl Reply {
         if self.is_indivisible() {
             return Ok(best);
         }
+
         // Starts with the number that fitted before the limit. It is right unless glue follows.
         let mut fits = 0;
         let mut fails = self.answers.len().min(written + 1);
@@ -263,11 +265,13 @@ impl Reply {
         if let Some(query) = query {
             writer.question(query);
         }
+
         for (written, record) in self.answers.iter().take(part.answers).enumerate() {
             if !writer.record(Section::Answer, record)? {
                 return Ok(Err(written));
             }
         }
+
         let glue = self.glue.iter().filter(|(of, record)| {
             (*of < part.answers || self.answers.is_empty()) && (part.text || record.record_type() != RecordType::TXT)
         });
@@ -277,6 +281,7 @@ impl Reply {
                 return Ok(Err(part.answers));
             }
         }
+
         if !writer.fits() {
             return Ok(Err(part.answers));
         }

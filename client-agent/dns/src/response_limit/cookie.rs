@@ -135,7 +135,7 @@ mod tests {
 
     /// Test vectors of RFC 9018, A.1 and A.2: servers with the same secret make the same cookies.
     #[test]
-    fn as_others_make_them() {
+    fn cookies_match_the_test_vectors() {
         let signer = signer(SECRET);
         let from = "198.51.100.100".parse().unwrap();
         let made = hex("000a00182464c4abcf10c957010000005cf79f111f8130c3eee29480");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_we_made_for_this_address_and_of_late_proves_anything() {
+    fn only_a_recent_cookie_for_this_address_is_proof() {
         let signer = signer(SECRET);
         let now = 1_000_000;
         let from = "192.0.2.1".parse().unwrap();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_one() {
+    fn malformed_and_foreign_cookies() {
         let signer = signer(SECRET);
         let look = |options: &[u8]| signer.verify(options, [192, 0, 2, 1].into(), 1);
         for bad in [0, 7, 9, 15, 41] {

@@ -111,6 +111,7 @@ impl AnswerCache {
         if !(any_case || packet::is_lower(query.name)) || message.len() > MAX_ENTRY_BYTES {
             return;
         }
+
         if self.bytes + message.len() > MAX_BYTES || self.entries.len() >= MAX_ENTRIES {
             self.clear();
         }

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_told_apart_by_code() {
+    fn responses_are_counted_by_code() {
         let mut tally = Tally::default();
         for message in [&[0, 1, 0x84, 0x83][..], &[0, 1, 0x84, 0x80], &[0, 1, 0x84, 0x00], &[0, 1, 0, 0x0f], &[]] {
             tally.add(message);

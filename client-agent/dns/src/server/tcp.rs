@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_that_was_idle_for_longest_goes() {
+    fn the_longest_idle_connection_is_evicted() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let limits = TcpLimits { connections: 3, per_client: 2, ..TcpLimits::default() };
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_waited_on_stays() {
+    fn busy_connections_are_not_evicted() {
         let now = Instant::now();
         let limits = TcpLimits { connections: 2, per_client: 1, ..TcpLimits::default() };
         let mut table = ConnectionTable::default();
@@ -206,7 +206,7 @@ mod tests {
 
     /// A limit that a reload lowered applies from the next connection on.
     #[test]
-    fn a_bound_may_fall() {
+    fn a_lowered_limit_evicts_several_connections() {
         let now = Instant::now();
         let mut table = ConnectionTable::default();
         for n in 0..10 {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_in_pieces() {
+    fn partial_queries_wait_for_more_bytes() {
         let read_buf = [0, 3, 1, 2, 3, 0, 1];
         assert_eq!(next_query(&read_buf), Ok(Some((&[1_u8, 2, 3][..], 5))));
         for short in [&read_buf[..0], &read_buf[..1], &read_buf[..4], &read_buf[5..]] {

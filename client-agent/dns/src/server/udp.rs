@@ -39,6 +39,7 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                 return;
             }
         }
+
         let setup = shared.setup.load();
         worker.reload(&setup);
         let limits = &setup.config.udp;
@@ -62,6 +63,7 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
             if let Outcome::Limited(reason) = outcome {
                 shared.metrics.limited(reason);
             }
+
             match outcome {
                 Outcome::Answered | Outcome::Limited(_) => {}
                 Outcome::Ignored => continue,
@@ -82,12 +84,14 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                     }
                 },
             }
+
             if let Some(reason) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
                 shared.metrics.limited(reason);
             }
             responses.push(worker.answer(), addresses);
             codes.add(worker.answer());
         }
+
         socket.try_send_all(&mut responses);
         shared.metrics.batch(&codes, now.elapsed());
         // A read without packets counts too, since it may fail again at once.

@@ -53,6 +53,7 @@ pub(crate) async fn serve(
         let traffic = service_traffic.clone();
         async move { Ok::<_, Infallible>(answer(request, client, &shared, &traffic).await) }
     });
+
     let io = TokioIo::new(stream);
     let connection = async {
         if http2 {
@@ -68,6 +69,7 @@ pub(crate) async fn serve(
                 .await
         }
     };
+
     tokio::select! {
         ended = connection => if let Err(error) = ended {
             tracing::debug!(%error, "DNS over HTTPS connection closed");
@@ -98,6 +100,7 @@ async fn answer(
         Ok(bytes) => bytes,
         Err(reason) => return refused(&reason),
     };
+
     let _in_flight = traffic.begin();
     match shared.over_stream(&bytes, client, Protocol::Https).await {
         Some(answer) => answered(answer),

@@ -63,6 +63,7 @@ pub(crate) async fn accept(
             incoming.refuse();
             continue;
         }
+
         let permit = match unproven.clone().try_acquire_owned() {
             _ if incoming.remote_address_validated() => None,
             Ok(permit) => Some(permit),
@@ -72,6 +73,7 @@ pub(crate) async fn accept(
                 continue;
             }
         };
+
         let shared = shared.clone();
         let limit = limit.clone();
         let stop = stop.clone();
@@ -97,11 +99,13 @@ async fn connection(
             None => return incoming.refuse(),
         },
     };
+
     let Ok(connecting) = incoming.accept() else { return };
     let Some(Ok(Ok(connection))) = stop.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, connecting)).await else {
         return;
     };
     drop(unproven);
+
     let Some(slot) = early.or_else(|| limit.admit(&shared, client.ip(), &stop)) else {
         return connection.close(EXCESSIVE_LOAD, b"all connections are in use");
     };

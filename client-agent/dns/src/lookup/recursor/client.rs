@@ -38,6 +38,7 @@ pub async fn forward(
             }
             exchange_unencrypted(recursor.addr, &request, tcp).await
         };
+
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(Some(answer))) => return Some(answer),
             Ok(Ok(None)) => tracing::debug!(%recursor, "recursor refused the query; trying the next"),
@@ -68,6 +69,7 @@ async fn exchange_unencrypted(recursor: SocketAddr, request: &Message, tcp: bool
             }
         }
     }
+
     let mut stream = TcpStream::connect(recursor).await?;
     let len = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     stream.write_all(&[&len.to_be_bytes(), bytes.as_slice()].concat()).await?;

@@ -111,6 +111,7 @@ pub(crate) async fn serve_connection(
     let mut in_flight = FuturesUnordered::new();
     let mut since = Instant::now();
     let mut read_closed = false;
+
     loop {
         while in_flight.len() < MAX_IN_FLIGHT {
             let Ok(next) = next_query(&read_buf) else { return };
@@ -131,6 +132,7 @@ pub(crate) async fn serve_connection(
                 break;
             }
         }
+
         if !write_buf.is_empty() {
             slot.set_busy(true);
             let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &write_buf)).await else { return };
@@ -140,11 +142,13 @@ pub(crate) async fn serve_connection(
             }
             continue;
         }
+
         let waits = !in_flight.is_empty();
         slot.set_busy(waits);
         if read_closed && !waits {
             return;
         }
+
         // Waiting queries have timeouts of their own.
         let deadline = match (read_buf.is_empty(), waits) {
             (false, _) if in_flight.len() < MAX_IN_FLIGHT => Some(since + QUERY_TIMEOUT),
