@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "a test's clock")]
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use causeway_agent::failover::fake::{entry, plain, stage};
 use hickory_proto::rr::{Name, RData, RecordType};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use causeway_agent::views::fake::instance;
 use causeway_proto::rejection::Reason;
-use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::op::{Message, OpCode};
 use hickory_proto::rr::{Record, RecordType};
 
 use crate::tests::{Stage, config, ede, exchange, query, query_tcp, query_udp, recursor, stage};
