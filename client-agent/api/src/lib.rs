@@ -6,6 +6,7 @@ pub mod content_hash;
 pub mod decode;
 pub mod definition;
 pub mod docker;
+pub mod documents;
 pub mod exec_job;
 pub mod filter_fields;
 pub mod render;

@@ -1,13 +1,13 @@
 //! Renders records of a snapshot as documents of the API, for `snapshot decode`.
 
 use causeway_api::config_entry;
+use causeway_api::documents::coordinate::Coordinate;
 use causeway_api::render::{CheckJson, EntryJson, NodeJson, ServiceJson, SessionJson, Site};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::command::snapshot_record::Record;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::v1::coordinate::CoordinateJson;
 use super::v1::{acl, query};
 
 /// Type and document of a record; `None`: it describes the snapshot itself.
@@ -30,7 +30,7 @@ pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Val
         Record::Query(found) => ("PreparedQuery", value(&query::shown(found))?),
         Record::Config(entry) => ("ConfigEntry", value(&config_entry::shown(entry))?),
         Record::Coordinate(found) => {
-            let coordinate = value(&found.coord.as_ref().map(CoordinateJson::new))?;
+            let coordinate = value(&found.coord.as_ref().map(Coordinate::from))?;
             ("Coordinate", json!({ "Node": found.node, "Coord": coordinate }))
         }
         Record::Acl(item) => match &item.item {

@@ -1,6 +1,8 @@
 //! Tests of the API from outside: recorded responses of Consul 1.8.7, refusals, real sockets.
 #![allow(clippy::disallowed_methods, reason = "tests use sockets, tasks and clocks")]
 
+mod documents;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Bridge to a datacenter that still runs Consul: answers its gateway's calls in place of Causeway's servers.
 //!
-//! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted back ([`json`]). Views use blocking
+//! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted back ([`causeway_api::documents`]). Views use blocking
 //! queries ([`view`]). Read-only: other datacenters can change nothing, and see at most what one configured token may read. Optionally, services
 //! of other datacenters are registered in its catalog ([`external`]).
 #![allow(clippy::disallowed_methods, reason = "it calls Consul under deadlines")]
@@ -9,7 +9,6 @@
 mod client;
 pub mod external;
 mod health;
-mod json;
 mod service;
 mod view;
 

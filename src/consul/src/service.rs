@@ -3,6 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use causeway_api::documents::catalog::{
+    Check, Node, NodeInventory, NodeServices, QueryResult, ServiceHealth, ServiceNode,
+};
+use causeway_api::documents::kv::Entry;
+use causeway_api::documents::operator::{RaftConfiguration, RaftServer};
 use causeway_proto::catalog::catalog_server::Catalog;
 use causeway_proto::catalog::{self, StringList};
 use causeway_proto::health::health_server::Health;
@@ -21,12 +26,10 @@ use causeway_proto::view::{SubscribeRequest, ViewEvent};
 use causeway_proto::{kv, query, status};
 use causeway_util::percent::encode as escape;
 use futures::stream::BoxStream;
-use serde::Deserialize;
 use tonic::{Request, Response, Status};
 
 use super::client::{Answer, Consul, Query};
 use super::health::answers;
-use super::json::{Check, Entry, Instance, Inventory, Node, NodeServices, QueryResult, Row};
 use super::{refused, view};
 
 /// Implements the generated service traits.
@@ -103,7 +106,8 @@ impl Catalog for Service {
         let (meta, wanted) = (meta(&request), request.get_ref());
         let query = Query::default().some("near", &wanted.near).each("tag", wanted.tags.iter().map(String::as_str));
         let query = node_meta(query, &wanted.node_meta);
-        let answer: Answer<Vec<Row>> = self.0.get(&path("/v1/catalog/service/", &wanted.service), query, &meta).await?;
+        let answer: Answer<Vec<ServiceNode>> =
+            self.0.get(&path("/v1/catalog/service/", &wanted.service), query, &meta).await?;
         Ok(answer.response(|rows| catalog::ServiceNodesReply { instances: all(rows) }))
     }
 
@@ -126,11 +130,12 @@ impl Catalog for Service {
         let meta = meta(&request);
         let reply = |nodes| catalog::InventoryReply { nodes, counts: None };
         if request.get_ref().node.is_empty() {
-            let answer: Answer<Vec<Inventory>> = self.0.get("/v1/internal/ui/nodes", Query::default(), &meta).await?;
+            let answer: Answer<Vec<NodeInventory>> =
+                self.0.get("/v1/internal/ui/nodes", Query::default(), &meta).await?;
             return Ok(answer.response(|nodes| reply(all(nodes))));
         }
         let path = path("/v1/internal/ui/node/", &request.get_ref().node);
-        let answer: Answer<Option<Inventory>> = self.0.get(&path, Query::default(), &meta).await?;
+        let answer: Answer<Option<NodeInventory>> = self.0.get(&path, Query::default(), &meta).await?;
         Ok(answer.response(|node| reply(node.into_iter().map(Into::into).collect())))
     }
 
@@ -170,7 +175,7 @@ impl Health for Service {
         let (meta, wanted) = (meta(&request), request.get_ref());
         let query = Query::default().some("near", &wanted.near).each("tag", wanted.tags.iter().map(String::as_str));
         let query = node_meta(query, &wanted.node_meta);
-        let answer: Answer<Vec<Instance>> =
+        let answer: Answer<Vec<ServiceHealth>> =
             self.0.get(&path("/v1/health/service/", &wanted.service), query, &meta).await?;
         Ok(answer.response(|instances| ServiceHealthReply { instances: all(instances) }))
     }
@@ -250,7 +255,7 @@ impl Queries for Service {
         let query::ExecuteRemoteRequest { query, limit } = request.into_inner();
         let query = query.unwrap_or_default();
         let wanted = query.service.unwrap_or_default();
-        let answer: Answer<Vec<Instance>> =
+        let answer: Answer<Vec<ServiceHealth>> =
             self.0.get(&path("/v1/health/service/", &wanted.service), Query::default(), &meta).await?;
         let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         Ok(answer.response(|found| {
@@ -282,24 +287,6 @@ impl Queries for Service {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RaftServers {
-    servers: Vec<RaftServer>,
-    index: u64,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RaftServer {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    leader: bool,
-    voter: bool,
-}
-
 #[tonic::async_trait]
 impl StatusMethods for Service {
     async fn leader(&self, request: Request<status::LeaderRequest>) -> Result<Response<status::LeaderReply>, Status> {
@@ -316,7 +303,7 @@ impl StatusMethods for Service {
         &self,
         request: Request<status::RaftConfigurationRequest>,
     ) -> Result<Response<status::RaftConfigurationReply>, Status> {
-        let answer: Answer<RaftServers> =
+        let answer: Answer<RaftConfiguration> =
             self.0.get("/v1/operator/raft/configuration", Query::default(), &meta(&request)).await?;
         let server = |s: RaftServer| status::RaftServer {
             id: s.id,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use causeway_api::documents::catalog as documents;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::meta::{AnswerMeta, Consistency, Meta};
 use causeway_proto::rejection::Reason;
@@ -22,7 +23,6 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
 
 use super::client::{Answer, Consul, Query, Reserved};
-use super::json::{Instance, NodeServices};
 
 /// Maximum wait of a blocking query. Together with the client's timeout it bounds how late an unreachable agent is detected.
 const WAIT: Duration = Duration::from_secs(10);
@@ -61,9 +61,11 @@ impl Topic {
     /// Splits the content into chunks.
     fn changes(&self, consul: &Consul, body: &[u8]) -> Result<Vec<Change>, Status> {
         Ok(match self.kind {
-            TopicKind::ServiceHealth => health_pieces(consul.parse::<Vec<Instance>>(body)?.into_iter().map(Into::into)),
+            TopicKind::ServiceHealth => {
+                health_pieces(consul.parse::<Vec<documents::ServiceHealth>>(body)?.into_iter().map(Into::into))
+            }
             TopicKind::Node => {
-                let node = consul.parse::<NodeServices>(body)?.node.map(Into::into);
+                let node = consul.parse::<documents::NodeServices>(body)?.node.map(Into::into);
                 vec![Change::Node(NodeChange { node })]
             }
             _ => {

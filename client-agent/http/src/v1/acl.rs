@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::acl::{ExpandedToken, PrimaryMove};
 use causeway_api::render::Seq;
 use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, grants_more};
 use causeway_proto::acl::acl_client::AclClient;
@@ -24,8 +25,8 @@ use http::{Method, StatusCode};
 use serde::Serialize;
 use serde_json::Value;
 
-use self::json::{ExpandedJson, PolicyJson, RoleJson, TokenDetail, TokenJson};
-use self::login::{MethodJson, RuleJson};
+use self::json::{TokenDetail, policy_document, role_document, token_document};
+use self::login::{method_document, rule_document};
 use self::path::AclRequest;
 use crate::call::{Call, ask, read};
 use crate::message::access;
@@ -152,21 +153,21 @@ fn decoded(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
 /// An item as JSON, with its secret.
 pub(crate) fn document(item: &Of) -> serde_json::Result<Value> {
     match item {
-        Of::Token(token) => serde_json::to_value(TokenJson::new(token, TokenDetail::Whole)),
-        Of::Policy(policy) => serde_json::to_value(PolicyJson::new(policy, false)),
-        Of::Role(role) => serde_json::to_value(RoleJson::new(role)),
-        Of::AuthMethod(method) => serde_json::to_value(MethodJson::new(method, false)),
-        Of::BindingRule(rule) => serde_json::to_value(RuleJson::new(rule)),
+        Of::Token(token) => serde_json::to_value(token_document(token, TokenDetail::Whole)),
+        Of::Policy(policy) => serde_json::to_value(policy_document(policy, false)),
+        Of::Role(role) => serde_json::to_value(role_document(role)),
+        Of::AuthMethod(method) => serde_json::to_value(method_document(method, false)),
+        Of::BindingRule(rule) => serde_json::to_value(rule_document(rule)),
     }
 }
 
 fn shown(call: &Call<'_>, item: &Item, shown: TokenDetail) -> Result<Reply, Failure> {
     match &item.item {
-        Some(Of::Token(token)) => call.json(&TokenJson::new(token, shown)),
-        Some(Of::Policy(policy)) => call.json(&PolicyJson::new(policy, false)),
-        Some(Of::Role(role)) => call.json(&RoleJson::new(role)),
-        Some(Of::AuthMethod(method)) => call.json(&MethodJson::new(method, false)),
-        Some(Of::BindingRule(rule)) => call.json(&RuleJson::new(rule)),
+        Some(Of::Token(token)) => call.json(&token_document(token, shown)),
+        Some(Of::Policy(policy)) => call.json(&policy_document(policy, false)),
+        Some(Of::Role(role)) => call.json(&role_document(role)),
+        Some(Of::AuthMethod(method)) => call.json(&method_document(method, false)),
+        Some(Of::BindingRule(rule)) => call.json(&rule_document(rule)),
         None => Err(Failure::internal("the servers gave an empty answer")),
     }
 }
@@ -313,15 +314,15 @@ async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
     let policies = linked(call, Kind::Policy, links).await?;
     let policies = policies.iter().filter_map(|of| if let Of::Policy(policy) = of { Some(policy) } else { None });
     let info = &call.ctx.info;
-    call.json(&ExpandedJson {
-        token: TokenJson::new(token, TokenDetail::Whole),
-        expanded_policies: policies.map(|policy| PolicyJson::new(policy, false)).collect(),
-        expanded_roles: roles().map(RoleJson::new).collect(),
+    call.json(&ExpandedToken {
+        token: token_document(token, TokenDetail::Whole),
+        expanded_policies: policies.map(|policy| policy_document(policy, false)).collect(),
+        expanded_roles: roles().map(role_document).collect(),
         namespace_default_policies: None,
         namespace_default_roles: None,
-        default_policy: info.setting("ACLDefaultPolicy"),
-        down_policy: info.setting("ACLDownPolicy"),
-        resolved_by_agent: &info.node_name,
+        default_policy: info.setting("ACLDefaultPolicy").to_owned(),
+        down_policy: info.setting("ACLDownPolicy").to_owned(),
+        resolved_by_agent: info.node_name.to_owned(),
     })
 }
 
@@ -356,23 +357,23 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
     let items = reply.items.iter().filter_map(|item| item.item.as_ref()).filter(of_service);
     let shown = match kind {
         Kind::Token => call.json(&Seq(items.filter_map(|item| match item {
-            Of::Token(token) => Some(TokenJson::new(token, TokenDetail::Listed)),
+            Of::Token(token) => Some(token_document(token, TokenDetail::Listed)),
             _ => None,
         }))),
         Kind::Role => call.json(&Seq(items.filter_map(|item| match item {
-            Of::Role(role) => Some(RoleJson::new(role)),
+            Of::Role(role) => Some(role_document(role)),
             _ => None,
         }))),
         Kind::AuthMethod => call.json(&Seq(items.filter_map(|item| match item {
-            Of::AuthMethod(method) => Some(MethodJson::new(method, true)),
+            Of::AuthMethod(method) => Some(method_document(method, true)),
             _ => None,
         }))),
         Kind::BindingRule => call.json(&Seq(items.filter_map(|item| match item {
-            Of::BindingRule(rule) => Some(RuleJson::new(rule)),
+            Of::BindingRule(rule) => Some(rule_document(rule)),
             _ => None,
         }))),
         _ => call.json(&Seq(items.filter_map(|item| match item {
-            Of::Policy(policy) => Some(PolicyJson::new(policy, true)),
+            Of::Policy(policy) => Some(policy_document(policy, true)),
             _ => None,
         }))),
     };
@@ -403,24 +404,13 @@ struct ReplicationJson<'a> {
     primary_term: Option<u64>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PrimaryMoveJson<'a> {
-    /// The current or future primary.
-    datacenter: &'a str,
-    /// Number of moves.
-    term: u64,
-    /// Whether the move is complete.
-    done: bool,
-}
-
 /// Moves the role of the primary to another datacenter. Consul has no such endpoint.
 async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let (to, force) = (call.params.get("to").to_owned(), call.params.flag("force")?);
     let (reply, _) = ask!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
     let seat = reply.seat.unwrap_or_default();
-    call.json(&PrimaryMoveJson { datacenter: &seat.datacenter, term: seat.term, done: reply.done })
+    call.json(&PrimaryMove { datacenter: seat.datacenter, term: seat.term, done: reply.done })
 }
 
 async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {

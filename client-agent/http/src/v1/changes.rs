@@ -1,5 +1,6 @@
 //! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links, which each gateway keeps for itself.
 
+use causeway_api::documents::changes::Journal;
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -31,14 +32,6 @@ fn kind(name: &str) -> Result<i32, Failure> {
             "unknown kind {name:?}: health, registration, key and leader are known, separated by commas, and link alone"
         ))
     })
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Journal<T> {
-    /// Changes up to this index may be missing.
-    complete_after: u64,
-    changes: Vec<T>,
 }
 
 /// A change of a link, and the gateway that recorded it.
@@ -183,11 +176,64 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use causeway_api::documents::changes as document;
     use causeway_proto::federation::SiteState;
     use causeway_proto::journal::{HealthChange, KeyChange};
     use serde_json::json;
 
     use super::*;
+
+    fn read_back(rendered: impl Serialize) -> document::Change {
+        let journal = serde_json::to_value(Journal { complete_after: 0, changes: vec![rendered] }).unwrap();
+        serde_json::from_value::<Journal>(journal).unwrap().changes.remove(0)
+    }
+
+    #[test]
+    fn changes_are_read_back() {
+        let health = HealthChange {
+            node: "a".into(),
+            check_id: "c".into(),
+            check_name: "HTTP".into(),
+            service_id: "w".into(),
+            service_name: "web".into(),
+            was: "passing".into(),
+            status: "critical".into(),
+            output: "refused".into(),
+        };
+        let read = read_back(ChangeJson(&Change { index: 7, time_ms: 1000, change: Some(What::Health(health)) }));
+        assert_eq!((read.index, read.time.as_str(), read.kind.as_str()), (7, "1970-01-01T00:00:01Z", "health"));
+        assert_eq!(
+            [
+                read.node,
+                read.check_id,
+                read.check_name,
+                read.service_id,
+                read.service_name,
+                read.was,
+                read.status,
+                read.output
+            ],
+            ["a", "c", "HTTP", "w", "web", "passing", "critical", "refused"]
+        );
+
+        let key = KeyChange { action: Action::Removed.into(), key: "k".into() };
+        let read = read_back(ChangeJson(&Change { index: 8, time_ms: 0, change: Some(What::Key(key)) }));
+        assert_eq!([read.time, read.action, read.key], ["", "removed", "k"]);
+
+        let link = SiteChange {
+            datacenter: "dc2".into(),
+            was_path: "quic".into(),
+            state: SiteState::Linked.into(),
+            path: "tcp".into(),
+            reason: "no reply".into(),
+            ..SiteChange::default()
+        };
+        let read = read_back(LinkJson(&link, "g"));
+        assert_eq!(
+            [read.gateway, read.datacenter, read.was_path, read.state, read.path, read.reason],
+            ["g", "dc2", "quic", "linked", "tcp", "no reply"]
+        );
+    }
 
     #[test]
     fn changes_as_json() {

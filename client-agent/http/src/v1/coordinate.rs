@@ -2,76 +2,17 @@
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::coordinate as documents;
 use causeway_api::render::Seq;
 use causeway_proto::coordinate::coordinates_client::CoordinatesClient;
 use causeway_proto::coordinate::{
     Coordinate, DatacentersRequest, ListNodesRequest, NodeCoordinate, NodeRequest, UpdateRequest,
 };
 use http::StatusCode;
-use serde::{Serialize, Serializer};
 
 use crate::call::{Call, ask, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-
-/// A number as Go writes it: integers without a decimal point.
-#[derive(Clone, Copy)]
-struct Number(f64);
-
-impl Serialize for Number {
-    #[allow(clippy::cast_possible_truncation, reason = "checked before")]
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        if self.0.fract() == 0.0 && self.0.abs() < 1e15 {
-            s.serialize_i64(self.0 as i64)
-        } else {
-            s.serialize_f64(self.0)
-        }
-    }
-}
-
-/// A coordinate as Consul shows it.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct CoordinateJson {
-    vec: Vec<Number>,
-    error: Number,
-    adjustment: Number,
-    height: Number,
-}
-
-impl CoordinateJson {
-    pub(crate) fn new(coord: &Coordinate) -> Self {
-        Self {
-            vec: coord.vec.iter().copied().map(Number).collect(),
-            error: Number(coord.error),
-            adjustment: Number(coord.adjustment),
-            height: Number(coord.height),
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeJson<'a> {
-    node: &'a str,
-    segment: &'a str,
-    coord: Option<CoordinateJson>,
-}
-
-impl<'a> NodeJson<'a> {
-    fn new(node: &'a NodeCoordinate) -> Self {
-        Self { node: &node.node, segment: &node.segment, coord: node.coord.as_ref().map(CoordinateJson::new) }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SiteJson<'a> {
-    datacenter: &'a str,
-    #[serde(rename = "AreaID")]
-    area_id: &'static str,
-    coordinates: Vec<NodeJson<'a>>,
-}
 
 /// Refuses if this agent has no coordinates.
 fn enabled(call: &Call<'_>) -> Result<(), Failure> {
@@ -86,10 +27,10 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
     let (reply, _) = ask!(call, meta, CoordinatesClient<_>, datacenters, DatacentersRequest {})?;
-    call.json(&Seq(reply.sites.iter().map(|site| SiteJson {
-        datacenter: &site.datacenter,
-        area_id: "wan",
-        coordinates: site.servers.iter().map(NodeJson::new).collect(),
+    call.json(&Seq(reply.sites.iter().map(|site| documents::DatacenterCoordinates {
+        datacenter: site.datacenter.clone(),
+        area_id: "wan".to_owned(),
+        coordinates: site.servers.iter().map(documents::NodeCoordinate::from).collect(),
     })))
 }
 
@@ -103,7 +44,7 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let mut options = call.options()?;
     let (reply, answer) = read!(call, &mut options, CoordinatesClient<_>, list_nodes, ListNodesRequest {})?;
-    let shown = reply.nodes.iter().filter(|node| in_segment(call, node)).map(NodeJson::new);
+    let shown = reply.nodes.iter().filter(|node| in_segment(call, node)).map(documents::NodeCoordinate::from);
     Ok(call.json(&Seq(shown))?.meta(&answer))
 }
 
@@ -113,7 +54,8 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let request = NodeRequest { node: call.rest.clone() };
     let (reply, answer) = read!(call, &mut options, CoordinatesClient<_>, node, request)?;
-    let found: Vec<_> = reply.nodes.iter().filter(|node| in_segment(call, node)).map(NodeJson::new).collect();
+    let found: Vec<_> =
+        reply.nodes.iter().filter(|node| in_segment(call, node)).map(documents::NodeCoordinate::from).collect();
     if found.is_empty() {
         return Ok(Reply::empty().status(StatusCode::NOT_FOUND));
     }

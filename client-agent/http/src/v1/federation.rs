@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use causeway_api::decode;
 use causeway_api::decode::Fields;
+use causeway_api::documents::federation::{
+    CandidatePath, CatalogSummary, DatacenterStatus, Gateway, JoinToken, MembershipChange, Peering, PeeringRemote,
+};
 use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
 use causeway_proto::acl::acl_client::AclClient;
@@ -20,7 +23,6 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_util::{duration, uuid};
 use http::Method;
-use serde::Serialize;
 use serde_json::Value;
 use tonic::Status;
 
@@ -36,69 +38,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for servers to report their replication.
 const SERVERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct SiteJson<'a> {
-    datacenter: &'a str,
-    local: bool,
-    /// `linked`, `unreachable` or `left`.
-    state: &'static str,
-    /// Milliseconds in this state.
-    since_ms: u64,
-    /// Round trip; 0: not measured.
-    rtt_us: u64,
-    clock_skew_ms: i64,
-    path: &'a str,
-    last_error: &'a str,
-    gateways: Vec<GatewayJson<'a>>,
-    servers: Vec<&'a str>,
-    /// Datacenters with a direct link to it.
-    neighbours: &'a [String],
-    /// Summary of its catalog; absent: none has arrived yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    catalogue: Option<CatalogueJson>,
-    /// Candidate paths, the chosen one first.
-    candidates: Vec<CandidateJson<'a>>,
-    /// Warnings for operators.
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    warnings: &'a [String],
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CatalogueJson {
-    /// Index of its last change, as in `X-Consul-Index`.
-    index: u64,
-    /// Equal if the names are equal, and the numbers of passing, warning and critical instances of each.
-    digest: String,
-    /// Number of names.
-    services: u32,
-    instances: u32,
-    passing: u32,
-    warning: u32,
-    critical: u32,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CandidateJson<'a> {
-    path: &'a str,
-    via: &'a str,
-    gateway: &'a str,
-    rtt_us: u64,
-    /// Number of links on the path; 1: direct, 0: unknown.
-    links: u32,
-    chosen: bool,
-    reason: &'a str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct GatewayJson<'a> {
-    name: &'a str,
-    addresses: &'a [String],
-}
-
 pub(crate) fn state(state: SiteState) -> &'static str {
     match state {
         SiteState::Linked => "linked",
@@ -107,21 +46,25 @@ pub(crate) fn state(state: SiteState) -> &'static str {
     }
 }
 
-pub(crate) fn shown(status: &SiteStatus) -> Option<SiteJson<'_>> {
+pub(crate) fn shown(status: &SiteStatus) -> Option<DatacenterStatus> {
     let site = status.site.as_ref()?;
-    Some(SiteJson {
-        datacenter: &site.datacenter,
+    Some(DatacenterStatus {
+        datacenter: site.datacenter.clone(),
         local: status.local,
-        state: if status.local { "linked" } else { state(status.state()) },
+        state: if status.local { "linked" } else { state(status.state()) }.to_owned(),
         since_ms: status.since_ms,
         rtt_us: status.rtt_us,
         clock_skew_ms: status.clock_skew_ms,
-        path: &status.path,
-        last_error: &status.last_error,
-        gateways: site.gateways.iter().map(|g| GatewayJson { name: &g.name, addresses: &g.addresses }).collect(),
-        servers: site.servers.iter().map(|s| s.name.as_str()).collect(),
-        neighbours: &site.neighbours,
-        catalogue: site.catalog.map(|c| CatalogueJson {
+        path: status.path.clone(),
+        last_error: status.last_error.clone(),
+        gateways: site
+            .gateways
+            .iter()
+            .map(|g| Gateway { name: g.name.clone(), addresses: g.addresses.clone() })
+            .collect(),
+        servers: site.servers.iter().map(|s| s.name.clone()).collect(),
+        neighbours: site.neighbours.clone(),
+        catalogue: site.catalog.map(|c| CatalogSummary {
             index: c.index,
             digest: format!("{:016x}", c.digest),
             services: c.services,
@@ -131,19 +74,19 @@ pub(crate) fn shown(status: &SiteStatus) -> Option<SiteJson<'_>> {
             critical: c.critical,
         }),
         candidates: status.candidates.iter().map(candidate).collect(),
-        warnings: &status.warnings,
+        warnings: status.warnings.clone(),
     })
 }
 
-fn candidate(c: &Candidate) -> CandidateJson<'_> {
-    CandidateJson {
-        path: &c.path,
-        via: &c.via,
-        gateway: &c.gateway,
+fn candidate(c: &Candidate) -> CandidatePath {
+    CandidatePath {
+        path: c.path.clone(),
+        via: c.via.clone(),
+        gateway: c.gateway.clone(),
         rtt_us: c.rtt_us,
         links: c.links,
         chosen: c.chosen,
-        reason: &c.reason,
+        reason: c.reason.clone(),
     }
 }
 
@@ -165,16 +108,6 @@ fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure>
     call.ctx.federation.as_deref().ok_or_else(|| {
         Failure::bad("this agent is no gateway: ask one (-http-addr of a process with a \"gateway\" block)")
     })
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TokenJson {
-    token: String,
-    datacenter: String,
-    /// Unix seconds by the gateway's clock.
-    expires: u64,
-    addresses: Vec<String>,
 }
 
 pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -206,7 +139,7 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
     let tokens = tokens.into_iter().map(Secret).collect();
     let forgotten = fields.flag("Forgotten").map_err(malformed)?;
     let made = port.create_token(TokenRequest { datacenter, purpose, forgotten, lifetime, addresses, tokens }).await?;
-    call.json(&TokenJson {
+    call.json(&JoinToken {
         token: made.token,
         datacenter: made.datacenter,
         expires: made.expires,
@@ -214,27 +147,11 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
     })
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RemovedJson {
-    /// Whether it is signed with the authority's key and so valid at every gateway. Otherwise it is valid at this one only.
-    everywhere: bool,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ReadmittedJson {
-    everywhere: bool,
-    /// Certificates issued before this time (Unix seconds) are refused; absent: none is refused for its age.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    issued_after: Option<u64>,
-}
-
 pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
     let everywhere = port.remove(datacenter).await?;
-    call.json(&RemovedJson { everywhere })
+    call.json(&MembershipChange { everywhere, issued_after: None })
 }
 
 pub(crate) async fn readmit(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -242,7 +159,7 @@ pub(crate) async fn readmit(call: &Call<'_>) -> Result<Reply, Failure> {
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
     let done = port.readmit(datacenter, call.params.has("old-certificates")).await?;
-    call.json(&ReadmittedJson { everywhere: done.everywhere, issued_after: done.issued_after })
+    call.json(&MembershipChange { everywhere: done.everywhere, issued_after: done.issued_after })
 }
 
 pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -344,36 +261,15 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
     Ok(reply.findings.into_iter().map(of).collect())
 }
 
-/// A linked datacenter as Consul shows a cluster peer.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PeeringJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    /// `ACTIVE`, or `FAILING` while it cannot be reached.
-    state: &'static str,
-    #[serde(rename = "PeerID")]
-    peer_id: &'a str,
-    peer_server_addresses: Vec<&'a str>,
-    remote: RemoteJson<'a>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RemoteJson<'a> {
-    datacenter: &'a str,
-}
-
-fn peer(status: &SiteStatus) -> Option<PeeringJson<'_>> {
+fn peer(status: &SiteStatus) -> Option<Peering> {
     let site = status.site.as_ref().filter(|_| !status.local && status.state() != SiteState::Left)?;
-    Some(PeeringJson {
-        id: &site.datacenter,
-        name: &site.datacenter,
-        state: if status.state() == SiteState::Linked { "ACTIVE" } else { "FAILING" },
-        peer_id: &site.datacenter,
-        peer_server_addresses: site.gateways.iter().flat_map(|g| g.addresses.iter().map(String::as_str)).collect(),
-        remote: RemoteJson { datacenter: &site.datacenter },
+    Some(Peering {
+        id: site.datacenter.clone(),
+        name: site.datacenter.clone(),
+        state: if status.state() == SiteState::Linked { "ACTIVE" } else { "FAILING" }.to_owned(),
+        peer_id: site.datacenter.clone(),
+        peer_server_addresses: site.gateways.iter().flat_map(|g| g.addresses.iter().cloned()).collect(),
+        remote: PeeringRemote { datacenter: site.datacenter.clone() },
     })
 }
 

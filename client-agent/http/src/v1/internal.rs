@@ -7,10 +7,11 @@ pub(crate) mod ui;
 use std::time::Duration;
 
 use causeway_agent::failover::{Failover, RemoteServices};
+use causeway_api::documents::exports::{Export, Exports, Replica};
 use causeway_api::render::Seq;
 use causeway_proto::access::Access;
 use causeway_proto::status::status_client::StatusClient;
-use causeway_proto::status::{ExportRule, ExportsRequest, Reader, Replication, ReplicationRequest};
+use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
@@ -18,75 +19,12 @@ use crate::call::{Call, ask};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ExportsJson<'a> {
-    datacenter: &'a str,
-    /// Whether nothing is configured, so that linked datacenters have all rights.
-    open: bool,
-    rules: Vec<RuleJson<'a>>,
-}
-
-#[derive(Serialize)]
-struct RuleJson<'a> {
-    #[serde(rename = "To")]
-    to: &'a str,
-    #[serde(rename = "Services")]
-    services: &'a [String],
-    /// Key prefixes; `*`: all keys.
-    #[serde(rename = "KV")]
-    kv: Vec<&'a str>,
-    #[serde(rename = "Sessions")]
-    sessions: bool,
-    #[serde(rename = "Operations")]
-    operations: &'a [String],
-    /// Empty: all.
-    #[serde(rename = "Methods")]
-    methods: &'a [String],
-    /// Calls per second at each server; 0: unlimited.
-    #[serde(rename = "Rate")]
-    rate: u32,
-    /// For connections: additional ports, and limits on their number; 0: the default.
-    #[serde(rename = "Ports")]
-    ports: &'a [u32],
-    #[serde(rename = "UDPPorts")]
-    udp_ports: &'a [u32],
-    #[serde(rename = "Networks", skip_serializing_if = "<[String]>::is_empty")]
-    networks: &'a [String],
-    #[serde(rename = "Flows")]
-    flows: u32,
-    #[serde(rename = "FlowsPerClient")]
-    flows_per_client: u32,
-    #[serde(rename = "ProxyProtocol")]
-    proxy_protocol: bool,
-}
-
-impl<'a> From<&'a ExportRule> for RuleJson<'a> {
-    fn from(rule: &'a ExportRule) -> Self {
-        Self {
-            to: &rule.site,
-            services: &rule.services,
-            kv: rule.kv.iter().map(|prefix| if prefix.is_empty() { "*" } else { prefix.as_str() }).collect(),
-            sessions: rule.sessions,
-            operations: &rule.operations,
-            methods: &rule.methods,
-            rate: rule.rate,
-            ports: &rule.ports,
-            udp_ports: &rule.udp_ports,
-            networks: &rule.networks,
-            flows: rule.flows,
-            flows_per_client: rule.flows_per_client,
-            proxy_protocol: rule.proxy_protocol,
-        }
-    }
-}
-
 /// Rights of all datacenters in this one, or, with `?dc=`, those of this one there.
 pub(crate) async fn exports(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let (reply, _) = ask!(call, meta, StatusClient<_>, exports, ExportsRequest::default())?;
-    let rules = reply.rules.iter().map(RuleJson::from).collect();
-    call.json(&ExportsJson { datacenter: &reply.datacenter, open: reply.open, rules })
+    let rules = reply.rules.iter().map(Export::from).collect();
+    call.json(&Exports { datacenter: reply.datacenter, open: reply.open, rules })
 }
 
 #[derive(Serialize)]
@@ -138,42 +76,8 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(reply.header(UNASKED, &unasked.to_string()))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CopyJson<'a> {
-    from: &'a str,
-    prefix: &'a str,
-    to_prefix: &'a str,
-    /// `starting`, `in-sync`, `behind`, `loop` or `refused`; `unknown` at a server that is not the leader.
-    state: &'a str,
-    /// Milliseconds since the replica was last known to be equal; null: it never was.
-    lag_ms: Option<u64>,
-    index: u64,
-    keys: u64,
-    written: u64,
-    deleted: u64,
-    error: &'a str,
-}
-
-impl<'a> From<&'a Replication> for CopyJson<'a> {
-    fn from(copy: &'a Replication) -> Self {
-        Self {
-            from: &copy.from,
-            prefix: &copy.source,
-            to_prefix: &copy.target,
-            state: if copy.state.is_empty() { "unknown" } else { &copy.state },
-            lag_ms: (copy.index > 0).then_some(copy.lag_ms),
-            index: copy.index,
-            keys: copy.keys,
-            written: copy.written,
-            deleted: copy.deleted,
-            error: &copy.error,
-        }
-    }
-}
-
 pub(crate) async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let (reply, _) = ask!(call, meta, StatusClient<_>, replication, ReplicationRequest {})?;
-    call.json(&reply.copies.iter().map(CopyJson::from).collect::<Vec<_>>())
+    call.json(&reply.copies.iter().map(Replica::from).collect::<Vec<_>>())
 }

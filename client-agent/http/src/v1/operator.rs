@@ -7,6 +7,7 @@ pub(crate) mod rotate;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use causeway_api::documents::operator::{DatacenterUsage, Job, RaftConfiguration, RaftServer, Usage};
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::jobs;
@@ -15,37 +16,10 @@ use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{RemovePeerRequest, TransferLeaderRequest, UsageRequest};
 use causeway_proto::status::RaftConfigurationRequest;
 use causeway_proto::status::status_client::StatusClient;
-use serde::Serialize;
 
 use crate::call::{Call, ask};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Configuration<'a> {
-    servers: Vec<Server<'a>>,
-    index: u64,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Server<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    node: &'a str,
-    address: &'a str,
-    leader: bool,
-    protocol_version: &'static str,
-    voter: bool,
-    #[serde(skip_serializing_if = "is_unknown")]
-    last_index: u64,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands it over so")]
-fn is_unknown(index: &u64) -> bool {
-    *index == 0
-}
 
 /// `/v1/operator/raft/configuration`: the leader answers, unless `?stale` asks for what one server has in its own log.
 pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -54,16 +28,16 @@ pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure
         meta.consistency = causeway_proto::meta::Consistency::Consistent;
     }
     let (reply, _) = ask!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
-    let servers = reply.servers.iter().map(|server| Server {
-        id: &server.id,
-        node: &server.node,
-        address: &server.address,
+    let servers = reply.servers.iter().map(|server| RaftServer {
+        id: server.id.clone(),
+        node: server.node.clone(),
+        address: server.address.clone(),
         leader: server.leader,
-        protocol_version: "3",
+        protocol_version: "3".to_owned(),
         voter: server.voter,
         last_index: server.last_index,
     });
-    call.json(&Configuration { servers: servers.collect(), index: reply.index })
+    call.json(&RaftConfiguration { servers: servers.collect(), index: reply.index })
 }
 
 /// `/v1/operator/raft/peer`: removes a server from the Raft configuration.
@@ -105,30 +79,6 @@ pub(crate) async fn transfer_leader(call: &Call<'_>) -> Result<Reply, Failure> {
     call.json(&serde_json::json!({"Success": true}))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Usage {
-    usage: BTreeMap<String, SiteUsage>,
-    index: u64,
-    last_contact: u64,
-    known_leader: bool,
-    consistency_level: &'static str,
-    not_modified: bool,
-    backend: u32,
-    #[serde(rename = "ResultsFilteredByACLs")]
-    results_filtered_by_acls: bool,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SiteUsage {
-    services: u64,
-    service_instances: u64,
-    connect_service_instances: BTreeMap<&'static str, u64>,
-    billable_service_instances: u64,
-    nodes: u64,
-}
-
 /// `/v1/operator/usage` of one datacenter or, with `global`, of all.
 pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
@@ -150,10 +100,10 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
         let (reply, answer) = ask!(call, meta, OperatorClient<_>, usage, UsageRequest {})?;
         index = index.max(answer.index);
         known_leader &= answer.known_leader;
-        let site = SiteUsage {
+        let site = DatacenterUsage {
             services: reply.services,
             service_instances: reply.instances,
-            connect_service_instances: MESH.iter().map(|kind| (*kind, 0)).collect(),
+            connect_service_instances: MESH.iter().map(|kind| ((*kind).to_owned(), 0)).collect(),
             billable_service_instances: reply.billable,
             nodes: reply.nodes,
         };
@@ -164,7 +114,7 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
         index,
         last_contact: 0,
         known_leader,
-        consistency_level: "leader",
+        consistency_level: "leader".to_owned(),
         not_modified: false,
         backend: 0,
         results_filtered_by_acls: false,
@@ -175,38 +125,17 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
 const MESH: &[&str] =
     &["api-gateway", "connect-native", "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct JobJson {
-    name: &'static str,
-    about: &'static str,
-    state: &'static str,
-    runs: u64,
-    failures: u64,
-    /// Milliseconds since the last run.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_run_ms: Option<u64>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    last_error: String,
-    /// Milliseconds since the last error.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_error_ms: Option<u64>,
-    queue: u64,
-    /// Limit of the queue; 0: there is no queue.
-    bound: u64,
-}
-
 /// `/v1/operator/jobs`: background jobs of this process.
 pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let list: Vec<JobJson> = jobs::list(call.now)
+    let list: Vec<Job> = jobs::list(call.now)
         .into_iter()
         .map(|job| {
             let (at, last_error) = job.last_error.unzip();
-            JobJson {
-                name: job.name,
-                about: job.about,
-                state: job.state,
+            Job {
+                name: job.name.to_owned(),
+                about: job.about.to_owned(),
+                state: job.state.to_owned(),
                 runs: job.runs,
                 failures: job.failures,
                 last_run_ms: job.last_run.map(ms),

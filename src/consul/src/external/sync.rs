@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use causeway_agent::views::Views;
+use causeway_api::documents::catalog::{Node, NodeServices};
 use causeway_proto::catalog;
 use causeway_proto::meta::Meta;
 use causeway_util::percent::encode as escape;
@@ -11,7 +12,6 @@ use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};
 use crate::client::{Answer, Consul, Query};
-use crate::json::{Node, NodeServices};
 
 /// Interval of comparisons, which read local views and send no queries.
 const EVERY: Duration = Duration::from_secs(2);

@@ -3,12 +3,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::acl as documents;
 use causeway_proto::access::HIDDEN;
 use causeway_proto::acl::{Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token};
 use causeway_util::time;
 use prost::Message;
 use ring::digest::{SHA256, digest};
-use serde::Serialize;
 use serde_json::Value;
 
 /// Digest of an item, by which clients notice changes. It differs from Consul's, which clients cannot recompute either.
@@ -16,105 +16,37 @@ fn hash(said: &impl Message) -> String {
     STANDARD.encode(digest(&SHA256, &said.encode_to_vec()))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct LinkJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
+/// The variables of a templated policy; `None` if the template has no variable.
+pub(super) fn variables_document(name: &str) -> Option<documents::TemplateVariables> {
+    (!name.is_empty()).then(|| documents::TemplateVariables { name: name.to_owned() })
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServiceIdentityJson<'a> {
-    service_name: &'a str,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    datacenters: &'a [String],
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeIdentityJson<'a> {
-    node_name: &'a str,
-    datacenter: &'a str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TemplatedPolicyJson<'a> {
-    template_name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    template_variables: Option<VariablesJson<'a>>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    datacenters: &'a [String],
-}
-
-/// Variables of a templated policy.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct VariablesJson<'a> {
-    name: &'a str,
-}
-
-impl<'a> VariablesJson<'a> {
-    /// `None`: the template has no variable.
-    pub(super) fn new(name: &'a str) -> Option<Self> {
-        (!name.is_empty()).then_some(Self { name })
-    }
-}
-
-fn templated(all: &[TemplatedPolicy]) -> Vec<TemplatedPolicyJson<'_>> {
-    let shown = all.iter().map(|of| TemplatedPolicyJson {
-        template_name: &of.template,
-        template_variables: VariablesJson::new(&of.name),
-        datacenters: &of.datacenters,
+fn templated(all: &[TemplatedPolicy]) -> Vec<documents::TemplatedPolicy> {
+    let shown = all.iter().map(|of| documents::TemplatedPolicy {
+        template_name: of.template.clone(),
+        template_variables: variables_document(&of.name),
+        datacenters: of.datacenters.clone(),
     });
     shown.collect()
 }
 
-fn links(links: &[Link]) -> Vec<LinkJson<'_>> {
-    links.iter().map(|link| LinkJson { id: &link.id, name: &link.name }).collect()
+fn links(links: &[Link]) -> Vec<documents::Link> {
+    links.iter().map(|link| documents::Link { id: link.id.clone(), name: link.name.clone() }).collect()
 }
 
-fn services(all: &[ServiceIdentity]) -> Vec<ServiceIdentityJson<'_>> {
-    all.iter().map(|i| ServiceIdentityJson { service_name: &i.service_name, datacenters: &i.datacenters }).collect()
+fn services(all: &[ServiceIdentity]) -> Vec<documents::ServiceIdentity> {
+    all.iter()
+        .map(|i| documents::ServiceIdentity {
+            service_name: i.service_name.clone(),
+            datacenters: i.datacenters.clone(),
+        })
+        .collect()
 }
 
-fn nodes(all: &[NodeIdentity]) -> Vec<NodeIdentityJson<'_>> {
-    all.iter().map(|i| NodeIdentityJson { node_name: &i.node_name, datacenter: &i.datacenter }).collect()
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct TokenJson<'a> {
-    #[serde(rename = "ID", skip_serializing_if = "Option::is_none")]
-    id: Option<&'a str>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    #[serde(rename = "AccessorID")]
-    accessor_id: &'a str,
-    #[serde(rename = "SecretID")]
-    secret_id: &'a str,
-    description: &'a str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    policies: Vec<LinkJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    roles: Vec<LinkJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    service_identities: Vec<ServiceIdentityJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    node_identities: Vec<NodeIdentityJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    templated_policies: Vec<TemplatedPolicyJson<'a>>,
-    local: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    auth_method: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expiration_time: Option<String>,
-    create_time: String,
-    hash: String,
-    create_index: u64,
-    modify_index: u64,
+fn nodes(all: &[NodeIdentity]) -> Vec<documents::NodeIdentity> {
+    all.iter()
+        .map(|i| documents::NodeIdentity { node_name: i.node_name.clone(), datacenter: i.datacenter.clone() })
+        .collect()
 }
 
 /// Which fields a token's JSON has.
@@ -128,125 +60,64 @@ pub(super) enum TokenDetail {
     First,
 }
 
-impl<'a> TokenJson<'a> {
-    pub(super) fn new(token: &'a Token, shown: TokenDetail) -> Self {
-        let said = Token { create_index: 0, modify_index: 0, secret_id: String::new(), ..token.clone() };
-        Self {
-            id: (shown == TokenDetail::First).then_some(token.secret_id.as_str()),
-            name: &token.name,
-            accessor_id: &token.accessor_id,
-            secret_id: match token.secret_id.as_str() {
-                "" if shown == TokenDetail::Listed => HIDDEN,
-                secret => secret,
-            },
-            description: &token.description,
-            policies: links(&token.policies),
-            roles: links(&token.roles),
-            service_identities: services(&token.service_identities),
-            node_identities: nodes(&token.node_identities),
-            templated_policies: templated(&token.templated_policies),
-            local: token.local,
-            auth_method: &token.auth_method,
-            expiration_time: (token.expiration_time_ms > 0)
-                .then(|| time::format(token.expiration_time_ms.saturating_mul(1_000_000))),
-            create_time: time::format(token.create_time_ns),
-            hash: hash(&said),
-            create_index: token.create_index,
-            modify_index: token.modify_index,
-        }
+pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::Token {
+    let said = Token { create_index: 0, modify_index: 0, secret_id: String::new(), ..token.clone() };
+    documents::Token {
+        id: (shown == TokenDetail::First).then(|| token.secret_id.clone()),
+        name: token.name.clone(),
+        accessor_id: token.accessor_id.clone(),
+        secret_id: match token.secret_id.as_str() {
+            "" if shown == TokenDetail::Listed => HIDDEN.to_owned(),
+            secret => secret.to_owned(),
+        },
+        description: token.description.clone(),
+        policies: links(&token.policies),
+        roles: links(&token.roles),
+        service_identities: services(&token.service_identities),
+        node_identities: nodes(&token.node_identities),
+        templated_policies: templated(&token.templated_policies),
+        local: token.local,
+        auth_method: token.auth_method.clone(),
+        expiration_time: (token.expiration_time_ms > 0)
+            .then(|| time::format(token.expiration_time_ms.saturating_mul(1_000_000))),
+        create_time: time::format(token.create_time_ns),
+        hash: hash(&said),
+        create_index: token.create_index,
+        modify_index: token.modify_index,
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct PolicyJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    description: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rules: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    datacenters: Option<Option<&'a [String]>>,
-    hash: String,
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl<'a> PolicyJson<'a> {
-    /// `listed`: in a list, without the rules.
-    pub(super) fn new(policy: &'a Policy, listed: bool) -> Self {
-        let said = Policy { create_index: 0, modify_index: 0, ..policy.clone() };
-        let datacenters = Some(policy.datacenters.as_slice()).filter(|list| !list.is_empty());
-        Self {
-            id: &policy.id,
-            name: &policy.name,
-            description: &policy.description,
-            rules: (!listed).then_some(policy.rules.as_str()),
-            // As in Consul: `null` in a list, absent in a single policy.
-            datacenters: if listed { Some(datacenters) } else { datacenters.map(Some) },
-            hash: hash(&said),
-            create_index: policy.create_index,
-            modify_index: policy.modify_index,
-        }
+/// `listed`: in a list, without the rules.
+pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Policy {
+    let said = Policy { create_index: 0, modify_index: 0, ..policy.clone() };
+    let datacenters = Some(policy.datacenters.clone()).filter(|list| !list.is_empty());
+    documents::Policy {
+        id: policy.id.clone(),
+        name: policy.name.clone(),
+        description: policy.description.clone(),
+        rules: (!listed).then(|| policy.rules.clone()),
+        // As in Consul: `null` in a list, absent in a single policy.
+        datacenters: if listed { Some(datacenters) } else { datacenters.map(Some) },
+        hash: hash(&said),
+        create_index: policy.create_index,
+        modify_index: policy.modify_index,
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct RoleJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    description: &'a str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    policies: Vec<LinkJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    service_identities: Vec<ServiceIdentityJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    node_identities: Vec<NodeIdentityJson<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    templated_policies: Vec<TemplatedPolicyJson<'a>>,
-    hash: String,
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl<'a> RoleJson<'a> {
-    pub(super) fn new(role: &'a Role) -> Self {
-        let said = Role { create_index: 0, modify_index: 0, ..role.clone() };
-        Self {
-            id: &role.id,
-            name: &role.name,
-            description: &role.description,
-            policies: links(&role.policies),
-            service_identities: services(&role.service_identities),
-            node_identities: nodes(&role.node_identities),
-            templated_policies: templated(&role.templated_policies),
-            hash: hash(&said),
-            create_index: role.create_index,
-            modify_index: role.modify_index,
-        }
+pub(super) fn role_document(role: &Role) -> documents::Role {
+    let said = Role { create_index: 0, modify_index: 0, ..role.clone() };
+    documents::Role {
+        id: role.id.clone(),
+        name: role.name.clone(),
+        description: role.description.clone(),
+        policies: links(&role.policies),
+        service_identities: services(&role.service_identities),
+        node_identities: nodes(&role.node_identities),
+        templated_policies: templated(&role.templated_policies),
+        hash: hash(&said),
+        create_index: role.create_index,
+        modify_index: role.modify_index,
     }
-}
-
-/// A token with the policies and roles that it refers to, and this agent's defaults.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct ExpandedJson<'a> {
-    #[serde(flatten)]
-    pub(super) token: TokenJson<'a>,
-    pub(super) expanded_policies: Vec<PolicyJson<'a>>,
-    pub(super) expanded_roles: Vec<RoleJson<'a>>,
-    #[serde(rename = "NamespaceDefaultPolicyIDs")]
-    pub(super) namespace_default_policies: Option<&'a [String]>,
-    #[serde(rename = "NamespaceDefaultRoleIDs")]
-    pub(super) namespace_default_roles: Option<&'a [String]>,
-    #[serde(rename = "AgentACLDefaultPolicy")]
-    pub(super) default_policy: &'a str,
-    #[serde(rename = "AgentACLDownPolicy")]
-    pub(super) down_policy: &'a str,
-    pub(super) resolved_by_agent: &'a str,
 }
 
 fn each<T>(
@@ -382,10 +253,10 @@ mod tests {
             { "TemplateName": "builtin/dns" },
         ]);
         let token = token(&json!({ "Name": "ci", "TemplatedPolicies": templated })).unwrap();
-        let shown = serde_json::to_value(TokenJson::new(&token, TokenDetail::Whole)).unwrap();
+        let shown = serde_json::to_value(token_document(&token, TokenDetail::Whole)).unwrap();
         assert_eq!((&shown["TemplatedPolicies"], &shown["Name"]), (&templated, &json!("ci")));
         let role = role(&json!({ "Name": "ci", "TemplatedPolicies": templated })).unwrap();
-        assert_eq!(serde_json::to_value(RoleJson::new(&role)).unwrap()["TemplatedPolicies"], templated);
+        assert_eq!(serde_json::to_value(role_document(&role)).unwrap()["TemplatedPolicies"], templated);
         let misspelt = json!([{ "TemplateName": "builtin/node", "TemplateVariables": { "Node": "web" } }]);
         assert!(super::token(&json!({ "TemplatedPolicies": misspelt })).is_err());
     }

@@ -2,15 +2,15 @@
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::acl as documents;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{AuthMethod, BindingRule, LoginRequest, LogoutRequest};
 use causeway_proto::meta::Meta;
 use causeway_util::duration;
 use http::StatusCode;
-use serde::Serialize;
 use serde_json::Value;
 
-use super::json::{VariablesJson, read_variable};
+use super::json::{read_variable, variables_document};
 use crate::call::{Call, ask};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -31,75 +31,34 @@ fn go_duration(ns: i64) -> Option<String> {
     (ns != 0).then(|| if ns < 0 { format!("-{text}") } else { text })
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct MethodJson<'a> {
-    #[serde(rename = "MaxTokenTTL", skip_serializing_if = "Option::is_none")]
-    max_token_ttl: Option<String>,
-    name: &'a str,
-    r#type: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    display_name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    description: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    token_locality: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    token_name_format: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    config: Option<Value>,
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl<'a> MethodJson<'a> {
-    /// `listed`: in a list, without the configuration.
-    pub(super) fn new(method: &'a AuthMethod, listed: bool) -> Self {
-        Self {
-            max_token_ttl: go_duration(method.max_token_ttl_ns),
-            name: &method.name,
-            r#type: &method.r#type,
-            display_name: &method.display_name,
-            description: &method.description,
-            token_locality: &method.token_locality,
-            token_name_format: &method.token_name_format,
-            // It was checked when it was written.
-            config: (!listed).then(|| serde_json::from_str(&method.config).unwrap_or_default()),
-            create_index: method.create_index,
-            modify_index: method.modify_index,
-        }
+/// `listed`: in a list, without the configuration.
+pub(super) fn method_document(method: &AuthMethod, listed: bool) -> documents::AuthMethod {
+    documents::AuthMethod {
+        max_token_ttl: go_duration(method.max_token_ttl_ns),
+        name: method.name.clone(),
+        r#type: method.r#type.clone(),
+        display_name: method.display_name.clone(),
+        description: method.description.clone(),
+        token_locality: method.token_locality.clone(),
+        token_name_format: method.token_name_format.clone(),
+        // It was checked when it was written.
+        config: (!listed).then(|| serde_json::from_str(&method.config).unwrap_or_default()),
+        create_index: method.create_index,
+        modify_index: method.modify_index,
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct RuleJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    description: &'a str,
-    auth_method: &'a str,
-    selector: &'a str,
-    bind_type: &'a str,
-    bind_name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bind_vars: Option<VariablesJson<'a>>,
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl<'a> RuleJson<'a> {
-    pub(super) fn new(rule: &'a BindingRule) -> Self {
-        Self {
-            id: &rule.id,
-            description: &rule.description,
-            auth_method: &rule.auth_method,
-            selector: &rule.selector,
-            bind_type: &rule.bind_type,
-            bind_name: &rule.bind_name,
-            bind_vars: VariablesJson::new(&rule.bind_variable),
-            create_index: rule.create_index,
-            modify_index: rule.modify_index,
-        }
+pub(super) fn rule_document(rule: &BindingRule) -> documents::BindingRule {
+    documents::BindingRule {
+        id: rule.id.clone(),
+        description: rule.description.clone(),
+        auth_method: rule.auth_method.clone(),
+        selector: rule.selector.clone(),
+        bind_type: rule.bind_type.clone(),
+        bind_name: rule.bind_name.clone(),
+        bind_vars: variables_document(&rule.bind_variable),
+        create_index: rule.create_index,
+        modify_index: rule.modify_index,
     }
 }
 

@@ -4,36 +4,25 @@ use std::collections::BTreeMap;
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::acl as documents;
 use causeway_proto::access::{Access, DISABLED, Permission, TEMPLATES, Template};
 use causeway_proto::acl::TemplatedPolicy;
 use http::StatusCode;
-use serde::Serialize;
 
-use super::json::PolicyJson;
+use super::json::policy_document;
 use crate::call::Call;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TemplateJson {
-    template_name: &'static str,
-    schema: &'static str,
-    template: &'static str,
-    description: &'static str,
-}
-
 /// Schema of templates with the variable `Name`.
 const SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
-impl TemplateJson {
-    fn new(template: &'static Template) -> Self {
-        Self {
-            template_name: template.name,
-            schema: if template.has_variable() { SCHEMA } else { "" },
-            template: template.rules,
-            description: template.description,
-        }
+fn template_document(template: &Template) -> documents::Template {
+    documents::Template {
+        template_name: template.name.to_owned(),
+        schema: if template.has_variable() { SCHEMA } else { "" }.to_owned(),
+        template: template.rules.to_owned(),
+        description: template.description.to_owned(),
     }
 }
 
@@ -46,7 +35,7 @@ fn admitted(call: &Call<'_>) -> Result<(), Failure> {
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     admitted(call)?;
-    let all = TEMPLATES.iter().map(|template| (template.name, TemplateJson::new(template)));
+    let all = TEMPLATES.iter().map(|template| (template.name, template_document(template)));
     call.json(&all.collect::<BTreeMap<_, _>>())
 }
 
@@ -54,7 +43,7 @@ pub(crate) fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     admitted(call)?;
     let template = Template::find(call.named("Bad request: Missing templated policy Name")?);
     let invalid = |_| Failure::bad(format!("Invalid templated policy Name: {}", call.rest));
-    call.json(&TemplateJson::new(template.map_err(invalid)?))
+    call.json(&template_document(template.map_err(invalid)?))
 }
 
 /// The policy that a template produces with the variables in the body.
@@ -70,5 +59,5 @@ pub(crate) fn preview(call: &Call<'_>) -> Result<Reply, Failure> {
         }
     };
     let policy = TemplatedPolicy { template, name, datacenters: Vec::new() }.policy();
-    call.json(&PolicyJson::new(&policy.map_err(|error| Failure::bad(error.to_string()))?, false))
+    call.json(&policy_document(&policy.map_err(|error| Failure::bad(error.to_string()))?, false))
 }

@@ -5,6 +5,8 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use causeway_agent::sync::VERSION_META;
+use causeway_api::documents::agent::AgentConfig;
+use causeway_api::documents::coordinate::Coordinate;
 use causeway_api::render::{MemberJson, Object, Setting};
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
@@ -13,7 +15,6 @@ use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::{LeaderRequest, StatsReply, StatsRequest};
 use serde::Serialize;
 
-use super::super::coordinate::CoordinateJson;
 use crate::call::Call;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -23,25 +24,10 @@ const STATS: Duration = Duration::from_millis(500);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Config<'a> {
-    build_date: &'a str,
-    datacenter: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    primary_datacenter: &'a str,
-    node_name: &'a str,
-    #[serde(rename = "NodeID")]
-    node_id: &'a str,
-    revision: &'a str,
-    server: bool,
-    version: &'a str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
 struct SelfJson<'a, D> {
-    config: Config<'a>,
+    config: AgentConfig,
     debug_config: D,
-    coord: Option<CoordinateJson>,
+    coord: Option<Coordinate>,
     member: Option<MemberJson<'a>>,
     stats: BTreeMap<&'static str, BTreeMap<String, String>>,
     meta: &'a BTreeMap<String, String>,
@@ -180,18 +166,18 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         stats.insert("serf_wan", wan);
     }
     call.json(&SelfJson {
-        config: Config {
-            build_date: &info.build_date,
-            datacenter: &info.datacenter,
-            primary_datacenter: info.setting("PrimaryDatacenter"),
-            node_name: &info.node_name,
-            node_id: &info.node_id,
-            revision: &info.revision,
+        config: AgentConfig {
+            build_date: info.build_date.clone(),
+            datacenter: info.datacenter.clone(),
+            primary_datacenter: info.setting("PrimaryDatacenter").to_owned(),
+            node_name: info.node_name.clone(),
+            node_id: info.node_id.clone(),
+            revision: info.revision.clone(),
             server: info.server,
-            version: &info.version,
+            version: info.version.clone(),
         },
         debug_config: Object(info.debug_config.iter().map(|(name, setting): &(String, Setting)| (name, setting))),
-        coord: call.ctx.members.coordinate().as_ref().map(CoordinateJson::new),
+        coord: call.ctx.members.coordinate().as_ref().map(Coordinate::from),
         member: own.map(|member| super::members::shown(member, &addr)),
         stats,
         meta: &node_meta,

@@ -3,12 +3,11 @@
 //! For an agent without a gateway, one of its datacenter's gateways answers, with its own links only. Unknown values are absent, never 0:
 //! over TCP, the kernel does not report packets, loss, windows and MTU.
 
+use causeway_api::documents::federation::{DatacenterLinks, FederationStatus, Link, TrafficByClass};
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{
-    LinkStatus, LinkTraffic, SiteChange, SiteState, SiteStatus, SitesReply, SitesRequest,
-};
+use causeway_proto::federation::{LinkStatus, SiteChange, SiteState, SiteStatus, SitesReply, SitesRequest};
 use causeway_proto::meta::AnswerMeta;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
@@ -16,14 +15,14 @@ use serde::{Serialize, Serializer};
 use crate::call::{Call, MAX_RESPONSE, allowed, current};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-use crate::v1::federation::{SiteJson, shown, state};
+use crate::v1::federation::{shown, state};
 
+/// The status of the federation, with the history if it was requested.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct FederationJson<'a> {
-    /// Node name of the gateway that answered; empty: there is none.
-    gateway: &'a str,
-    sites: Vec<SiteLinksJson<'a>>,
+    #[serde(flatten)]
+    status: FederationStatus,
     /// Changes that this gateway recorded, the newest last; only with `?changes=`.
     #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<HistoryJson<'a>>,
@@ -71,124 +70,18 @@ impl Serialize for ChangeJson<'_> {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SiteLinksJson<'a> {
-    #[serde(flatten)]
-    site: SiteJson<'a>,
-    /// Links; calls prefer the first.
-    links: Vec<LinkJson<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct LinkJson<'a> {
-    /// The number that the gateway's log uses.
-    #[serde(rename = "ID")]
-    id: u64,
-    /// Node name of the remote gateway; empty: not known yet.
-    gateway: &'a str,
-    /// `quic`, `tcp`, `proxy` or `relay`.
-    transport: &'a str,
-    /// The datacenter that relays the link.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    via: &'a str,
-    /// Why this transport was chosen: the result of the race between transports, or the failure of a better one.
-    reason: &'a str,
-    /// Remote `ip:port`; of the proxy or relay if there is one.
-    remote: &'a str,
-    /// Whether the gateway that answers dialled; otherwise the remote one did.
-    dialled: bool,
-    /// `up`, `greeting`, `suspected`, `lost` or `draining`.
-    state: &'a str,
-    /// Whether calls use it.
-    chosen: bool,
-    /// Why calls use it or not.
-    standing: &'a str,
-    /// Milliseconds in this state.
-    since_ms: u64,
-    /// Milliseconds since its handshake.
-    age_ms: u64,
-    /// Smoothed round-trip time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rtt_us: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    sent_packets: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lost_packets: Option<u64>,
-    /// Number of times that the sender reduced its congestion window.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    congestion_events: Option<u64>,
-    /// Number of times that large packets stopped getting through (MTU black holes).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    black_holes: Option<u64>,
-    /// Congestion window in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cwnd_bytes: Option<u64>,
-    /// Path MTU: bytes of UDP payload.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    mtu_bytes: Option<u64>,
-    /// Number of address changes that the connection survived.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    migrations: Option<u64>,
-    /// Bytes of bodies and frames, without the overhead of QUIC, TLS and IP.
-    bytes: BytesJson,
-    /// The remote clock minus the local one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    clock_skew_ms: Option<i64>,
-    /// Calls sent over it.
-    calls: u64,
-    /// Number of times that calls to this gateway fell back to a worse transport, since this gateway started.
-    fallbacks: u64,
-    /// Reason of the last fallback.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    fallback_reason: &'a str,
-    /// Milliseconds since the last fallback.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fallback_ms: Option<u64>,
-    /// Last error in dialling the remote gateway.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    last_error: &'a str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct BytesJson {
-    /// Calls between the two datacenters.
-    #[serde(rename = "RPC")]
-    rpc: TrafficJson,
-    /// Gossip and probes.
-    gossip: TrafficJson,
-    /// Carried for other datacenters.
-    relay: TrafficJson,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TrafficJson {
-    sent: u64,
-    received: u64,
-}
-
-impl From<Option<LinkTraffic>> for TrafficJson {
-    fn from(traffic: Option<LinkTraffic>) -> Self {
-        let LinkTraffic { sent, received } = traffic.unwrap_or_default();
-        Self { sent, received }
-    }
-}
-
-fn link(l: &LinkStatus) -> LinkJson<'_> {
-    LinkJson {
+fn link(l: &LinkStatus) -> Link {
+    Link {
         id: l.id,
-        gateway: &l.gateway,
-        transport: &l.transport,
-        via: &l.via,
-        reason: &l.reason,
-        remote: &l.remote,
+        gateway: l.gateway.clone(),
+        transport: l.transport.clone(),
+        via: l.via.clone(),
+        reason: l.reason.clone(),
+        remote: l.remote.clone(),
         dialled: l.dialled,
-        state: &l.state,
+        state: l.state.clone(),
         chosen: l.chosen,
-        standing: &l.standing,
+        standing: l.standing.clone(),
         since_ms: l.since_ms,
         age_ms: l.age_ms,
         rtt_us: l.rtt_us,
@@ -199,18 +92,18 @@ fn link(l: &LinkStatus) -> LinkJson<'_> {
         cwnd_bytes: l.cwnd,
         mtu_bytes: l.mtu,
         migrations: l.migrations,
-        bytes: BytesJson { rpc: l.rpc.into(), gossip: l.gossip.into(), relay: l.relay.into() },
+        bytes: TrafficByClass { rpc: l.rpc.into(), gossip: l.gossip.into(), relay: l.relay.into() },
         clock_skew_ms: l.clock_skew_ms,
         calls: l.calls,
         fallbacks: l.fallbacks,
-        fallback_reason: &l.fallback_reason,
+        fallback_reason: l.fallback_reason.clone(),
         fallback_ms: l.fallback_ms,
-        last_error: &l.last_error,
+        last_error: l.last_error.clone(),
     }
 }
 
-fn with_links(status: &SiteStatus) -> Option<SiteLinksJson<'_>> {
-    Some(SiteLinksJson { site: shown(status)?, links: status.links.iter().map(link).collect() })
+fn with_links(status: &SiteStatus) -> Option<DatacenterLinks> {
+    Some(DatacenterLinks { status: shown(status)?, links: status.links.iter().map(link).collect() })
 }
 
 /// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway instead.
@@ -247,14 +140,15 @@ pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
         text => text.parse().map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
     };
     let (reply, answer) = ask(call, changes).await?;
-    let sites = reply.sites.iter().filter_map(with_links).collect();
+    let datacenters = reply.sites.iter().filter_map(with_links).collect();
+    let status = FederationStatus { gateway: reply.gateway.clone(), datacenters };
     let history = (changes > 0).then_some(HistoryJson(&reply));
-    Ok(call.json(&FederationJson { gateway: &reply.gateway, sites, history })?.meta(&answer))
+    Ok(call.json(&FederationJson { status, history })?.meta(&answer))
 }
 
 #[cfg(test)]
 mod tests {
-    use causeway_proto::federation::GatewayRecord;
+    use causeway_proto::federation::{GatewayRecord, LinkTraffic};
 
     use super::*;
 

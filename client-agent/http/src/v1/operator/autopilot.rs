@@ -1,10 +1,12 @@
 //! `/v1/operator/autopilot/*` and `/v1/operator/feature-level`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::operator::{
+    AutopilotConfig, AutopilotServer, AutopilotState, FeatureLevels, ServerFeatureLevel,
+};
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{
     Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest, ServerHealth,
@@ -18,21 +20,6 @@ use crate::call::{Call, ask, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 use crate::v1::no_effect;
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ConfigJson<'a> {
-    cleanup_dead_servers: bool,
-    last_contact_threshold: String,
-    max_trailing_logs: u64,
-    min_quorum: u64,
-    server_stabilization_time: String,
-    redundancy_zone_tag: &'a str,
-    disable_upgrade_migration: bool,
-    upgrade_version_tag: &'a str,
-    create_index: u64,
-    modify_index: u64,
-}
 
 fn nanos(ns: u64) -> String {
     duration::format(Duration::from_nanos(ns))
@@ -84,15 +71,15 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let mut options = call.options()?;
     let (config, _) = read!(call, &mut options, OperatorClient<_>, get_autopilot, GetAutopilotRequest {})?;
-    call.json(&ConfigJson {
+    call.json(&AutopilotConfig {
         cleanup_dead_servers: config.cleanup_dead_servers,
         last_contact_threshold: nanos(config.last_contact_threshold_ns),
         max_trailing_logs: config.max_trailing_logs,
         min_quorum: config.min_quorum,
         server_stabilization_time: nanos(config.server_stabilization_time_ns),
-        redundancy_zone_tag: &config.redundancy_zone_tag,
+        redundancy_zone_tag: config.redundancy_zone_tag.clone(),
         disable_upgrade_migration: config.disable_upgrade_migration,
-        upgrade_version_tag: &config.upgrade_version_tag,
+        upgrade_version_tag: config.upgrade_version_tag.clone(),
         create_index: config.create_index,
         modify_index: config.modify_index,
     })
@@ -101,23 +88,6 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn ask_health(call: &Call<'_>) -> Result<HealthReply, Failure> {
     let meta = call.meta()?;
     Ok(ask!(call, meta, OperatorClient<_>, health, HealthRequest {})?.0)
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FeatureLevelJson<'a> {
-    feature_level: u32,
-    servers: Vec<ServerLevel<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServerLevel<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    address: &'a str,
-    feature_level: u32,
 }
 
 /// `/v1/operator/feature-level`: the feature level of the log, and the one that each server supports.
@@ -131,13 +101,13 @@ pub(crate) async fn feature_level(call: &Call<'_>) -> Result<Reply, Failure> {
         return call.json(&serde_json::json!({"FeatureLevel": reply.level}));
     }
     let reply = ask_health(call).await?;
-    let servers = reply.servers.iter().map(|s| ServerLevel {
-        id: &s.id,
-        name: &s.name,
-        address: &s.address,
+    let servers = reply.servers.iter().map(|s| ServerFeatureLevel {
+        id: s.id.clone(),
+        name: s.name.clone(),
+        address: s.address.clone(),
         feature_level: s.feature_level.max(1),
     });
-    call.json(&FeatureLevelJson { feature_level: reply.feature_level.max(1), servers: servers.collect() })
+    call.json(&FeatureLevels { feature_level: reply.feature_level.max(1), servers: servers.collect() })
 }
 
 /// Unix milliseconds as `2026-11-21T19:40:46Z`.
@@ -213,36 +183,6 @@ pub(crate) async fn health(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(json.status(StatusCode::TOO_MANY_REQUESTS).header(header::CONTENT_TYPE, "text/plain; charset=utf-8"))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct StateJson<'a> {
-    healthy: bool,
-    failure_tolerance: u32,
-    optimistic_failure_tolerance: u32,
-    servers: BTreeMap<&'a str, StateServer<'a>>,
-    leader: &'a str,
-    voters: Vec<&'a str>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct StateServer<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    address: &'a str,
-    node_status: &'a str,
-    version: &'a str,
-    last_contact: String,
-    last_term: u64,
-    last_index: u64,
-    healthy: bool,
-    stable_since: String,
-    status: &'static str,
-    meta: Option<()>,
-    node_type: &'static str,
-}
-
 /// `/v1/operator/autopilot/state`, as in later releases of Consul.
 pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
     let reply = ask_health(call).await?;
@@ -252,30 +192,30 @@ pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
             (_, true) => "voter",
             _ => "non-voter",
         };
-        let shown = StateServer {
-            id: &s.id,
-            name: &s.name,
-            address: &s.address,
-            node_status: &s.serf_status,
-            version: &s.version,
+        let shown = AutopilotServer {
+            id: s.id.clone(),
+            name: s.name.clone(),
+            address: s.address.clone(),
+            node_status: s.serf_status.clone(),
+            version: s.version.clone(),
             last_contact: last_contact(s),
             last_term: s.last_term,
             last_index: s.last_index,
             healthy: s.healthy,
             stable_since: utc(s.stable_since_ms),
-            status,
+            status: status.to_owned(),
             meta: None,
-            node_type: "voter",
+            node_type: "voter".to_owned(),
         };
-        (s.id.as_str(), shown)
+        (s.id.clone(), shown)
     });
-    call.json(&StateJson {
+    call.json(&AutopilotState {
         healthy: reply.healthy && !reply.servers.is_empty(),
         failure_tolerance: reply.failure_tolerance,
         optimistic_failure_tolerance: reply.failure_tolerance,
         servers: servers.collect(),
-        leader: reply.servers.iter().find(|s| s.leader).map_or("", |s| &s.id),
-        voters: reply.servers.iter().filter(|s| s.voter).map(|s| s.id.as_str()).collect(),
+        leader: reply.servers.iter().find(|s| s.leader).map(|s| s.id.clone()).unwrap_or_default(),
+        voters: reply.servers.iter().filter(|s| s.voter).map(|s| s.id.clone()).collect(),
     })
 }
 

@@ -7,10 +7,9 @@
 //! Consul returns nothing if a single datacenter does not answer. Here a list has the known keys, and the errors of the other datacenters.
 //! As in Consul, a change that did not reach all members fails and names those that it did not reach.
 
-use std::collections::BTreeMap;
-
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::operator::Keyring;
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
@@ -18,32 +17,11 @@ use causeway_proto::keyring::{OperateReply, OperateRequest, Verb};
 use causeway_proto::meta::Meta;
 use causeway_util::boolean;
 use http::Method;
-use serde::Serialize;
 
 use crate::call::{Call, ask};
 use crate::message::failure::Failure;
 use crate::message::params::Params;
 use crate::message::reply::Reply;
-
-/// Gossip keys of a datacenter. None is marked `WAN`, since there is no gossip between datacenters.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Pool<'a> {
-    #[serde(rename = "WAN")]
-    wan: bool,
-    datacenter: &'a str,
-    segment: &'static str,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    messages: &'a BTreeMap<String, String>,
-    keys: &'a BTreeMap<String, u32>,
-    primary_keys: &'a BTreeMap<String, u32>,
-    num_nodes: u32,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    error: &'a str,
-    /// Not in Consul: members that are down or have left, and miss a change.
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    away: &'a [String],
-}
 
 /// Errors in Consul's format; `None`: there are none.
 fn errors(replies: &[OperateReply]) -> Option<String> {
@@ -142,16 +120,16 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let pools: Vec<_> = replies
         .iter()
-        .map(|reply| Pool {
+        .map(|reply| Keyring {
             wan: false,
-            datacenter: &reply.datacenter,
-            segment: "",
-            messages: &reply.messages,
-            keys: &reply.keys,
-            primary_keys: &reply.primary_keys,
+            datacenter: reply.datacenter.clone(),
+            segment: String::new(),
+            messages: reply.messages.clone(),
+            keys: reply.keys.clone(),
+            primary_keys: reply.primary_keys.clone(),
             num_nodes: reply.nodes,
-            error: &reply.error,
-            away: &reply.away,
+            error: reply.error.clone(),
+            away: reply.away.clone(),
         })
         .collect();
     call.json(&pools)
@@ -159,6 +137,8 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

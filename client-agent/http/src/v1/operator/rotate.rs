@@ -3,6 +3,7 @@
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
+use causeway_api::documents::operator::Rotation;
 use causeway_proto::keyring::keyrings_client::KeyringsClient;
 use causeway_proto::keyring::{
     AuthorityChange, OperateReply, OperateRequest, ReplaceRequest, Replacement, RotateRequest, Verb,
@@ -10,7 +11,6 @@ use causeway_proto::keyring::{
 use causeway_util::base64;
 use http::StatusCode;
 use prost::Message;
-use serde::Serialize;
 use tonic::{Code, Response, Status};
 
 use crate::call::{Call, MAX_RESPONSE, once};
@@ -19,14 +19,6 @@ use crate::message::reply::Reply;
 
 /// Number of members that relay a request to a member that does not answer.
 const HELPERS: u32 = 3;
-
-/// Result of a rotation that all members or servers completed.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RotationJson<'a> {
-    datacenter: &'a str,
-    num_nodes: u32,
-}
 
 fn secrets(body: &[u8]) -> Result<ReplaceRequest, DecodeError> {
     let value = decode::parse(body)?;
@@ -95,7 +87,7 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     if !reply.error.is_empty() {
         return Err(failed(&reply));
     }
-    call.json(&RotationJson { datacenter: &reply.datacenter, num_nodes: reply.nodes })
+    call.json(&Rotation { datacenter: reply.datacenter, num_nodes: reply.nodes })
 }
 
 #[cfg(test)]
