@@ -1,5 +1,6 @@
 //! `acl bootstrap`, `acl token`, `acl policy`, `acl role`, `acl set-agent-token`. Texts, columns and exit codes are Consul's.
 
+mod format;
 pub mod login;
 pub(crate) mod primary;
 pub(crate) mod templates;
@@ -7,12 +8,14 @@ pub(crate) mod translate;
 
 use std::process::ExitCode;
 
+use causeway_api::documents::acl::{ExpandedToken, Policy, Role, Token};
 use causeway_proto::access::ANONYMOUS;
 use serde_json::{Value, json};
 
+use self::format::AclObject;
 use super::args::printable::printable;
-use super::args::{Command, Flag, Input, NAMESPACE, flag, print_out};
-use super::client::{self, Api, ApiError, escape};
+use super::args::{Command, Flag, Input, NAMESPACE, flag, pretty, print_out};
+use super::client::{self, Api, ApiError, Document, document, escape};
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
 pub(super) const META: Flag = flag("meta", "", "Show indexes and the hash.");
@@ -50,7 +53,7 @@ rows! {
             NAMESPACE
         ],
         |input| token_create(input);
-    TOKEN_LIST = "acl token list", "", "List tokens, without secrets", [FORMAT, META, NAMESPACE], |input| list(input, &TOKEN);
+    TOKEN_LIST = "acl token list", "", "List tokens, without secrets", [FORMAT, META, NAMESPACE], |input| list::<Token>(input);
     TOKEN_READ = "acl token read", "", "Show a token", [ID, flag("self", "", "Use the token of the request."), flag("expanded", "", "Show its policies and roles, too."), FORMAT, META, NAMESPACE], token_read;
     TOKEN_UPDATE = "acl token update", "", "Change a token",
         [
@@ -63,192 +66,55 @@ rows! {
         ],
         token_update;
     TOKEN_CLONE = "acl token clone", "", "Clone a token", [ID, DESCRIPTION, FORMAT, META, NAMESPACE], token_clone;
-    TOKEN_DELETE = "acl token delete", "", "Delete a token", [ID, NAMESPACE], |input| delete(input, &TOKEN);
+    TOKEN_DELETE = "acl token delete", "", "Delete a token", [ID, NAMESPACE], |input| delete::<Token>(input);
     POLICY_CREATE = "acl policy create", "", "Create a policy",
         [
             NAME, DESCRIPTION, RULES, VALID, FORMAT, META, NAMESPACE,
             flag("from-token", "string", "Rejected: tokens have no rules of their own any more."), flag("token-secret", "", "Rejected.")
         ],
         policy_create;
-    POLICY_LIST = "acl policy list", "", "List policies", [FORMAT, META, NAMESPACE], |input| list(input, &POLICY);
-    POLICY_READ = "acl policy read", "", "Show a policy", [ID, NAME, FORMAT, META, NAMESPACE], |input| read(input, &POLICY);
+    POLICY_LIST = "acl policy list", "", "List policies", [FORMAT, META, NAMESPACE], |input| list::<Policy>(input);
+    POLICY_READ = "acl policy read", "", "Show a policy", [ID, NAME, FORMAT, META, NAMESPACE], |input| read::<Policy>(input);
     POLICY_UPDATE = "acl policy update", "", "Change a policy", [ID, NAME, DESCRIPTION, RULES, VALID, NO_MERGE, FORMAT, META, NAMESPACE], policy_update;
-    POLICY_DELETE = "acl policy delete", "", "Delete a policy", [ID, NAME, NAMESPACE], |input| delete(input, &POLICY);
+    POLICY_DELETE = "acl policy delete", "", "Delete a policy", [ID, NAME, NAMESPACE], |input| delete::<Policy>(input);
     ROLE_CREATE = "acl role create", "", "Create a role", [NAME, DESCRIPTION, POLICY_ID, POLICY_NAME, SERVICE, NODE, FORMAT, META, NAMESPACE], role_create;
-    ROLE_LIST = "acl role list", "", "List roles", [FORMAT, META, NAMESPACE], |input| list(input, &ROLE);
-    ROLE_READ = "acl role read", "", "Show a role", [ID, NAME, FORMAT, META, NAMESPACE], |input| read(input, &ROLE);
+    ROLE_LIST = "acl role list", "", "List roles", [FORMAT, META, NAMESPACE], |input| list::<Role>(input);
+    ROLE_READ = "acl role read", "", "Show a role", [ID, NAME, FORMAT, META, NAMESPACE], |input| read::<Role>(input);
     ROLE_UPDATE = "acl role update", "", "Change a role", [ID, NAME, DESCRIPTION, POLICY_ID, POLICY_NAME, SERVICE, NODE, NO_MERGE, FORMAT, META, NAMESPACE], role_update;
-    ROLE_DELETE = "acl role delete", "", "Delete a role", [ID, NAME, NAMESPACE], |input| delete(input, &ROLE);
+    ROLE_DELETE = "acl role delete", "", "Delete a role", [ID, NAME, NAMESPACE], |input| delete::<Role>(input);
 }
-
-/// Kind of object, for code that all three kinds share.
-struct ObjectKind {
-    /// Singular, in paths and texts.
-    one: &'static str,
-    many: &'static str,
-    id: &'static str,
-    /// Formats an object: (object, as a list entry, with metadata).
-    show: fn(&Value, bool, bool) -> String,
-}
-
-static TOKEN: ObjectKind = ObjectKind { one: "token", many: "tokens", id: "AccessorID", show: show_token };
-static POLICY: ObjectKind = ObjectKind { one: "policy", many: "policies", id: "ID", show: show_policy };
-static ROLE: ObjectKind = ObjectKind { one: "role", many: "roles", id: "ID", show: show_role };
 
 pub(super) fn misuse(text: &str) -> ExitCode {
     eprintln!("{text}");
     ExitCode::FAILURE
 }
 
-pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or_default()
-}
-
-fn entries<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
-    value[key].as_array().into_iter().flatten()
-}
-
-/// Appends the links and identities of a token or role, with this indentation.
-fn show_links(value: &Value, before: &str, out: &mut String) {
-    let mut part = |title: &str, lines: Vec<String>| {
-        if !lines.is_empty() {
-            out.push_str(&format!("{before}{title}:\n"));
-            lines.iter().for_each(|line| out.push_str(&format!("{before}   {line}\n")));
-        }
-    };
-    let links = |key: &str| entries(value, key).map(|l| format!("{} - {}", text(l, "ID"), text(l, "Name"))).collect();
-    part("Policies", links("Policies"));
-    part("Roles", links("Roles"));
-    let services = entries(value, "ServiceIdentities").map(|identity| {
-        let dcs: Vec<&str> = entries(identity, "Datacenters").filter_map(Value::as_str).collect();
-        let dcs = if dcs.is_empty() { "all".to_owned() } else { dcs.join(", ") };
-        format!("{} (Datacenters: {dcs})", text(identity, "ServiceName"))
-    });
-    part("Service Identities", services.collect());
-    let nodes = entries(value, "NodeIdentities");
-    part(
-        "Node Identities",
-        nodes.map(|n| format!("{} (Datacenter: {})", text(n, "NodeName"), text(n, "Datacenter"))).collect(),
-    );
-    let templated = entries(value, "TemplatedPolicies").map(|of| {
-        let dcs: Vec<&str> = entries(of, "Datacenters").filter_map(Value::as_str).collect();
-        let dcs = if dcs.is_empty() { "all".to_owned() } else { dcs.join(", ") };
-        let name = text(&of["TemplateVariables"], "Name");
-        let name = if name.is_empty() { String::new() } else { format!("Name: {name}, ") };
-        format!("{} ({name}Datacenters: {dcs})", text(of, "TemplateName"))
-    });
-    part("Templated Policies", templated.collect());
-}
-
-fn show_meta(value: &Value, before: &str, width: usize, out: &mut String) {
-    for (title, shown) in [
-        ("Hash:", text(value, "Hash").to_owned()),
-        ("Create Index:", value["CreateIndex"].to_string()),
-        ("Modify Index:", value["ModifyIndex"].to_string()),
-    ] {
-        out.push_str(&format!("{before}{title:width$}{shown}\n"));
-    }
-}
-
-/// Formats a time as Go does.
-fn go_time(rfc3339: &str) -> String {
-    format!("{} +0000 UTC", rfc3339.trim_end_matches('Z').replace('T', " "))
-}
-
-fn show_token(value: &Value, listed: bool, meta: bool) -> String {
-    let mut out = format!("AccessorID:       {}\n", text(value, "AccessorID"));
-    if !listed {
-        out.push_str(&format!("SecretID:         {}\n", text(value, "SecretID")));
-    }
-    out.push_str(&format!("Description:      {}\n", text(value, "Description")));
-    out.push_str(&format!("Local:            {}\n", value["Local"].as_bool().unwrap_or_default()));
-    if !text(value, "AuthMethod").is_empty() {
-        out.push_str(&format!("Auth Method:      {}\n", text(value, "AuthMethod")));
-    }
-    out.push_str(&format!("Create Time:      {}\n", go_time(text(value, "CreateTime"))));
-    if let Some(at) = value["ExpirationTime"].as_str() {
-        out.push_str(&format!("Expiration Time:  {}\n", go_time(at)));
-    }
-    if listed {
-        out.push_str("Legacy:           false\n");
-    }
-    if meta {
-        show_meta(value, "", 18, &mut out);
-    }
-    show_links(value, "", &mut out);
-    out.push('\n');
-    out
-}
-
-fn datacenters(value: &Value) -> String {
-    entries(value, "Datacenters").filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
-}
-
-fn show_policy(value: &Value, listed: bool, meta: bool) -> String {
-    let before = if listed { "   " } else { "" };
-    let mut out = String::new();
-    if listed {
-        out.push_str(&format!("{}:\n   ID:           {}\n", text(value, "Name"), text(value, "ID")));
-    } else {
-        out.push_str(&format!("ID:           {}\nName:         {}\n", text(value, "ID"), text(value, "Name")));
-    }
-    out.push_str(&format!("{before}Description:  {}\n", text(value, "Description")));
-    out.push_str(&format!("{before}Datacenters:  {}\n", datacenters(value)));
-    if meta {
-        show_meta(value, before, 14, &mut out);
-    }
-    if !listed {
-        out.push_str(&format!("Rules:\n{}\n", text(value, "Rules")));
-    }
-    out
-}
-
-fn show_role(value: &Value, listed: bool, meta: bool) -> String {
-    let before = if listed { "   " } else { "" };
-    let mut out = String::new();
-    if listed {
-        out.push_str(&format!("{}:\n   ID:           {}\n", text(value, "Name"), text(value, "ID")));
-    } else {
-        out.push_str(&format!("ID:           {}\nName:         {}\n", text(value, "ID"), text(value, "Name")));
-    }
-    out.push_str(&format!("{before}Description:  {}\n", text(value, "Description")));
-    if meta {
-        show_meta(value, before, 14, &mut out);
-    }
-    show_links(value, before, &mut out);
-    if !listed {
-        out.push('\n');
-    }
-    out
-}
-
-/// Formats an object as requested.
-fn formatted(input: &Input, value: &Value, show: impl Fn(&Value) -> String) -> Result<String, String> {
+/// Formats a response as requested: by `format`, or as JSON with all its fields.
+fn formatted<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> Result<String, String> {
     match input.value("format").unwrap_or("pretty") {
-        "pretty" => Ok(printable(&show(value)).into_owned()),
-        "json" => match indented(value) {
-            Some(text) => Ok(format!("{text}\n")),
-            None => Err("the answer cannot be shown".to_owned()),
-        },
+        "pretty" => {
+            let object = document(response).map_err(|error| error.to_string())?;
+            Ok(printable(&format(&object)).into_owned())
+        }
+        "json" => Ok(format!("{}\n", pretty(response, b"    "))),
         other => Err(format!("Unknown format: {other}\n\nValid formats are: pretty, json")),
     }
 }
 
-/// Prints an object in the requested format.
-pub(super) fn shown(input: &Input, value: &Value, show: impl Fn(&Value) -> String) -> ExitCode {
-    match formatted(input, value, show) {
+/// Prints a response in the requested format.
+fn shown<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> ExitCode {
+    match formatted(input, response, format) {
         Ok(text) => print_out(&text),
         Err(text) => return misuse(&text),
     }
     ExitCode::SUCCESS
 }
 
-fn indented(value: &Value) -> Option<String> {
-    use serde::Serialize;
-    let mut out = Vec::new();
-    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-    value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, formatter)).ok()?;
-    String::from_utf8(out).ok()
+/// Formats the entries of a list.
+fn format_list<T: AclObject>(objects: &[T], meta: bool) -> String {
+    let text: String = objects.iter().map(|object| object.format(true, meta)).collect();
+    // Each token already ends with an empty line.
+    if T::SINGULAR == Token::SINGULAR || text.is_empty() { text } else { text + "\n" }
 }
 
 fn bootstrap(input: &Input) -> ExitCode {
@@ -266,7 +132,7 @@ fn bootstrap(input: &Input) -> ExitCode {
     };
     client::run(input, "Failed ACL bootstrapping", |api| {
         let made = api.request("PUT", "/v1/acl/bootstrap", body)?.json()?;
-        Ok(shown(input, &made, |it| show_token(it, false, false)))
+        Ok(shown(input, &made, |token: &Token| token.format(false, false)))
     })
 }
 
@@ -321,16 +187,10 @@ pub(super) fn read_rules(text: &str) -> Result<String, String> {
     }
 }
 
-fn list(input: &Input, sort: &ObjectKind) -> ExitCode {
-    client::run(input, &format!("Failed to retrieve the {} list", sort.one), |api| {
-        let all = api.get(&format!("/v1/acl/{}", sort.many))?;
-        let show = |all: &Value| -> String {
-            let items = all.as_array().into_iter().flatten().map(|it| (sort.show)(it, true, input.on("meta")));
-            let text = items.collect::<String>();
-            // Each token already ends with an empty line.
-            if sort.one == "token" || text.is_empty() { text } else { text + "\n" }
-        };
-        Ok(shown(input, &all, show))
+fn list<T: AclObject>(input: &Input) -> ExitCode {
+    client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
+        let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
+        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.on("meta"))))
     })
 }
 
@@ -341,77 +201,71 @@ enum LookupError {
 }
 
 /// A complete ID; for tokens also the word `anonymous`, as in Consul.
-fn known_id<'a>(sort: &ObjectKind, id: &'a str) -> Option<&'a str> {
-    if sort.one == "token" && id == "anonymous" { Some(ANONYMOUS) } else { Some(id).filter(|id| id.len() == 36) }
+fn known_id<T: AclObject>(id: &str) -> Option<&str> {
+    if T::SINGULAR == "token" && id == "anonymous" { Some(ANONYMOUS) } else { Some(id).filter(|id| id.len() == 36) }
 }
 
 /// Resolves an ID, a unique prefix of one, or a name.
-fn find(api: &Api, input: &Input, sort: &ObjectKind) -> Result<String, LookupError> {
+fn find<T: AclObject>(api: &Api, input: &Input) -> Result<String, LookupError> {
     if let Some(id) = input.value("id").filter(|id| !id.is_empty()) {
-        if let Some(id) = known_id(sort, id) {
+        if let Some(id) = known_id::<T>(id) {
             return Ok(id.to_owned());
         }
-        let all = api.get(&format!("/v1/acl/{}", sort.many)).map_err(LookupError::Api)?;
-        let all = all.as_array().cloned().unwrap_or_default();
-        let mut found = all.iter().map(|it| text(it, sort.id)).filter(|found| found.starts_with(id));
+        let all: Vec<T> = api.read(&format!("/v1/acl/{}", T::PLURAL)).map_err(LookupError::Api)?;
+        let mut found = all.iter().map(T::id).filter(|found| found.starts_with(id));
         return match (found.next(), found.next()) {
             (Some(only), None) => Ok(only.to_owned()),
-            (None, _) => Err(LookupError::Words(format!("No such {} ID with prefix: {id}", sort.one))),
-            _ => Err(LookupError::Words(format!("{} ID is not unique", sort.one))),
+            (None, _) => Err(LookupError::Words(format!("No such {} ID with prefix: {id}", T::SINGULAR))),
+            _ => Err(LookupError::Words(format!("{} ID is not unique", T::SINGULAR))),
         };
     }
     let name = input.value("name").unwrap_or_default();
-    let all = api.get(&format!("/v1/acl/{}", sort.many)).map_err(LookupError::Api)?;
-    let found = entries_of(&all).find(|it| text(it, "Name") == name).map(|it| text(it, sort.id).to_owned());
-    found.ok_or_else(|| LookupError::Words(format!("No such {} with name {name}", sort.one)))
-}
-
-fn entries_of(all: &Value) -> impl Iterator<Item = &Value> {
-    all.as_array().into_iter().flatten()
+    let all: Vec<T> = api.read(&format!("/v1/acl/{}", T::PLURAL)).map_err(LookupError::Api)?;
+    let found = all.iter().find(|object| object.name() == name).map(|object| object.id().to_owned());
+    found.ok_or_else(|| LookupError::Words(format!("No such {} with name {name}", T::SINGULAR)))
 }
 
 /// Resolves the object in the flags, and runs `body` with its ID.
-fn with(
+fn with<T: AclObject>(
     input: &Input,
-    sort: &ObjectKind,
     words: &str,
     body: impl FnOnce(&Api, &str) -> Result<ExitCode, ApiError>,
 ) -> ExitCode {
     let said = |name: &str| input.value(name).is_some_and(|v| !v.is_empty());
-    if sort.one == "token" && !said("id") {
+    if T::SINGULAR == "token" && !said("id") {
         return misuse("Must specify the -id parameter");
     }
     if !said("id") && !said("name") {
         return misuse("Must specify either the -id or -name parameters");
     }
-    client::run(input, words, |api| match find(api, input, sort) {
+    client::run(input, words, |api| match find::<T>(api, input) {
         Ok(id) => body(api, &id),
         Err(LookupError::Api(error)) => Err(error),
-        Err(LookupError::Words(text)) => Ok(misuse(&format!("Error determining {} ID: {text}", sort.one))),
+        Err(LookupError::Words(text)) => Ok(misuse(&format!("Error determining {} ID: {text}", T::SINGULAR))),
     })
 }
 
-fn read(input: &Input, sort: &ObjectKind) -> ExitCode {
-    with(input, sort, &format!("Error reading {}", sort.one), |api, id| {
-        let it = api.get(&format!("/v1/acl/{}/{}", sort.one, escape(id, false)))?;
-        Ok(shown(input, &it, |it| (sort.show)(it, false, input.on("meta"))))
+fn read<T: AclObject>(input: &Input) -> ExitCode {
+    with::<T>(input, &format!("Error reading {}", T::SINGULAR), |api, id| {
+        let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
+        Ok(shown(input, &it, |object: &T| object.format(false, input.on("meta"))))
     })
 }
 
-fn delete(input: &Input, sort: &ObjectKind) -> ExitCode {
-    with(input, sort, &format!("Error deleting {}", sort.one), |api, id| {
-        api.request("DELETE", &format!("/v1/acl/{}/{}", sort.one, escape(id, false)), "")?.ok()?;
-        let mut what = sort.one.to_owned();
+fn delete<T: AclObject>(input: &Input) -> ExitCode {
+    with::<T>(input, &format!("Error deleting {}", T::SINGULAR), |api, id| {
+        api.request("DELETE", &format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)), "")?.ok()?;
+        let mut what = T::SINGULAR.to_owned();
         what[..1].make_ascii_uppercase();
         print_out(&format!("{what} {id:?} deleted successfully\n"));
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn put(input: &Input, api: &Api, sort: &ObjectKind, id: &str, body: &Value) -> Result<ExitCode, ApiError> {
+fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let path = if id.is_empty() { String::new() } else { format!("/{}", escape(id, false)) };
-    let made = api.request("PUT", &format!("/v1/acl/{}{path}", sort.one), body.to_string())?.json()?;
-    Ok(shown(input, &made, |it| (sort.show)(it, false, input.on("meta"))))
+    let made = api.request("PUT", &format!("/v1/acl/{}{path}", T::SINGULAR), body.to_string())?.json()?;
+    Ok(shown(input, &made, |object: &T| object.format(false, input.on("meta"))))
 }
 
 fn token_create(input: &Input) -> ExitCode {
@@ -438,33 +292,31 @@ fn token_create(input: &Input) -> ExitCode {
             body[key] = json!(value);
         }
     }
-    client::run(input, "Failed to create new token", |api| put(input, api, &TOKEN, "", &body))
+    client::run(input, "Failed to create new token", |api| put::<Token>(input, api, "", &body))
 }
 
 fn token_read(input: &Input) -> ExitCode {
     let expanded = if input.on("expanded") { "?expanded=true" } else { "" };
-    let show = |it: &Value| {
-        let mut out = show_token(it, false, input.on("meta"));
-        for (title, key, one) in [
-            ("Policy", "ExpandedPolicies", show_policy as fn(&Value, bool, bool) -> String),
-            ("Role", "ExpandedRoles", show_role),
-        ] {
-            for item in entries(it, key) {
-                out.push_str(&format!(
-                    "=== {title}: {} ===\n{}\n",
-                    text(item, "Name"),
-                    one(item, false, false).trim_end()
-                ));
-            }
+    let show = |response: &ExpandedToken| {
+        let mut out = response.token.format(false, input.on("meta"));
+        let mut append = |title: &str, name: &str, text: String| {
+            out.push_str(&format!("=== {title}: {name} ===\n{}\n", text.trim_end()));
+        };
+        for policy in &response.expanded_policies {
+            append("Policy", &policy.name, policy.format(false, false));
+        }
+        for role in &response.expanded_roles {
+            append("Role", &role.name, role.format(false, false));
         }
         out
     };
+
     if input.on("self") {
         return client::run(input, "Error reading token", |api| {
             Ok(shown(input, &api.get(&format!("/v1/acl/token/self{expanded}"))?, show))
         });
     }
-    with(input, &TOKEN, "Error reading token", |api, id| {
+    with::<Token>(input, "Error reading token", |api, id| {
         Ok(shown(input, &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?, show))
     })
 }
@@ -488,7 +340,7 @@ fn token_update(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return misuse(&e),
     };
-    with(input, &TOKEN, "Failed to update token", |api, id| {
+    with::<Token>(input, "Failed to update token", |api, id| {
         let mut it = api.get(&format!("/v1/acl/token/{}", escape(id, false)))?;
         if let Some(text) = input.value("description") {
             it["Description"] = json!(text);
@@ -500,16 +352,16 @@ fn token_update(input: &Input) -> ExitCode {
         if !templated.is_empty() {
             changed(&mut it, "TemplatedPolicies", templated, false);
         }
-        put(input, api, &TOKEN, id, &it)
+        put::<Token>(input, api, id, &it)
     })
 }
 
 fn token_clone(input: &Input) -> ExitCode {
-    with(input, &TOKEN, "Error cloning token", |api, id| {
+    with::<Token>(input, "Error cloning token", |api, id| {
         let body = json!({ "Description": input.value("description").unwrap_or_default() });
         let path = format!("/v1/acl/token/{}/clone", escape(id, false));
         let made = api.request("PUT", &path, body.to_string())?.json()?;
-        Ok(shown(input, &made, |it| show_token(it, false, input.on("meta"))))
+        Ok(shown(input, &made, |token: &Token| token.format(false, input.on("meta"))))
     })
 }
 
@@ -528,12 +380,12 @@ fn policy_create(input: &Input) -> ExitCode {
         "Name": name, "Description": input.value("description").unwrap_or_default(), "Rules": rules,
         "Datacenters": input.values("valid-datacenter"),
     });
-    client::run(input, "Failed to create new policy", |api| put(input, api, &POLICY, "", &body))
+    client::run(input, "Failed to create new policy", |api| put::<Policy>(input, api, "", &body))
 }
 
 /// The current object, or with `-no-merge` an empty one, with the name and description from the flags.
-fn begun(input: &Input, api: &Api, sort: &ObjectKind, id: &str) -> Result<Value, ApiError> {
-    let mut it = api.get(&format!("/v1/acl/{}/{}", sort.one, escape(id, false)))?;
+fn begun<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiError> {
+    let mut it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
     if input.on("no-merge") {
         it = json!({ "Name": it["Name"] });
     }
@@ -550,15 +402,15 @@ fn policy_update(input: &Input) -> ExitCode {
         Ok(rules) => rules,
         Err(e) => return misuse(&e),
     };
-    with(input, &POLICY, "Error updating policy", |api, id| {
-        let mut it = begun(input, api, &POLICY, id)?;
+    with::<Policy>(input, "Error updating policy", |api, id| {
+        let mut it = begun::<Policy>(input, api, id)?;
         if let Some(rules) = rules {
             it["Rules"] = json!(rules);
         }
         if !input.values("valid-datacenter").is_empty() {
             it["Datacenters"] = json!(input.values("valid-datacenter"));
         }
-        put(input, api, &POLICY, id, &it)
+        put::<Policy>(input, api, id, &it)
     })
 }
 
@@ -584,7 +436,7 @@ fn role_create(input: &Input) -> ExitCode {
         "Name": name, "Description": input.value("description").unwrap_or_default(), "Policies": policies,
         "ServiceIdentities": services, "NodeIdentities": nodes, "TemplatedPolicies": templated,
     });
-    client::run(input, "Failed to create new role", |api| put(input, api, &ROLE, "", &body))
+    client::run(input, "Failed to create new role", |api| put::<Role>(input, api, "", &body))
 }
 
 fn role_update(input: &Input) -> ExitCode {
@@ -599,14 +451,14 @@ fn role_update(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return misuse(&e),
     };
-    with(input, &ROLE, "Error updating role", |api, id| {
-        let mut it = begun(input, api, &ROLE, id)?;
+    with::<Role>(input, "Error updating role", |api, id| {
+        let mut it = begun::<Role>(input, api, id)?;
         let merge = !input.on("no-merge");
         changed(&mut it, "Policies", links(input, "policy"), merge);
         changed(&mut it, "ServiceIdentities", services(input), merge);
         changed(&mut it, "NodeIdentities", nodes, merge);
         changed(&mut it, "TemplatedPolicies", templated, merge);
-        put(input, api, &ROLE, id, &it)
+        put::<Role>(input, api, id, &it)
     })
 }
 
@@ -616,15 +468,15 @@ mod tests {
 
     #[test]
     fn the_anonymous_token_is_known_by_its_name() {
-        assert_eq!(known_id(&TOKEN, "anonymous"), Some("00000000-0000-0000-0000-000000000002"));
-        assert_eq!((known_id(&POLICY, "anonymous"), known_id(&TOKEN, "0000")), (None, None));
+        assert_eq!(known_id::<Token>("anonymous"), Some("00000000-0000-0000-0000-000000000002"));
+        assert_eq!((known_id::<Policy>("anonymous"), known_id::<Token>("0000")), (None, None));
     }
 
     /// Rules may not hide a part of themselves from the reader.
     #[test]
     fn rules_steer_no_terminal() {
         let policy = json!({ "Name": "web", "Rules": "operator = \"write\"\rkey \"\" {}\r\n" });
-        let text = formatted(&Input::default(), &policy, |it| show_policy(it, false, false)).unwrap();
+        let text = formatted(&Input::default(), &policy, |policy: &Policy| policy.format(false, false)).unwrap();
         assert!(text.ends_with("operator = \"write\"\\x0dkey \"\" {}\r\n\n"), "{text}");
     }
 
@@ -633,9 +485,9 @@ mod tests {
     fn shown_as_consul_shows_them() {
         let policy = json!({ "ID": "1", "Name": "cli", "Description": "d", "Datacenters": ["dc1"], "Rules": "r" });
         let whole = "ID:           1\nName:         cli\nDescription:  d\nDatacenters:  dc1\nRules:\nr\n";
-        assert_eq!(show_policy(&policy, false, false), whole);
+        assert_eq!(document::<Policy>(&policy).unwrap().format(false, false), whole);
         assert_eq!(
-            show_policy(&policy, true, false),
+            document::<Policy>(&policy).unwrap().format(true, false),
             "cli:\n   ID:           1\n   Description:  d\n   Datacenters:  dc1\n"
         );
         let role = json!({
@@ -644,7 +496,7 @@ mod tests {
             "NodeIdentities": [{ "NodeName": "n1", "Datacenter": "dc1" }],
         });
         assert_eq!(
-            show_role(&role, false, false),
+            document::<Role>(&role).unwrap().format(false, false),
             "ID:           2\nName:         clir\nDescription:  \nPolicies:\n   1 - cli\nService Identities:\n   web (Datacenters: dc1)\n\
              Node Identities:\n   n1 (Datacenter: dc1)\n\n"
         );
@@ -653,7 +505,7 @@ mod tests {
             "ExpirationTime": "2026-11-22T03:18:38.380136768Z", "ServiceIdentities": [{ "ServiceName": "web" }],
         });
         assert_eq!(
-            show_token(&token, false, false),
+            document::<Token>(&token).unwrap().format(false, false),
             "AccessorID:       a\nSecretID:         s\nDescription:      t\nLocal:            false\n\
              Create Time:      2026-11-22 02:18:38.380136768 +0000 UTC\nExpiration Time:  2026-11-22 03:18:38.380136768 +0000 UTC\n\
              Service Identities:\n   web (Datacenters: all)\n\n"

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use serde_json::Value;
+use causeway_api::documents::catalog::{Node, NodeServices, ServiceNode, ServiceSummary};
 
 use super::args::{Command, Input, NAMESPACE, columns, flag, is_terminal, names, print_out};
-use super::client::{self, escape, text};
+use super::client::{self, escape};
 
 /// `catalog datacenters`.
 pub static DATACENTERS: Command = Command {
@@ -58,8 +58,8 @@ fn datacenters(input: &Input) -> ExitCode {
         return too_many(input);
     }
     client::run(input, "Error listing datacenters", |api| {
-        let found = api.get("/v1/catalog/datacenters")?;
-        print_out(&names(found.as_array().into_iter().flatten().filter_map(Value::as_str), is_terminal()));
+        let datacenters: Vec<String> = api.read("/v1/catalog/datacenters")?;
+        print_out(&names(datacenters.iter().map(String::as_str), is_terminal()));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -88,16 +88,18 @@ fn nodes(input: &Input) -> ExitCode {
                 query.push_str(&format!("&{name}={}", escape(v, false)));
             }
         }
-        let path = match input.value("service") {
-            Some(service) => format!("/v1/catalog/service/{}?{query}", escape(service, false)),
-            None => format!("/v1/catalog/nodes?{query}"),
+        let found: Vec<Node> = match input.value("service") {
+            Some(service) => {
+                let path = format!("/v1/catalog/service/{}?{query}", escape(service, false));
+                api.read::<Vec<ServiceNode>>(&path)?.into_iter().map(node_of_instance).collect()
+            }
+            None => api.read(&format!("/v1/catalog/nodes?{query}"))?,
         };
-        let found = api.get(&path)?;
-        let found: Vec<&Value> = found.as_array().into_iter().flatten().collect();
         if found.is_empty() {
             eprintln!("No nodes match the given query - try expanding your search.");
             return Ok(ExitCode::SUCCESS);
         }
+
         let (detailed, changes) = (input.on("detailed"), input.on("changes"));
         let mut rows = vec![["Node", "ID", "Address", "DC"].map(str::to_owned).to_vec()];
         if detailed {
@@ -106,19 +108,20 @@ fn nodes(input: &Input) -> ExitCode {
         if changes {
             rows[0].push("Changed".to_owned());
         }
+
         for node in found {
-            let id = text(node, "ID");
-            let id = if detailed { id } else { id.split('-').next().unwrap_or_default().to_owned() };
-            let mut row = vec![text(node, "Node"), id, text(node, "Address"), text(node, "Datacenter")];
+            let id = if detailed { node.id } else { node.id.split('-').next().unwrap_or_default().to_owned() };
+            let mut row = vec![node.node, id, node.address, node.datacenter];
             if detailed {
-                row.push(pairs(&node["TaggedAddresses"]));
-                row.push(pairs(if node["NodeMeta"].is_object() { &node["NodeMeta"] } else { &node["Meta"] }));
+                row.push(pairs(&node.tagged_addresses));
+                row.push(pairs(&node.meta));
             }
             if changes {
-                row.push(text(node, "ModifyTime"));
+                row.push(node.modify_time);
             }
             rows.push(row);
         }
+
         if input.value("near").is_none() {
             rows[1..].sort();
         }
@@ -127,9 +130,22 @@ fn nodes(input: &Input) -> ExitCode {
     })
 }
 
-fn pairs(map: &Value) -> String {
-    let mut pairs: Vec<String> =
-        map.as_object().into_iter().flatten().map(|(k, v)| format!("{k}={}", v.as_str().unwrap_or_default())).collect();
+/// The node of an instance, with the time of the instance's last change.
+fn node_of_instance(instance: ServiceNode) -> Node {
+    Node {
+        id: instance.id,
+        node: instance.node,
+        address: instance.address,
+        datacenter: instance.datacenter,
+        tagged_addresses: instance.tagged_addresses,
+        meta: instance.node_meta,
+        modify_time: instance.modify_time,
+        ..Node::default()
+    }
+}
+
+fn pairs(map: &BTreeMap<String, String>) -> String {
+    let mut pairs: Vec<String> = map.iter().map(|(key, value)| format!("{key}={value}")).collect();
     pairs.sort();
     pairs.join(", ")
 }
@@ -148,40 +164,41 @@ fn services(input: &Input) -> ExitCode {
     client::run(input, "Error listing services", |api| {
         // Name, tags, and time of the last change.
         let mut found: Vec<(String, Vec<String>, String)> = Vec::new();
-        let tags =
-            |v: &Value| v.as_array().into_iter().flatten().filter_map(|t| t.as_str().map(str::to_owned)).collect();
         let changes = input.on("changes");
         let filter = escape(input.value("filter").unwrap_or_default(), false);
         if let Some(node) = input.value("node") {
-            let answer = api.get(&format!("/v1/catalog/node/{}?filter={filter}", escape(node, false)))?;
-            for service in answer["Services"].as_object().into_iter().flatten().map(|(_, s)| s) {
-                found.push((text(service, "Service"), tags(&service["Tags"]), text(service, "ModifyTime")));
+            let path = format!("/v1/catalog/node/{}?filter={filter}", escape(node, false));
+            for instance in api.read::<NodeServices>(&path)?.services.into_values() {
+                found.push((instance.service, instance.tags, instance.modify_time));
             }
         } else {
-            let answer = api.get(&format!("/v1/catalog/services?filter={filter}{}", meta_query(input)))?;
+            let path = format!("/v1/catalog/services?filter={filter}{}", meta_query(input));
+            let services: BTreeMap<String, Option<Vec<String>>> = api.read(&path)?;
             // That list has no times.
-            let counted = if changes { api.get("/v1/health/services")? } else { Value::Null };
-            let counted = counted.as_array().into_iter().flatten();
-            let times: BTreeMap<String, String> =
-                counted.map(|service| (text(service, "Name"), text(service, "ModifyTime"))).collect();
-            for (name, v) in answer.as_object().into_iter().flatten() {
-                found.push((name.clone(), tags(v), times.get(name).cloned().unwrap_or_default()));
+            let summaries: Vec<ServiceSummary> = if changes { api.read("/v1/health/services")? } else { Vec::new() };
+            let mut times: BTreeMap<String, String> =
+                summaries.into_iter().map(|service| (service.name, service.modify_time)).collect();
+            for (name, tags) in services {
+                let time = times.remove(&name).unwrap_or_default();
+                found.push((name, tags.unwrap_or_default(), time));
             }
         }
         if found.is_empty() {
             eprintln!("No services match the given query - try expanding your search.");
             return Ok(ExitCode::SUCCESS);
         }
+
         found.sort();
         // A node may have several instances of a service.
-        found.dedup_by(|next, kept| {
-            let same = next.0 == kept.0;
+        found.dedup_by(|next, first| {
+            let same = next.0 == first.0;
             if same {
-                kept.1.append(&mut next.1);
-                kept.2 = later(&kept.2, &next.2);
+                first.1.append(&mut next.1);
+                first.2 = later(&first.2, &next.2);
             }
             same
         });
+
         let rows: Vec<Vec<String>> = found
             .into_iter()
             .map(|(name, mut tags, time)| {

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use causeway_api::documents::changes::{Change, Journal};
 use causeway_util::backoff;
-use serde_json::Value;
 
 use super::args::{Command, Input, columns, flag, print_out};
-use super::client::{self, Api, ApiError, text};
+use super::client::{self, Api, ApiError};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -88,11 +88,11 @@ fn run(input: &Input) -> ExitCode {
 }
 
 /// Merges several histories by time; changes without a time stay after their predecessor.
-fn together(changes: Vec<Value>) -> Vec<Value> {
+fn together(changes: Vec<Change>) -> Vec<Change> {
     let mut last = String::new();
     let dated = changes.into_iter().map(|change| {
         // Without the Z, times with a fraction sort after the full second.
-        let time = text(&change, "Time").trim_end_matches('Z').to_owned();
+        let time = change.time.trim_end_matches('Z').to_owned();
         if !time.is_empty() {
             last = time;
         }
@@ -140,56 +140,53 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
 }
 
 /// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is kept yet), and the changes since.
-async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Value>), ApiError> {
+async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), ApiError> {
     let answer = api.ask("GET", &format!("/v1/changes?{query}"), "").await?;
     let index = answer.index;
-    let mut journal = answer.json()?;
-    if after > 0 && journal["CompleteAfter"].as_u64() > Some(after) {
+    let Journal { complete_after, mut changes }: Journal = answer.document()?;
+    if after > 0 && complete_after > after {
         eprintln!("Some changes are missing: there were more than are kept");
     }
-    let Value::Array(mut changes) = journal["Changes"].take() else { return Ok((index, Vec::new())) };
-    changes.retain(|change| change["Index"].as_u64() > Some(after));
+    changes.retain(|change| change.index > after);
     // Agents return 1 if there is no index.
     Ok((if index == 1 && changes.is_empty() { 0 } else { index }, changes))
 }
 
 /// Formats a change as cells: time, action, object. The first two have a fixed width, so that later tables align.
-fn row(change: &Value) -> Vec<String> {
-    let of = |name: &str| text(change, name);
-    let place = match of("ServiceName") {
-        service if service.is_empty() => format!("node {}", of("Node")),
-        service => format!("service {service} on {}", of("Node")),
+fn row(change: &Change) -> Vec<String> {
+    let Change { node, action, .. } = change;
+    let place = match change.service_name.as_str() {
+        "" => format!("node {node}"),
+        service => format!("service {service} on {node}"),
     };
-    let (what, about) = match of("Kind").as_str() {
+    let optional = |prefix: &str, text: &str| if text.is_empty() { String::new() } else { format!("{prefix}{text}") };
+
+    let (event, subject) = match change.kind.as_str() {
         "health" => {
-            let name = Some(of("CheckName")).filter(|name| !name.is_empty()).unwrap_or_else(|| of("CheckID"));
-            let output = of("Output");
-            let said = output.lines().next().map(|line| format!(": {line}")).unwrap_or_default();
+            let name = if change.check_name.is_empty() { &change.check_id } else { &change.check_name };
+            let output = change.output.lines().next().map(|line| format!(": {line}")).unwrap_or_default();
             // New checks have no previous status, and removed ones no current one.
-            let was =
-                Some(of("Was")).filter(|was| !was.is_empty()).map(|was| format!(", was {was}")).unwrap_or_default();
-            let status = Some(of("Status")).filter(|status| !status.is_empty()).unwrap_or_else(|| "removed".to_owned());
-            (status, format!("{place}{was}; {name}{said}"))
+            let was = optional(", was ", &change.was);
+            let status = if change.status.is_empty() { "removed" } else { &change.status };
+            (status.to_owned(), format!("{place}{was}; {name}{output}"))
         }
-        "registration" => (of("Action"), place),
-        "key" => (of("Action"), format!("key {}", of("Key"))),
-        "leader" => ("leader".to_owned(), format!("server {}", of("Node"))),
+        "registration" => (action.clone(), place),
+        "key" => (action.clone(), format!("key {}", change.key)),
+        "leader" => ("leader".to_owned(), format!("server {node}")),
         "link" => {
-            let way = |state: &str, path: &str| match of(path) {
-                path if path.is_empty() => of(state).replace("unreachable", "down"),
-                path => path,
+            let path_or_state = |path: &str, state: &str| match path {
+                "" => state.replace("unreachable", "down"),
+                path => path.to_owned(),
             };
-            let was = Some(way("Was", "WasPath")).filter(|was| !was.is_empty());
-            let was = was.map(|was| format!(", was {was}")).unwrap_or_default();
-            let reason = Some(of("Reason"))
-                .filter(|reason| !reason.is_empty())
-                .map(|reason| format!("; {reason}"))
-                .unwrap_or_default();
-            (way("State", "Path"), format!("link of {} to {}{was}{reason}", of("Gateway"), of("Datacenter")))
+            let was = optional(", was ", &path_or_state(&change.was_path, &change.was));
+            let reason = optional("; ", &change.reason);
+            let subject = format!("link of {} to {}{was}{reason}", change.gateway, change.datacenter);
+            (path_or_state(&change.path, &change.state), subject)
         }
-        later => (later.to_owned(), String::new()),
+        unknown => (unknown.to_owned(), String::new()),
     };
-    vec![format!("{:<24}", of("Time")), format!("{what:<8}"), about]
+
+    vec![format!("{:<24}", change.time), format!("{event:<8}"), subject]
 }
 
 #[cfg(test)]
@@ -228,7 +225,12 @@ mod tests {
             "WasPath": "quic", "State": "unreachable", "Path": "", "Reason": "connection refused",
         });
         assert_eq!(
-            columns(&together(vec![web, off, on, node, key, link]).iter().map(row).collect::<Vec<_>>()),
+            columns(
+                &together(client::document(&json!([web, off, on, node, key, link])).unwrap())
+                    .iter()
+                    .map(row)
+                    .collect::<Vec<_>>()
+            ),
             "2026-01-02T03:04:05Z      down      link of g to dc2, was quic; connection refused\n\
              2026-01-02T03:04:05.6Z    critical  service web on a, was passing; HTTP: refused\n\
              \x20                         critical  node a; Node Maintenance Mode\n\

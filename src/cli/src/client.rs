@@ -8,12 +8,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use causeway_api::documents::agent::{AgentConfig, AgentSelf, Member};
+use causeway_api::documents::federation::FederationStatus;
+use causeway_api::documents::nullable;
 use causeway_certs::material::{Files, Material};
 use causeway_proto::member::{MemberStatus, tag};
 use causeway_rpc::dial::http1;
 use causeway_util::boolean;
 pub use causeway_util::percent::encode as escape;
 use http_body_util::{BodyExt, Full};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::args::Input;
@@ -73,6 +77,22 @@ impl Answer {
     pub fn json(self) -> Result<Value, ApiError> {
         serde_json::from_slice(&self.ok()?).map_err(|e| ApiError::Unreadable(e.to_string()))
     }
+
+    /// The body as a typed document, if the status is 2xx.
+    pub fn document<T: Document>(self) -> Result<T, ApiError> {
+        document(&self.json()?)
+    }
+}
+
+/// A type of [`causeway_api::documents`], or a collection of them.
+pub trait Document: DeserializeOwned + Default {}
+
+impl<T: DeserializeOwned + Default> Document for T {}
+
+/// Reads the typed document of a response. Commands that print the response as JSON, or write it
+/// back, keep the value, since the document drops the fields that it does not know.
+pub fn document<T: Document>(response: &Value) -> Result<T, ApiError> {
+    nullable(response).map_err(|error| ApiError::Unreadable(error.to_string()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -328,21 +348,34 @@ impl Api {
         self.request("GET", path, Bytes::new())?.json()
     }
 
+    /// `GET` as a typed document.
+    pub fn read<T: Document>(&self, path: &str) -> Result<T, ApiError> {
+        document(&self.get(path)?)
+    }
+
+    /// The configuration of the agent.
+    pub fn agent_config(&self) -> Result<AgentConfig, ApiError> {
+        Ok(self.read::<AgentSelf>("/v1/agent/self")?.config)
+    }
+
     /// Names of all datacenters, for operations that must not miss one. Without a reachable gateway, servers list only their own
     /// datacenter. Then this asks the gateways, and fails if they do not respond.
     pub fn datacenters(&self) -> Result<Vec<String>, ApiError> {
-        let all = self.get("/v1/catalog/datacenters")?;
-        let all = all.as_array().into_iter().flatten().filter_map(Value::as_str);
-        let all: Vec<String> = all.map(str::to_owned).collect();
-        let members = if all.len() > 1 { Value::Null } else { self.get("/v1/agent/members")? };
-        let left = u64::from(MemberStatus::Left.code());
-        let is_gateway = |member: &Value| member["Tags"][tag::GATEWAY].is_string() && member["Status"] != left;
-        if !members.as_array().is_some_and(|members| members.iter().any(is_gateway)) {
-            return Ok(all);
+        let listed: Vec<String> = self.read("/v1/catalog/datacenters")?;
+        if listed.len() > 1 {
+            return Ok(listed);
         }
-        let known = self.get("/v1/internal/federation")?;
-        let known = known["Sites"].as_array().into_iter().flatten().filter(|site| site["State"] != "left");
-        Ok(known.map(|site| text(site, "Datacenter")).collect())
+
+        let members: Vec<Member> = self.read("/v1/agent/members")?;
+        let is_gateway =
+            |member: &Member| member.tags.contains_key(tag::GATEWAY) && member.status() != Some(MemberStatus::Left);
+        if !members.iter().any(is_gateway) {
+            return Ok(listed);
+        }
+
+        let federation: FederationStatus = self.read("/v1/internal/federation")?;
+        let known = federation.datacenters.into_iter().map(|datacenter| datacenter.status);
+        Ok(known.filter(|status| status.state != "left").map(|status| status.datacenter).collect())
     }
 
     /// `PUT`.
@@ -467,7 +500,7 @@ fn run_any(input: &Input, words: &str, body: Body<'_>) -> ExitCode {
     code
 }
 
-/// A field of a JSON object as text.
+/// A field of a JSON object as text, for objects that have no typed document.
 pub fn text(v: &Value, key: &str) -> String {
     match &v[key] {
         Value::String(s) => s.clone(),

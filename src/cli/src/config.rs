@@ -3,11 +3,12 @@
 use std::io::Read;
 use std::process::ExitCode;
 
+use causeway_api::documents::catalog::ConfigEntryName;
 use causeway_util::text;
 use serde_json::Value;
 
-use super::args::{Command, Flag, Input, NAMESPACE, flag, is_terminal, name, print_out};
-use super::client::{self, ApiError, escape};
+use super::args::{Command, Flag, Input, NAMESPACE, flag, is_terminal, name, pretty, print_out};
+use super::client::{self, escape};
 
 const KIND: Flag =
     flag("kind", "string", "Kind of the entry: service-resolver; entries of Consul's mesh are kept without effect.");
@@ -131,11 +132,7 @@ fn read(input: &Input) -> ExitCode {
     };
     client::run(input, &format!("Error reading config entry {kind}/{name}"), |api| {
         let entry = api.get(&format!("/v1/config/{}/{}", escape(kind, false), escape(name, false)))?;
-        let mut out = Vec::new();
-        let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-        let mut serializer = serde_json::Serializer::with_formatter(&mut out, formatter);
-        serde::Serialize::serialize(&entry, &mut serializer).map_err(|e| ApiError::Unreadable(e.to_string()))?;
-        print_out(&format!("{}\n", String::from_utf8_lossy(&out)));
+        print_out(&format!("{}\n", pretty(&entry, b"    ")));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -146,9 +143,9 @@ fn list(input: &Input) -> ExitCode {
         Err(code) => return code,
     };
     client::run(input, &format!("Error listing config entries for kind {kind:?}"), |api| {
-        let entries = api.get(&format!("/v1/config/{}", escape(kind, false)))?;
-        for entry in entries.as_array().into_iter().flatten() {
-            print_out(&format!("{}\n", name(&client::text(entry, "Name"), is_terminal())));
+        let entries: Vec<ConfigEntryName> = api.read(&format!("/v1/config/{}", escape(kind, false)))?;
+        for entry in entries {
+            print_out(&format!("{}\n", name(&entry.name, is_terminal())));
         }
         Ok(ExitCode::SUCCESS)
     })

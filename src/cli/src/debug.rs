@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
+use causeway_api::documents::agent::AgentSelf;
 use causeway_util::duration::format as go;
 use causeway_util::files;
 use scrub::Scrub;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::args::child::Signals;
 use super::args::{Command, Input, flag, pretty, print_out};
-use super::client::{Api, ApiError, text};
+use super::client::{Api, ApiError, document};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -145,10 +146,11 @@ fn run(input: &Input) -> ExitCode {
 
 fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
     let mut given = DebugOptions::read(input, unix_now())?;
-    let own = api.get("/v1/agent/self").map_err(|e| {
+    let response = api.get("/v1/agent/self").and_then(|own| Ok((document::<AgentSelf>(&own)?, own)));
+    let (agent, own) = response.map_err(|e| {
         DebugError::Invalid(format!("error querying target agent: {e}. verify connectivity and agent address"))
     })?;
-    let profiles = given.takes("pprof").then(|| profiled(api, &own));
+    let profiles = given.takes("pprof").then(|| profiled(api, &agent));
     if let Some(Err(reason)) = profiles {
         given.capture.retain(|c| c != "pprof");
         eprintln!("[WARN] Unable to capture pprof. {reason}");
@@ -164,7 +166,7 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         .mode(0o700)
         .create(&given.output)
         .map_err(|e| DebugError::Invalid(format!("could not create output directory: {e}")))?;
-    let version = text(&own["Config"], "Version");
+    let version = agent.config.version;
     print_out(&format!(
         "==> Starting debugger and capturing static information...\n     Agent Version: '{version}'\n          Interval: '{}'\n          Duration: '{}'\n            Output: '{}'\n           Capture: '{}'\n",
         go(given.interval),
@@ -194,8 +196,8 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
 }
 
 /// Checks that the agent offers profiles; `Err`: the reason.
-fn profiled(api: &Api, own: &Value) -> Result<(), String> {
-    if own["DebugConfig"]["EnableDebug"] == false {
+fn profiled(api: &Api, agent: &AgentSelf) -> Result<(), String> {
+    if agent.debug_config.enable_debug == Some(false) {
         return Err("Set enable_debug to true on target agent to enable profiling.".to_owned());
     }
     match api.request("GET", "/debug/pprof/cmdline", "") {

@@ -2,8 +2,10 @@
 
 use std::process::ExitCode;
 
+use causeway_api::documents::agent::FiredEvent;
+
 use super::args::{Command, Input, flag, help, print_out};
-use super::client::{self, ApiError, escape, text};
+use super::client::{self, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -47,9 +49,8 @@ fn fire(input: &Input) -> ExitCode {
         .join("&");
     client::run(input, "Error firing event", |api| {
         let path = format!("/v1/event/fire/{}?{filters}", escape(name, true));
-        let answer = api.put(&path, payload)?;
-        let event = serde_json::from_slice(&answer).map_err(|e| ApiError::Unreadable(e.to_string()))?;
-        print_out(&format!("Event ID: {}\n", text(&event, "ID")));
+        let event: FiredEvent = api.request("PUT", &path, payload)?.document()?;
+        print_out(&format!("Event ID: {}\n", event.id));
         Ok(ExitCode::SUCCESS)
     })
 }

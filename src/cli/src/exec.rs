@@ -9,6 +9,8 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_agent::events::{Event, FilterError, Filters};
+use causeway_api::documents::agent::{AgentConfig, FiredEvent};
+use causeway_api::documents::catalog::ServiceHealth;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -16,7 +18,7 @@ use super::args::child::Signals;
 use super::args::printable::cell;
 use super::args::{Command, Input, flag, help, print_out};
 use super::client::store::{self, BlockingOptions, Condition, join};
-use super::client::{Api, ApiError, escape, text};
+use super::client::{Api, ApiError, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -173,17 +175,17 @@ fn run(input: &Input) -> ExitCode {
         Ok(api) => api,
         Err(e) => return complain(&format!("Error connecting to Consul agent: {e}")),
     };
-    let own = match api.get("/v1/agent/self") {
+    let own = match api.agent_config() {
         Ok(own) => own,
         Err(e) => return complain(&format!("Error querying Consul agent: {e}")),
     };
-    let elsewhere = input.value("datacenter").filter(|dc| !dc.is_empty() && own["Config"]["Datacenter"] != **dc);
+    let elsewhere = input.value("datacenter").filter(|dc| !dc.is_empty() && own.datacenter != **dc);
     api.block_on(async {
         let mut signals = match Signals::listen() {
             Ok(signals) => signals,
             Err(e) => return complain(&format!("Cannot listen for signals: {e}")),
         };
-        let session = match session(&api, &job, &own["Config"], elsewhere).await {
+        let session = match session(&api, &job, &own, elsewhere).await {
             Ok(session) => session,
             Err(e) => return complain(&format!("Failed to create session: {e}")),
         };
@@ -204,14 +206,15 @@ fn run(input: &Input) -> ExitCode {
 }
 
 /// Creates a session on the agent's node, or on a server in another datacenter.
-async fn session(api: &Api, job: &Job, own: &Value, elsewhere: Option<&str>) -> Result<String, ApiError> {
+async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str>) -> Result<String, ApiError> {
     let mut session = json!({"Name": "Remote Exec", "Behavior": "delete", "TTL": store::TTL});
     if let Some(dc) = elsewhere {
         if job.verbose {
             print_out("Remote exec in foreign datacenter, using Session TTL\n");
         }
-        let servers = api.ask("GET", "/v1/health/service/consul?passing=1", "").await?.json()?;
-        let node = text(&servers[0]["Node"], "Node");
+        let servers: Vec<ServiceHealth> =
+            api.ask("GET", "/v1/health/service/consul?passing=1", "").await?.document()?;
+        let node = servers.into_iter().next().unwrap_or_default().node.node;
         if node.is_empty() {
             let text = "Failed to find Consul server in remote datacenter";
             return Err(ApiError::Settings(text.to_owned()));
@@ -219,7 +222,7 @@ async fn session(api: &Api, job: &Job, own: &Value, elsewhere: Option<&str>) -> 
         if job.verbose {
             print_out(&format!("Binding session to remote node {node}@{dc}\n"));
         }
-        session["Name"] = Value::from(format!("Remote Exec via {}@{}", text(own, "NodeName"), text(own, "Datacenter")));
+        session["Name"] = Value::from(format!("Remote Exec via {}@{}", own.node_name, own.datacenter));
         session["Node"] = Value::from(node);
         session["Checks"] = json!([]);
     }
@@ -241,9 +244,11 @@ async fn carry_out(api: &Api, job: &Job, session: &str) -> Result<ExitCode, Stri
     sleep(job.replication).await;
     let payload = json!({"Prefix": job.prefix, "Session": session}).to_string();
     let fired = api.ask("PUT", &format!("/v1/event/fire/{EVENT}?{}", job.filters), payload).await;
-    let event = fired.and_then(super::client::Answer::json).map_err(|e| format!("Failed to fire event: {e}"))?;
+    let event = fired
+        .and_then(super::client::Answer::document::<FiredEvent>)
+        .map_err(|e| format!("Failed to fire event: {e}"))?;
     if job.verbose {
-        print_out(&format!("Fired remote execution event: {}\n", text(&event, "ID")));
+        print_out(&format!("Fired remote execution event: {}\n", event.id));
     }
     let mut tally = Tally::default();
     follow(api, job, &dir, &mut tally).await?;

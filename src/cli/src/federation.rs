@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use causeway_api::documents::federation::{DatacenterStatus, FederationStatus, Finding, JoinToken, MembershipChange};
 use causeway_config::plan::sources::Sources;
 use causeway_gateway::federation::join::JoinError;
 use causeway_util::{files, time};
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 use self::access::TokenPlan;
 use super::args::printable::{cell, printable};
 use super::args::{Command, FORMAT, Input, columns, flag, print_out};
-use super::client::{self, ApiError};
+use super::client::{self, ApiError, document};
 
 /// `federation token create`.
 pub static TOKEN: Command = Command {
@@ -85,7 +86,7 @@ pub static WHY: Command = Command {
     more: "",
     flags: &[FORMAT],
     http: true,
-    run: why,
+    run: explain,
 };
 /// `federation remove`.
 pub static REMOVE: Command = Command {
@@ -207,10 +208,10 @@ fn token(input: &Input) -> ExitCode {
         if wants_json(input) {
             return Ok(print_json(&made));
         }
-        print_out(&format!("{}\n", client::text(&made, "Token")));
+        print_out(&format!("{}\n", document::<JoinToken>(&made)?.token));
         // The empty `dc=` overrides the query of `-datacenter`.
         if purpose.is_empty()
-            && let Ok(found) = api.get("/v1/internal/exports?dc=")
+            && let Ok(found) = api.read("/v1/internal/exports?dc=")
         {
             eprintln!("{datacenter} may ask of this datacenter: {}", exports::summary(&found, &datacenter));
         }
@@ -218,180 +219,170 @@ fn token(input: &Input) -> ExitCode {
     })
 }
 
-fn sites(api: &client::Api) -> Result<Vec<Value>, client::ApiError> {
-    Ok(api.get("/v1/federation/sites")?.as_array().cloned().unwrap_or_default())
-}
+/// The path of the list of datacenters.
+const DATACENTERS_PATH: &str = "/v1/federation/sites";
 
-fn milliseconds(site: &Value) -> String {
-    links::milliseconds(&site["RttUs"])
-}
-
-fn since(site: &Value) -> String {
-    links::age(&site["SinceMs"])
-}
-
-fn or_dash(text: String) -> String {
-    if text.is_empty() { "-".to_owned() } else { text }
+fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.to_owned()
 }
 
 /// Reason why a datacenter is unreachable.
-fn last_error(site: &Value) -> String {
-    match client::text(site, "LastError") {
-        none if none.is_empty() => "no reason is known yet".to_owned(),
-        reason => reason,
-    }
+fn last_error(status: &DatacenterStatus) -> &str {
+    if status.last_error.is_empty() { "no reason is known yet" } else { &status.last_error }
 }
 
-fn path(site: &Value) -> String {
-    if site["Local"] == true { "here".to_owned() } else { or_dash(client::text(site, "Path")) }
+fn path(status: &DatacenterStatus) -> String {
+    if status.local { "here".to_owned() } else { or_dash(&status.path) }
 }
 
 /// Prints warnings to standard error, since programs parse the table.
-pub(super) fn warn(sites: &[Value]) {
-    for warning in sites.iter().flat_map(|site| site["Warnings"].as_array().into_iter().flatten()) {
-        eprintln!("Warning: {}", printable(warning.as_str().unwrap_or_default()));
+pub(super) fn warn<'a>(datacenters: impl IntoIterator<Item = &'a DatacenterStatus>) {
+    for warning in datacenters.into_iter().flat_map(|status| &status.warnings) {
+        eprintln!("Warning: {}", printable(warning));
     }
 }
 
 fn list(input: &Input) -> ExitCode {
     client::run(input, "Error listing the datacenters", |api| {
-        let sites = sites(api)?;
+        let response = api.get(DATACENTERS_PATH)?;
         if wants_json(input) {
-            return Ok(print_json(&Value::Array(sites)));
+            return Ok(print_json(&response));
         }
-        let granted = api.get("/v1/internal/exports").ok();
+
+        let datacenters: Vec<DatacenterStatus> = document(&response)?;
+        let granted = api.read("/v1/internal/exports").ok();
         let head = ["Datacenter", "State", "Path", "RTT", "Gateways", "May ask here"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
-        for site in &sites {
-            let names: Vec<String> =
-                site["Gateways"].as_array().into_iter().flatten().map(|g| client::text(g, "Name")).collect();
+        for status in &datacenters {
+            let gateways: Vec<&str> = status.gateways.iter().map(|gateway| gateway.name.as_str()).collect();
             rows.push(vec![
-                client::text(site, "Datacenter"),
-                client::text(site, "State"),
-                path(site),
-                milliseconds(site),
-                or_dash(names.join(",")),
+                status.datacenter.clone(),
+                status.state.clone(),
+                path(status),
+                links::milliseconds(status.rtt_us),
+                or_dash(&gateways.join(",")),
                 match &granted {
-                    Some(granted) if site["Local"] != true => {
-                        exports::summary(granted, &client::text(site, "Datacenter"))
-                    }
+                    Some(granted) if !status.local => exports::summary(granted, &status.datacenter),
                     _ => "-".to_owned(),
                 },
             ]);
         }
+
         print_out(&columns(&rows));
-        warn(&sites);
+        warn(&datacenters);
         Ok(ExitCode::SUCCESS)
     })
 }
 
 fn status(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the datacenters", |api| {
-        let found = api.get("/v1/internal/federation")?;
+        let response = api.get("/v1/internal/federation")?;
         if wants_json(input) {
-            return Ok(print_json(if input.on("detailed") { &found } else { &found["Sites"] }));
+            return Ok(print_json(if input.on("detailed") { &response } else { &response["Sites"] }));
         }
-        let sites = found["Sites"].as_array().cloned().unwrap_or_default();
+
+        let federation: FederationStatus = document(&response)?;
+        let datacenters = || federation.datacenters.iter().map(|datacenter| &datacenter.status);
         let head = ["Datacenter", "State", "Since", "Path", "RTT", "Skew", "Services", "Index", "Last error"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
-        for site in &sites {
-            let catalogue = &site["Catalogue"];
-            rows.push(vec![
-                client::text(site, "Datacenter"),
-                client::text(site, "State"),
-                since(site),
-                path(site),
-                milliseconds(site),
-                if site["Local"] == true {
-                    "-".to_owned()
-                } else {
-                    format!("{} ms", client::text(site, "ClockSkewMs"))
-                },
-                or_dash(client::text(catalogue, "Services")),
-                or_dash(client::text(catalogue, "Index")),
-                if site["Local"] == true { "-".to_owned() } else { or_dash(client::text(site, "LastError")) },
-            ]);
-        }
+        rows.extend(datacenters().map(status_row));
         print_out(&columns(&rows));
+
         // The local datacenter carries the error of a peer whose datacenter is not known.
-        let unplaced = sites.iter().filter(|site| site["Local"] == true).map(|site| client::text(site, "LastError"));
-        for error in unplaced.filter(|error| !error.is_empty()) {
-            eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&error));
+        for status in datacenters().filter(|status| status.local && !status.last_error.is_empty()) {
+            eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&status.last_error));
         }
         if input.on("detailed") {
-            let gateway = or_dash(client::text(&found, "Gateway"));
-            print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&sites)));
+            let gateway = or_dash(&federation.gateway);
+            print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&federation.datacenters)));
         }
-        warn(&sites);
+        warn(datacenters());
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn why(input: &Input) -> ExitCode {
+fn status_row(status: &DatacenterStatus) -> Vec<String> {
+    let dash = || "-".to_owned();
+    let catalog = status.catalogue.as_ref();
+    vec![
+        status.datacenter.clone(),
+        status.state.clone(),
+        links::age(status.since_ms),
+        path(status),
+        links::milliseconds(status.rtt_us),
+        if status.local { dash() } else { format!("{} ms", status.clock_skew_ms) },
+        catalog.map_or_else(dash, |catalog| catalog.services.to_string()),
+        catalog.map_or_else(dash, |catalog| catalog.index.to_string()),
+        if status.local { dash() } else { or_dash(&status.last_error) },
+    ]
+}
+
+/// Runs `federation why`.
+fn explain(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else { return misuse("Usage: causeway federation why DATACENTER") };
     client::run(input, "Error asking for the datacenter", |api| {
-        let sites = sites(api)?;
-        let Some(site) = sites.iter().find(|s| client::text(s, "Datacenter").eq_ignore_ascii_case(name)) else {
-            let known: Vec<String> = sites.iter().map(|s| client::text(s, "Datacenter")).collect();
+        let response = api.get(DATACENTERS_PATH)?;
+        let datacenters: Vec<DatacenterStatus> = document(&response)?;
+        let Some(position) = datacenters.iter().position(|status| status.datacenter.eq_ignore_ascii_case(name)) else {
+            let known: Vec<&str> = datacenters.iter().map(|status| status.datacenter.as_str()).collect();
             return Ok(misuse(&format!(
                 "No path to datacenter {name}: never heard of, or removed, as `causeway federation doctor {name}` says. Known: {}",
                 known.join(", ")
             )));
         };
         if wants_json(input) {
-            return Ok(print_json(site));
+            return Ok(print_json(&response[position]));
         }
-        let names = |key: &str| {
-            site[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
-        };
-        let addresses: Vec<&str> = site["Gateways"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .flat_map(|g| g["Addresses"].as_array().into_iter().flatten())
-            .filter_map(Value::as_str)
-            .collect();
-        let dialled =
-            if addresses.is_empty() { "none told: it dials out only".to_owned() } else { addresses.join(", ") };
-        let state = client::text(site, "State");
-        let first = match (site["Local"] == true, state.as_str()) {
-            (true, _) => format!("{name} is this datacenter"),
-            (_, "linked") => {
-                format!("{name} is reached by {} in {}, for {}", path(site), milliseconds(site), since(site))
-            }
-            (_, "left") => format!("{name} left of its own will {} ago", since(site)),
-            _ => format!("{name} has not been reached for {}: {}", since(site), last_error(site)),
-        };
-        let mut text =
-            format!("{first}\n  its gateways: {dialled}\n  it has links to: {}\n", or_dash(names("Neighbours")));
-        let candidates = site["Candidates"].as_array().map_or(&[][..], Vec::as_slice);
-        if !candidates.is_empty() {
-            text.push_str("  ways considered:\n");
-            let rows: Vec<Vec<String>> = candidates
-                .iter()
-                .map(|c| {
-                    let mark = if c["Chosen"] == true { "  *" } else { "   " };
-                    vec![format!("{mark} {}", client::text(c, "Path")), milliseconds(c), client::text(c, "Reason")]
-                })
-                .collect();
-            text.push_str(&columns(&rows));
+
+        let status = &datacenters[position];
+        let mut text = describe_paths(name, status);
+        if !status.local {
+            let permissions = |path: &str, grantee: &str| match api.read(path) {
+                Ok(granted) => exports::summary(&granted, grantee),
+                Err(_) => "not known: no server of it answers".to_owned(),
+            };
+            text.push_str(&format!("  it may ask here: {}\n", permissions("/v1/internal/exports", name)));
+            let own = datacenters.iter().find(|status| status.local).map_or("", |own| &own.datacenter);
+            let there = format!("/v1/internal/exports?dc={}", client::escape(name, false));
+            text.push_str(&format!("  this datacenter may ask there: {}\n", permissions(&there, own)));
         }
-        if site["Local"] != true {
-            let unknown = || "not known: no server of it answers".to_owned();
-            let here = api.get("/v1/internal/exports").map(|found| exports::summary(&found, name));
-            text.push_str(&format!("  it may ask here: {}\n", here.unwrap_or_else(|_| unknown())));
-            let own =
-                sites.iter().find(|s| s["Local"] == true).map(|s| client::text(s, "Datacenter")).unwrap_or_default();
-            let there = api.get(&format!("/v1/internal/exports?dc={}", client::escape(name, false)));
-            let there = there.map(|found| exports::summary(&found, &own));
-            text.push_str(&format!("  this datacenter may ask there: {}\n", there.unwrap_or_else(|_| unknown())));
-        }
-        if state == "unreachable" {
+
+        let is_unreachable = status.state == "unreachable";
+        if is_unreachable {
             text.push_str(&format!("  next: causeway federation doctor {name}\n"));
         }
         print_out(&printable(&text));
-        Ok(if state == "unreachable" { ExitCode::from(2) } else { ExitCode::SUCCESS })
+        Ok(if is_unreachable { ExitCode::from(2) } else { ExitCode::SUCCESS })
     })
+}
+
+/// Describes how a datacenter is reached, and which other paths were considered.
+fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
+    let since = links::age(status.since_ms);
+    let headline = match (status.local, status.state.as_str()) {
+        (true, _) => format!("{name} is this datacenter"),
+        (_, "linked") => {
+            format!("{name} is reached by {} in {}, for {since}", path(status), links::milliseconds(status.rtt_us))
+        }
+        (_, "left") => format!("{name} left of its own will {since} ago"),
+        _ => format!("{name} has not been reached for {since}: {}", last_error(status)),
+    };
+
+    let addresses: Vec<&str> =
+        status.gateways.iter().flat_map(|gateway| &gateway.addresses).map(String::as_str).collect();
+    let addresses = if addresses.is_empty() { "none told: it dials out only".to_owned() } else { addresses.join(", ") };
+    let neighbours = or_dash(&status.neighbours.join(", "));
+    let mut text = format!("{headline}\n  its gateways: {addresses}\n  it has links to: {neighbours}\n");
+
+    if !status.candidates.is_empty() {
+        let rows = status.candidates.iter().map(|candidate| {
+            let mark = if candidate.chosen { "  *" } else { "   " };
+            vec![format!("{mark} {}", candidate.path), links::milliseconds(candidate.rtt_us), candidate.reason.clone()]
+        });
+        text.push_str("  ways considered:\n");
+        text.push_str(&columns(&rows.collect::<Vec<_>>()));
+    }
+    text
 }
 
 fn remove(input: &Input) -> ExitCode {
@@ -406,9 +397,9 @@ fn remove(input: &Input) -> ExitCode {
         let verb = if undo { "readmit" } else { "remove" };
         let which = if old { "?old-certificates" } else { "" };
         let answer = api.put(&format!("/v1/federation/{verb}/{}{which}", client::escape(name, false)), "")?;
-        let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let answer: MembershipChange = serde_json::from_slice(&answer).unwrap_or_default();
         let done = if undo { "is admitted again" } else { "is removed" };
-        let everywhere = answer["Everywhere"] == true;
+        let everywhere = answer.everywhere;
         let scope = if everywhere {
             "from the federation; all gateways of all datacenters learn it from each other"
         } else {
@@ -422,7 +413,7 @@ fn remove(input: &Input) -> ExitCode {
             (true, true) => readmit_tokens(api, name),
             (true, false) => remove_tokens(api, name),
         }
-        let since = answer["IssuedAfter"].as_u64().map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
+        let since = answer.issued_after.map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
         let renew = format!("causeway federation token create -renew -datacenter {name}");
         match since {
             _ if !undo => {}
@@ -489,7 +480,7 @@ fn doctor(input: &Input) -> ExitCode {
         }
         let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
         return match plan.map_err(|e| e.to_string()).and_then(|plan| causeway_node::examine_peers(&plan)) {
-            Ok(found) => report(input, &json!(found)),
+            Ok(found) => report(input, &json!(found)).unwrap_or_else(|error| misuse(&error.to_string())),
             Err(error) => misuse(&format!("Cannot check {dir}: {error}")),
         };
     }
@@ -497,7 +488,7 @@ fn doctor(input: &Input) -> ExitCode {
     let code = client::run(input, "Error asking the gateway", |api| {
         let found = api.get(&format!("/v1/federation/doctor/{}", client::escape(name, false)));
         is_shut_out = matches!(found, Err(ApiError::Unreachable { .. } | ApiError::Refused { code: 403, .. }));
-        Ok(report(input, &found?))
+        report(input, &found?)
     });
     if is_shut_out {
         eprintln!(
@@ -508,21 +499,21 @@ fn doctor(input: &Input) -> ExitCode {
 }
 
 /// Prints findings; the exit code says whether a check failed.
-fn report(input: &Input, found: &Value) -> ExitCode {
-    let all = found.as_array().map_or(&[][..], Vec::as_slice);
+fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
+    let all: Vec<Finding> = document(found)?;
     if wants_json(input) {
         print_json(found);
     } else {
-        print_out(&checkup(all));
+        print_out(&checkup(&all));
     }
-    if all.iter().any(|f| f["Verdict"] == "FAIL") { ExitCode::from(2) } else { ExitCode::SUCCESS }
+    Ok(if all.iter().any(|finding| finding.verdict == "FAIL") { ExitCode::from(2) } else { ExitCode::SUCCESS })
 }
 
 /// Formats findings, grouped by the datacenter that made them.
-fn checkup(all: &[Value]) -> String {
-    let mut ends: Vec<String> = Vec::new();
-    for f in all {
-        let at = client::text(f, "At");
+fn checkup(all: &[Finding]) -> String {
+    let mut ends: Vec<&str> = Vec::new();
+    for finding in all {
+        let at = finding.at.as_str();
         if !ends.contains(&at) {
             ends.push(at);
         }
@@ -533,9 +524,9 @@ fn checkup(all: &[Value]) -> String {
         out.push_str(&format!("At {} ({side}):\n", cell(end)));
         let mut rows = Vec::new();
         let mut told = BTreeSet::new();
-        for f in all.iter().filter(|f| client::text(f, "At") == *end) {
-            rows.push(["Verdict", "Check", "Subject", "Found"].map(|key| client::text(f, key)).to_vec());
-            let advice = client::text(f, "Advice");
+        for finding in all.iter().filter(|finding| finding.at == *end) {
+            rows.push([&finding.verdict, &finding.check, &finding.subject, &finding.found].map(String::clone).to_vec());
+            let advice = finding.advice.as_str();
             if !advice.is_empty() {
                 let text = if told.contains(&advice) { "-> as above".to_owned() } else { format!("-> {advice}") };
                 rows.push(vec![String::new(), String::new(), String::new(), text]);
@@ -546,7 +537,7 @@ fn checkup(all: &[Value]) -> String {
         out.push('\n');
     }
     // The summary is last, since a terminal shows the end of a long text.
-    let count = |verdict: &str| all.iter().filter(|f| f["Verdict"] == verdict).count();
+    let count = |verdict: &str| all.iter().filter(|finding| finding.verdict == verdict).count();
     out.push_str(&match (count("FAIL"), count("WARN")) {
         (0, 0) => "No check failed\n".to_owned(),
         (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n".to_owned(),
@@ -590,15 +581,16 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_is_not_reached_has_a_reason_or_none_yet() {
-        let reason = |text: &str| last_error(&json!({ "LastError": text }));
+        let reason = |text: &str| last_error(&document(&json!({ "LastError": text })).unwrap()).to_owned();
         assert_eq!([reason("timed out"), reason("")], ["timed out", "no reason is known yet"]);
     }
 
     /// One remedy for three gateways of a datacenter that refuse us.
     #[test]
     fn the_doctor_says_what_to_do_once() {
-        let finding =
-            |at: &str, subject: &str| json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" });
+        let finding = |at: &str, subject: &str| {
+            document(&json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" })).unwrap()
+        };
         let told = checkup(&[finding("dc1", "a:1"), finding("dc1", "b:1"), finding("dc2\u{7}", "a:1")]);
         assert_eq!((told.matches("-> renew it").count(), told.matches("-> as above").count()), (2, 1), "{told}");
         assert!(told.contains("At dc2\\x07 (the far end)"), "{told}");

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
+use causeway_api::documents::agent::AgentSelf;
 
 use super::args::{Command, Input, print_out};
 use super::client;
@@ -20,17 +20,12 @@ pub static COMMAND: Command = Command {
 
 fn run(input: &Input) -> ExitCode {
     client::run(input, "Error querying agent", |api| {
-        let answer = api.get("/v1/agent/self")?;
-        let mut sections: Vec<(&String, &Value)> = answer["Stats"].as_object().into_iter().flatten().collect();
-        sections.sort_by_key(|(name, _)| *name);
+        let agent: AgentSelf = api.read("/v1/agent/self")?;
         let mut out = String::new();
-        for (name, pairs) in sections {
-            out.push_str(&format!("{name}:\n"));
-            let mut pairs: Vec<(&String, &Value)> = pairs.as_object().into_iter().flatten().collect();
-            pairs.sort_by_key(|(key, _)| *key);
-            for (key, value) in pairs {
-                let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                out.push_str(&format!("\t{key} = {value}\n"));
+        for (section, statistics) in &agent.stats {
+            out.push_str(&format!("{section}:\n"));
+            for (name, value) in statistics {
+                out.push_str(&format!("\t{name} = {value}\n"));
             }
         }
         print_out(&out);

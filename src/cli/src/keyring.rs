@@ -4,11 +4,12 @@ mod rotate;
 
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
+use causeway_api::documents::operator::Keyring;
+use serde_json::json;
 
 use super::args::printable::printable;
 use super::args::{Command, Input, flag, help, print_out};
-use super::client::{self, ApiError, escape, text};
+use super::client::{self, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -49,28 +50,29 @@ fn fail(words: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Formats a list of keys; the second text has errors.
-fn shown(pools: &Value, key: &str) -> (String, String) {
-    let (mut out, mut missing) = (String::new(), String::new());
-    for pool in pools.as_array().into_iter().flatten() {
-        let name = if pool["WAN"] == true { "WAN".to_owned() } else { format!("{} (LAN)", text(pool, "Datacenter")) };
-        let error = text(pool, "Error");
-        if !error.is_empty() {
-            missing.push_str(&format!("{name} error: {error}\n"));
-            for (node, reason) in pool["Messages"].as_object().into_iter().flatten() {
-                missing.push_str(&format!("  {node}: {}\n", reason.as_str().unwrap_or_default()));
+/// Formats the installed keys, or only the `primary` ones. The second text has the errors.
+fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {
+    let mut out = String::new();
+    let mut errors = String::new();
+    for keyring in keyrings {
+        let name = if keyring.wan { "WAN".to_owned() } else { format!("{} (LAN)", keyring.datacenter) };
+        if !keyring.error.is_empty() {
+            errors.push_str(&format!("{name} error: {}\n", keyring.error));
+            for (node, reason) in &keyring.messages {
+                errors.push_str(&format!("  {node}: {reason}\n"));
             }
         }
-        let keys: Vec<_> = pool[key].as_object().into_iter().flatten().collect();
-        if keys.is_empty() && !error.is_empty() {
+
+        let keys = if primary { &keyring.primary_keys } else { &keyring.keys };
+        if keys.is_empty() && !keyring.error.is_empty() {
             continue;
         }
         out.push_str(&format!("\n{name}:\n"));
         for (key, count) in keys {
-            out.push_str(&format!("  {key} [{count}/{}]\n", text(pool, "NumNodes")));
+            out.push_str(&format!("  {key} [{count}/{}]\n", keyring.num_nodes));
         }
     }
-    (printable(&out).into_owned(), printable(&missing).into_owned())
+    (printable(&out).into_owned(), printable(&errors).into_owned())
 }
 
 /// The operation selected by the flags, and its key. `Err`: there are several (`true`) or none.
@@ -121,12 +123,11 @@ fn run(input: &Input) -> ExitCode {
     let path = format!("{PATH}?relay-factor={}{local}", escape(factor, false));
     client::run(input, "error", |api| {
         let body = if lists { String::new() } else { json!({ "Key": key }).to_string() };
-        let answer = api.request(method, &path, body)?.ok()?;
+        let answer = api.request(method, &path, body)?;
         if !lists {
-            return Ok(ExitCode::SUCCESS);
+            return answer.ok().map(|_| ExitCode::SUCCESS);
         }
-        let pools: Value = serde_json::from_slice(&answer).map_err(|e| ApiError::Unreadable(e.to_string()))?;
-        let (out, missing) = shown(&pools, if action == "list" { "Keys" } else { "PrimaryKeys" });
+        let (out, missing) = format_keys(&answer.document::<Vec<Keyring>>()?, action != "list");
         print_out(&out);
         Ok(if missing.is_empty() { ExitCode::SUCCESS } else { fail(&format!("\n{}", missing.trim_end())) })
     })
@@ -143,12 +144,13 @@ mod tests {
              "Messages": {"n3": "late\u{7}"}, "Error": "2/3 nodes reported success"},
             {"WAN": false, "Datacenter": "dc2", "Keys": {}, "PrimaryKeys": {}, "NumNodes": 0, "Error": "No path to datacenter"},
         ]);
-        let (out, missing) = shown(&pools, "Keys");
+        let keyrings: Vec<Keyring> = client::document(&pools).unwrap();
+        let (out, missing) = format_keys(&keyrings, false);
         assert_eq!(out, "\ndc1 (LAN):\n  a= [2/3]\n  b= [3/3]\n");
         assert_eq!(
             missing,
             "dc1 (LAN) error: 2/3 nodes reported success\n  n3: late\\x07\ndc2 (LAN) error: No path to datacenter\n"
         );
-        assert_eq!(shown(&pools, "PrimaryKeys").0, "\ndc1 (LAN):\n  b= [3/3]\n");
+        assert_eq!(format_keys(&keyrings, true).0, "\ndc1 (LAN):\n  b= [3/3]\n");
     }
 }

@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::process::ExitCode;
 
+use causeway_api::documents::kv::Entry;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_util::{base64, text};
 use serde_json::{Value, json};
@@ -92,8 +93,8 @@ fn misuse(text: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn value_text(entry: &Value, keep_base64: bool) -> Vec<u8> {
-    let encoded = entry["Value"].as_str().unwrap_or_default();
+fn value_text(entry: &Entry, keep_base64: bool) -> Vec<u8> {
+    let encoded = entry.value.as_str();
     if keep_base64 {
         return encoded.as_bytes().to_vec();
     }
@@ -117,10 +118,11 @@ fn get(input: &Input) -> ExitCode {
             if answer.code == 404 {
                 return Ok(ExitCode::SUCCESS);
             }
-            let keys = answer.json()?;
-            print_out(&names(keys.as_array().into_iter().flatten().filter_map(Value::as_str), is_terminal()));
+            let keys: Vec<String> = answer.document()?;
+            print_out(&names(keys.iter().map(String::as_str), is_terminal()));
             return Ok(ExitCode::SUCCESS);
         }
+
         let recurse = input.on("recurse");
         let answer = api.request("GET", &if recurse { format!("{path}?recurse") } else { path }, "")?;
         if answer.code == 404 {
@@ -129,7 +131,7 @@ fn get(input: &Input) -> ExitCode {
             }
             return Ok(misuse(&format!("No key exists at: {key}")));
         }
-        let entries = answer.json()?;
+        let entries: Vec<Entry> = answer.document()?;
         let form = Form {
             detailed: input.on("detailed"),
             keep_base64: input.on("base64"),
@@ -152,29 +154,30 @@ struct Form {
 }
 
 /// Formats entries of the API. Values are unchanged: they were asked for.
-fn listed(entries: &Value, form: &Form) -> Vec<u8> {
+fn listed(entries: &[Entry], form: &Form) -> Vec<u8> {
     let mut out = Vec::new();
-    for (i, entry) in entries.as_array().into_iter().flatten().enumerate() {
+    for (i, entry) in entries.iter().enumerate() {
         let value = value_text(entry, form.keep_base64);
         if form.detailed {
             if i > 0 {
                 out.push(b'\n');
             }
-            let session = Some(client::text(entry, "Session")).filter(|s| !s.is_empty()).unwrap_or_else(|| "-".into());
-            let mut rows: Vec<Vec<String>> = ["CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex"]
-                .iter()
-                .map(|k| vec![(*k).to_owned(), name(&client::text(entry, k), form.on_terminal).into_owned()])
-                .collect();
-            rows.push(vec!["Session".into(), session]);
-            rows.push(vec!["Value".into(), String::from_utf8_lossy(&value).into_owned()]);
-            let width = 15;
-            for row in rows {
-                out.extend_from_slice(format!("{:<width$}  {}\n", row[0], row[1]).as_bytes());
+            let rows = [
+                ("CreateIndex", entry.create_index.to_string()),
+                ("Flags", entry.flags.to_string()),
+                ("Key", name(&entry.key, form.on_terminal).into_owned()),
+                ("LockIndex", entry.lock_index.to_string()),
+                ("ModifyIndex", entry.modify_index.to_string()),
+                ("Session", if entry.session.is_empty() { "-".to_owned() } else { entry.session.clone() }),
+                ("Value", String::from_utf8_lossy(&value).into_owned()),
+            ];
+            for (title, text) in rows {
+                out.extend_from_slice(format!("{title:<15}  {text}\n").as_bytes());
             }
             continue;
         }
         if form.with_key {
-            out.extend_from_slice(format!("{}:", name(&client::text(entry, "Key"), form.on_terminal)).as_bytes());
+            out.extend_from_slice(format!("{}:", name(&entry.key, form.on_terminal)).as_bytes());
         }
         out.extend_from_slice(&value);
         out.push(b'\n');
@@ -287,18 +290,16 @@ fn export(input: &Input) -> ExitCode {
     let key = key_of(input);
     client::run(input, "Error querying Consul agent", |api| {
         let answer = api.request("GET", &format!("/v1/kv/{}?recurse", escape(key, true)), "")?;
-        let entries = if answer.code == 404 { json!([]) } else { answer.json()? };
+        let entries: Vec<Entry> = if answer.code == 404 { Vec::new() } else { answer.document()? };
         print_out(&format!("{}\n", exported(&entries)));
         Ok(ExitCode::SUCCESS)
     })
 }
 
 /// Formats entries of the API for `kv import`.
-fn exported(entries: &Value) -> String {
-    let entries = entries.as_array().into_iter().flatten();
-    let out = entries
-        .map(|e| json!({"key": e["Key"], "flags": e["Flags"], "value": e["Value"].as_str().unwrap_or_default()}))
-        .collect();
+fn exported(entries: &[Entry]) -> String {
+    let out =
+        entries.iter().map(|entry| json!({"key": entry.key, "flags": entry.flags, "value": entry.value})).collect();
     pretty(&Value::Array(out), b"\t")
 }
 
@@ -407,16 +408,17 @@ mod tests {
 
     #[test]
     fn what_is_exported_can_be_imported() {
-        let text = exported(&json!([{"Key": "a  b", "Flags": 7, "Value": "aGVsbG8="}, {"Key": "c", "Flags": 0}]));
+        let entries = json!([{"Key": "a  b", "Flags": 7, "Value": "aGVsbG8="}, {"Key": "c", "Flags": 0}]);
+        let text = exported(&client::document::<Vec<Entry>>(&entries).unwrap());
         assert!(text.starts_with("[\n\t{\n\t\t\""), "{text}");
         let entry = |key: &str, flags, value: &str| ImportedKey { key: key.into(), flags, value: value.into() };
         assert_eq!(ImportedKey::all(text.as_bytes()), Ok(vec![entry("a  b", 7, "hello"), entry("c", 0, "")]));
-        assert_eq!(exported(&json!([])), "[]");
+        assert_eq!(exported(&[]), "[]");
     }
 
     #[test]
     fn keys_steer_no_terminal_and_values_are_as_they_were_written() {
-        let entries = json!([{"Key": "a\x1b[2J\nb", "Value": "G1sybQ=="}]);
+        let entries: Vec<Entry> = client::document(&json!([{"Key": "a\x1b[2J\nb", "Value": "G1sybQ=="}])).unwrap();
         for (on_terminal, key) in [(true, "a\\x1b[2J\\x0ab"), (false, "a\x1b[2J\nb")] {
             let form = Form { with_key: true, on_terminal, ..Form::default() };
             assert_eq!(String::from_utf8(listed(&entries, &form)).unwrap(), format!("{key}:\x1b[2m\n"));

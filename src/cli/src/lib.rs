@@ -251,8 +251,7 @@ pub fn main(args: &[String]) -> ExitCode {
 
 /// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the token may not read it.
 fn own_datacenter(input: &Input) -> Option<String> {
-    let agent = client::Api::new(input).ok()?.get("/v1/agent/self").ok()?;
-    Some(client::text(&agent["Config"], "Datacenter"))
+    Some(client::Api::new(input).ok()?.agent_config().ok()?.datacenter)
 }
 
 #[cfg(test)]

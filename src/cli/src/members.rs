@@ -3,7 +3,9 @@
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use serde_json::Value;
+use causeway_api::documents::agent::Member;
+use causeway_api::documents::federation::DatacenterStatus;
+use causeway_proto::member::{MemberStatus, tag};
 
 use super::args::{Command, Input, columns, flag, print_out};
 use super::{client, federation};
@@ -29,91 +31,81 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error retrieving members", |api| {
         let wan = if input.on("wan") { "wan=1" } else { "" };
         let filter = client::escape(input.value("filter").unwrap_or_default(), false);
-        let all = api.get(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
+        let mut members: Vec<Member> = api.read(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
+
         let pattern = input.value("status").unwrap_or(".*");
-        let wanted = match regex::Regex::new(pattern) {
-            Ok(wanted) => wanted,
+        let status_filter = match regex::Regex::new(pattern) {
+            Ok(status_filter) => status_filter,
             Err(e) => {
                 eprintln!("Failed to compile status regexp: error parsing regexp: {e}");
                 return Ok(ExitCode::FAILURE);
             }
         };
-        let mut members: Vec<&Value> =
-            all.as_array().into_iter().flatten().filter(|m| wanted.is_match(status(m))).collect();
+        members.retain(|member| status_filter.is_match(status(member)));
         if members.is_empty() {
             return Ok(ExitCode::from(2));
         }
+
         // Sorted by segment, as in Consul, with servers first.
-        members.sort_by_key(|m| (client::text(&m["Tags"], "role") != "consul", client::text(m, "Name")));
-        let mut rows = Vec::new();
-        if input.on("detailed") {
-            rows.push(["Node", "Address", "Status", "Tags"].map(str::to_owned).to_vec());
-            for m in members {
-                let mut tags: Vec<String> = m["Tags"]
-                    .as_object()
-                    .into_iter()
-                    .flatten()
-                    .filter(|(k, _)| *k != "segment")
-                    .map(|(k, v)| format!("{k}={}", v.as_str().unwrap_or_default()))
-                    .chain([format!("segment={}", segment(m))])
-                    .collect();
-                tags.sort();
-                rows.push(vec![client::text(m, "Name"), address(m), status(m).to_owned(), tags.join(",")]);
-            }
-        } else {
-            rows.push(
-                ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"].map(str::to_owned).to_vec(),
-            );
-            for m in members {
-                let tags = &m["Tags"];
-                let kind = match client::text(tags, "role").as_str() {
-                    "consul" => "server",
-                    "gateway" => "gateway",
-                    _ => "client",
-                };
-                let build = client::text(tags, "build").split(':').next().unwrap_or_default().to_owned();
-                let row = [
-                    client::text(m, "Name"),
-                    address(m),
-                    status(m).into(),
-                    kind.into(),
-                    build,
-                    "2".into(),
-                    client::text(tags, "dc"),
-                    segment(m).into(),
-                ];
-                rows.push(row.to_vec());
-            }
-        }
-        print_out(&columns(&rows));
+        members.sort_by_key(|member| (!is_server(member), member.name.clone()));
+        print_out(&if input.on("detailed") { detailed_table(&members) } else { table(&members) });
+
         // Warns of known reasons why a datacenter is missing. Without the permission to read them, and for scripts, only the table is
         // printed: scripts may take other output for an error.
         if input.on("wan")
             && std::io::stderr().is_terminal()
-            && let Ok(sites) = api.get("/v1/federation/sites")
+            && let Ok(datacenters) = api.read::<Vec<DatacenterStatus>>("/v1/federation/sites")
         {
-            federation::warn(sites.as_array().map_or(&[][..], Vec::as_slice));
+            federation::warn(&datacenters);
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
-/// The segment, as Consul shows it: servers are in all segments, and there is only one.
-fn segment(m: &Value) -> &'static str {
-    if m["Tags"]["role"] == "consul" { "<all>" } else { "<default>" }
+fn table(members: &[Member]) -> String {
+    let head = ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for member in members {
+        let kind = match member.tag(tag::ROLE) {
+            "consul" => "server",
+            "gateway" => "gateway",
+            _ => "client",
+        };
+        let build = member.tag(tag::BUILD).split(':').next().unwrap_or_default();
+        let address = address(member);
+        let row: [&str; 8] =
+            [&member.name, &address, status(member), kind, build, "2", member.tag(tag::DC), segment(member)];
+        rows.push(row.map(str::to_owned).to_vec());
+    }
+    columns(&rows)
 }
 
-fn address(m: &Value) -> String {
-    let (addr, port) = (client::text(m, "Addr"), client::text(m, "Port"));
+fn detailed_table(members: &[Member]) -> String {
+    let mut rows = vec![["Node", "Address", "Status", "Tags"].map(str::to_owned).to_vec()];
+    for member in members {
+        let others = member.tags.iter().filter(|(name, _)| *name != "segment");
+        let mut tags: Vec<String> = others.map(|(name, value)| format!("{name}={value}")).collect();
+        tags.push(format!("segment={}", segment(member)));
+        tags.sort();
+        rows.push(vec![member.name.clone(), address(member), status(member).to_owned(), tags.join(",")]);
+    }
+    columns(&rows)
+}
+
+fn is_server(member: &Member) -> bool {
+    member.tag(tag::ROLE) == "consul"
+}
+
+/// The segment, as Consul shows it: servers are in all segments, and there is only one.
+fn segment(member: &Member) -> &'static str {
+    if is_server(member) { "<all>" } else { "<default>" }
+}
+
+fn address(member: &Member) -> String {
+    let Member { addr, port, .. } = member;
     if addr.contains(':') { format!("[{addr}]:{port}") } else { format!("{addr}:{port}") }
 }
 
-fn status(m: &Value) -> &'static str {
-    match m["Status"].as_u64() {
-        Some(1) => "alive",
-        Some(2) => "leaving",
-        Some(3) => "left",
-        Some(4) => "failed",
-        _ => "none",
-    }
+fn status(member: &Member) -> &'static str {
+    member.status().map_or("none", MemberStatus::as_str)
 }

@@ -2,12 +2,15 @@
 
 use std::process::ExitCode;
 
+use causeway_api::documents::operator::{
+    AutopilotConfig, AutopilotState, FeatureLevels, Job, RaftConfiguration, Usage,
+};
 use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::args::printable::cell;
 use super::args::{Command, FORMAT, Input, columns, flag, print_out};
-use super::client::{self, ApiError, escape, text};
+use super::client::{self, ApiError, document, escape};
 
 /// `operator raft list-peers`.
 pub static LIST_PEERS: Command = Command {
@@ -127,19 +130,19 @@ pub static USAGE: Command = Command {
 fn usage(input: &Input) -> ExitCode {
     client::run(input, "Error fetching usage information", |api| {
         let all = if input.on("all-datacenters") { "?global" } else { "" };
-        let found = api.get(&format!("/v1/operator/usage{all}"))?;
+        let found: Usage = api.read(&format!("/v1/operator/usage{all}"))?;
         if input.on("connect") {
             print_out("No Connect enabled service instances: Causeway has no service mesh\n");
             return Ok(ExitCode::SUCCESS);
         }
-        let (title, key) = match input.on("billable") {
-            true => ("Billable Service Instances", "BillableServiceInstances"),
-            false => ("Service instances", "ServiceInstances"),
-        };
+
+        let billable = input.on("billable");
+        let title = if billable { "Billable Service Instances" } else { "Service instances" };
         let mut rows = vec![["Datacenter", "Services", title].map(str::to_owned).to_vec()];
         let mut total = [0, 0];
-        for (datacenter, usage) in found["Usage"].as_object().into_iter().flatten() {
-            let counts = ["Services", key].map(|name| usage[name].as_u64().unwrap_or(0));
+        for (datacenter, usage) in &found.usage {
+            let counts =
+                [usage.services, if billable { usage.billable_service_instances } else { usage.service_instances }];
             rows.push(vec![datacenter.clone(), counts[0].to_string(), counts[1].to_string()]);
             total = [total[0] + counts[0], total[1] + counts[1]];
         }
@@ -163,20 +166,20 @@ fn jobs(input: &Input) -> ExitCode {
         }
         let mut rows =
             vec![["Job", "State", "Runs", "Failures", "Last run", "Queue", "Last error"].map(str::to_owned).to_vec()];
-        for job in found.as_array().map_or(&[] as &[Value], Vec::as_slice) {
-            let ago = |key: &str| job[key].as_u64().map(|ms| format!("{:.1}s ago", ms as f64 / 1000.0));
-            let queue = match (job["Queue"].as_u64(), job["Bound"].as_u64()) {
-                (Some(0) | None, Some(0) | None) => "-".to_owned(),
-                (queue, Some(0) | None) => queue.unwrap_or(0).to_string(),
-                (queue, Some(bound)) => format!("{}/{bound}", queue.unwrap_or(0)),
+        for job in document::<Vec<Job>>(&found)? {
+            let ago = |ms: u64| format!("{:.1}s ago", ms as f64 / 1000.0);
+            let queue = match (job.queue, job.bound) {
+                (0, 0) => "-".to_owned(),
+                (queue, 0) => queue.to_string(),
+                (queue, bound) => format!("{queue}/{bound}"),
             };
-            let error = ago("LastErrorMs").map(|ago| format!("{ago}: {}", text(job, "LastError")));
+            let error = job.last_error_ms.map(|ms| format!("{}: {}", ago(ms), job.last_error));
             rows.push(vec![
-                text(job, "Name"),
-                text(job, "State"),
-                text(job, "Runs"),
-                text(job, "Failures"),
-                ago("LastRunMs").unwrap_or_else(|| "never".to_owned()),
+                job.name,
+                job.state,
+                job.runs.to_string(),
+                job.failures.to_string(),
+                job.last_run_ms.map_or_else(|| "never".to_owned(), ago),
                 queue,
                 error.unwrap_or_else(|| "-".to_owned()),
             ]);
@@ -196,11 +199,13 @@ fn feature_level(input: &Input) -> ExitCode {
             print_out(&format!("{found:#}\n"));
             return Ok(ExitCode::SUCCESS);
         }
+
+        let levels: FeatureLevels = document(&found)?;
         let mut rows = vec![["Node", "ID", "Address", "Knows"].map(str::to_owned).to_vec()];
-        for server in list(&found, "Servers") {
-            rows.push(["Name", "ID", "Address", "FeatureLevel"].map(|key| text(server, key)).to_vec());
+        for server in levels.servers {
+            rows.push(vec![server.name, server.id, server.address, server.feature_level.to_string()]);
         }
-        print_out(&format!("Feature level: {}\n\n{}", text(&found, "FeatureLevel"), columns(&rows)));
+        print_out(&format!("Feature level: {}\n\n{}", levels.feature_level, columns(&rows)));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -210,23 +215,19 @@ fn misuse(text: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
-    value[key].as_array().map_or(&[], Vec::as_slice)
-}
-
 fn list_peers(input: &Input) -> ExitCode {
     client::run(input, "Error getting peers", |api| {
-        let configuration = api.get("/v1/operator/raft/configuration")?;
+        let configuration: RaftConfiguration = api.read("/v1/operator/raft/configuration")?;
         let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
-        for server in list(&configuration, "Servers") {
-            let state = if server["Leader"] == true { "leader" } else { "follower" };
+        for server in configuration.servers {
+            let state = if server.leader { "leader" } else { "follower" };
             rows.push(vec![
-                text(server, "Node"),
-                text(server, "ID"),
-                text(server, "Address"),
+                server.node,
+                server.id,
+                server.address,
                 state.to_owned(),
-                text(server, "Voter"),
-                text(server, "ProtocolVersion"),
+                server.voter.to_string(),
+                server.protocol_version,
             ]);
         }
         print_out(&columns(&rows));
@@ -260,23 +261,18 @@ fn transfer_leader(input: &Input) -> ExitCode {
 
 fn get_config(input: &Input) -> ExitCode {
     client::run(input, "Error querying Autopilot configuration", |api| {
-        let config = api.get(CONFIG)?;
-        let mut out = String::new();
-        for key in [
-            "CleanupDeadServers",
-            "LastContactThreshold",
-            "MaxTrailingLogs",
-            "MinQuorum",
-            "ServerStabilizationTime",
-            "RedundancyZoneTag",
-            "DisableUpgradeMigration",
-            "UpgradeVersionTag",
-        ] {
-            let value = text(&config, key);
-            let quoted = key == "RedundancyZoneTag" || key == "UpgradeVersionTag";
-            out.push_str(&if quoted { format!("{key} = {value:?}\n") } else { format!("{key} = {value}\n") });
-        }
-        print_out(&out);
+        let config: AutopilotConfig = api.read(CONFIG)?;
+        let settings = [
+            ("CleanupDeadServers", config.cleanup_dead_servers.to_string()),
+            ("LastContactThreshold", config.last_contact_threshold),
+            ("MaxTrailingLogs", config.max_trailing_logs.to_string()),
+            ("MinQuorum", config.min_quorum.to_string()),
+            ("ServerStabilizationTime", config.server_stabilization_time),
+            ("RedundancyZoneTag", format!("{:?}", config.redundancy_zone_tag)),
+            ("DisableUpgradeMigration", config.disable_upgrade_migration.to_string()),
+            ("UpgradeVersionTag", format!("{:?}", config.upgrade_version_tag)),
+        ];
+        print_out(&settings.map(|(name, value)| format!("{name} = {value}\n")).concat());
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -310,7 +306,7 @@ fn set_config(input: &Input) -> ExitCode {
     };
     client::run(input, "Error setting Autopilot configuration", |api| {
         let mut config = api.get(CONFIG)?;
-        let index = text(&config, "ModifyIndex");
+        let index = document::<AutopilotConfig>(&config)?.modify_index;
         for (key, value) in wanted {
             config[key] = value;
         }
@@ -323,36 +319,38 @@ fn set_config(input: &Input) -> ExitCode {
     })
 }
 
-fn shown(state: &Value) -> String {
+fn format_state(state: &AutopilotState) -> String {
     let mut out = String::new();
-    for (name, key) in [
-        ("Healthy:", "Healthy"),
-        ("Failure Tolerance:", "FailureTolerance"),
-        ("Optimistic Failure Tolerance:", "OptimisticFailureTolerance"),
-        ("Leader:", "Leader"),
+    for (title, value) in [
+        ("Healthy:", &state.healthy.to_string()),
+        ("Failure Tolerance:", &state.failure_tolerance.to_string()),
+        ("Optimistic Failure Tolerance:", &state.optimistic_failure_tolerance.to_string()),
+        ("Leader:", &state.leader),
     ] {
-        out.push_str(&format!("{name:<30}{}\n", cell(&text(state, key))));
+        out.push_str(&format!("{title:<30}{}\n", cell(value)));
     }
+
     out.push_str("Voters:\n");
-    for id in list(state, "Voters") {
-        out.push_str(&format!("   {}\n", cell(id.as_str().unwrap_or_default())));
-    }
-    out.push_str("Servers:\n");
-    for (id, server) in state["Servers"].as_object().into_iter().flatten() {
+    for id in &state.voters {
         out.push_str(&format!("   {}\n", cell(id)));
-        for (name, key) in [
-            ("Name:", "Name"),
-            ("Address:", "Address"),
-            ("Version:", "Version"),
-            ("Status:", "Status"),
-            ("Node Type:", "NodeType"),
-            ("Node Status:", "NodeStatus"),
-            ("Healthy:", "Healthy"),
-            ("Last Contact:", "LastContact"),
-            ("Last Term:", "LastTerm"),
-            ("Last Index:", "LastIndex"),
+    }
+
+    out.push_str("Servers:\n");
+    for (id, server) in &state.servers {
+        out.push_str(&format!("   {}\n", cell(id)));
+        for (title, value) in [
+            ("Name:", &server.name),
+            ("Address:", &server.address),
+            ("Version:", &server.version),
+            ("Status:", &server.status),
+            ("Node Type:", &server.node_type),
+            ("Node Status:", &server.node_status),
+            ("Healthy:", &server.healthy.to_string()),
+            ("Last Contact:", &server.last_contact),
+            ("Last Term:", &server.last_term.to_string()),
+            ("Last Index:", &server.last_index.to_string()),
         ] {
-            out.push_str(&format!("      {name:<17}{}\n", cell(&text(server, key))));
+            out.push_str(&format!("      {title:<17}{}\n", cell(value)));
         }
     }
     out
@@ -370,7 +368,7 @@ fn state(input: &Input) -> ExitCode {
             let text = serde_json::to_string_pretty(&state).map_err(|e| ApiError::Unreadable(e.to_string()))?;
             format!("{text}\n")
         } else {
-            shown(&state)
+            format_state(&document(&state)?)
         };
         print_out(&text);
         Ok(ExitCode::SUCCESS)
@@ -387,7 +385,8 @@ mod tests {
     #[test]
     fn names_of_servers_steer_no_terminal() {
         let evil = "evil\u{1b}[2K\nServers:";
-        let text = shown(&json!({ "Leader": evil, "Voters": [evil], "Servers": { evil: { "Name": evil } } }));
+        let state = json!({ "Leader": evil, "Voters": [evil], "Servers": { evil: { "Name": evil } } });
+        let text = format_state(&document(&state).unwrap());
         assert_eq!(text.matches("evil\\x1b[2K\\x0aServers:\n").count(), 4, "{text:?}");
         assert!(!text.contains('\u{1b}'), "{text:?}");
     }

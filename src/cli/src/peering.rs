@@ -3,10 +3,12 @@
 
 use std::process::ExitCode;
 
+use causeway_api::documents::catalog::PeerService;
+use causeway_api::documents::federation::Peering;
 use serde_json::Value;
 
 use super::args::{Command, FORMAT, Input, columns, flag, print_out};
-use super::client::{self, escape, text};
+use super::client::{self, document, escape};
 
 /// `peering list`.
 pub static LIST: Command = Command {
@@ -53,7 +55,7 @@ pub static IMPORTED: Command = Command {
 fn services(input: &Input, which: &str) -> ExitCode {
     client::run(input, &format!("Error reading {which} services"), |api| {
         let found = api.get(&format!("/v1/{which}-services"))?;
-        let names = found.as_array().into_iter().flatten().map(|service| format!("{}\n", text(service, "Service")));
+        let names = document::<Vec<PeerService>>(&found)?.into_iter().map(|entry| format!("{}\n", entry.service));
         let text = match (input.value("format"), names.collect::<String>()) {
             (Some("json"), _) => format!("{found:#}\n"),
             (_, names) if names.is_empty() => format!("No {which} services found\n"),
@@ -64,15 +66,14 @@ fn services(input: &Input, which: &str) -> ExitCode {
     })
 }
 
-fn print(input: &Input, found: &Value, peers: &[&Value]) -> ExitCode {
+fn print(input: &Input, found: &Value, peers: Vec<Peering>) -> ExitCode {
     if input.value("format") == Some("json") {
         print_out(&format!("{found:#}\n"));
         return ExitCode::SUCCESS;
     }
     let mut rows = vec![["Name", "State", "Addresses"].map(str::to_owned).to_vec()];
     for peer in peers {
-        let addresses = peer["PeerServerAddresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        rows.push(vec![text(peer, "Name"), text(peer, "State"), addresses.collect::<Vec<_>>().join(", ")]);
+        rows.push(vec![peer.name, peer.state, peer.peer_server_addresses.join(", ")]);
     }
     print_out(&columns(&rows));
     ExitCode::SUCCESS
@@ -81,12 +82,12 @@ fn print(input: &Input, found: &Value, peers: &[&Value]) -> ExitCode {
 fn list(input: &Input) -> ExitCode {
     client::run(input, "Error listing peerings", |api| {
         let found = api.get("/v1/peerings")?;
-        let peers: Vec<&Value> = found.as_array().into_iter().flatten().collect();
+        let peers: Vec<Peering> = document(&found)?;
         if peers.is_empty() {
             print_out("There are no peering connections.\n");
             return Ok(ExitCode::SUCCESS);
         }
-        Ok(print(input, &found, &peers))
+        Ok(print(input, &found, peers))
     })
 }
 
@@ -97,6 +98,6 @@ fn read(input: &Input) -> ExitCode {
     };
     client::run(input, "Error reading peering", |api| {
         let found = api.get(&format!("/v1/peering/{}", escape(name, false)))?;
-        Ok(print(input, &found, &[&found]))
+        Ok(print(input, &found, vec![document(&found)?]))
     })
 }

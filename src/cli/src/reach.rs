@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{ExitCode, Stdio};
 
 use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
-use serde_json::Value;
+use causeway_api::documents::exports::TunnelHost;
 
 use super::args::printable::cell;
 use super::args::{Command, FORMAT, Flag, Input, columns, flag, print_out};
@@ -93,38 +93,37 @@ fn apply(rules: &str) -> ExitCode {
 fn list(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the services", |api| {
         let found = api.get("/v1/internal/reach")?;
-        let services = found.as_array().cloned().unwrap_or_default();
-        let failed = services.iter().any(|service| service["Failed"].as_array().is_some_and(|f| !f.is_empty()));
+        let hosts: Vec<TunnelHost> = client::document(&found)?;
+        let failed = hosts.iter().any(|host| !host.failed.is_empty());
         if input.value("format") == Some("json") {
             print_out(&format!("{found:#}\n"));
         } else {
-            print_out(&table(&services));
+            print_out(&table(&hosts));
         }
         Ok(if failed { ExitCode::from(2) } else { ExitCode::SUCCESS })
     })
 }
 
-fn table(services: &[Value]) -> String {
+fn table(hosts: &[TunnelHost]) -> String {
     let head = ["Name", "Address", "Ports", "Open", "Total", "Refused", "Sent", "Received"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     let mut reasons = String::new();
-    for service in services {
-        let (name, kind) = match client::text(service, "Node") {
-            node if node.is_empty() => (client::text(service, "Service"), "service"),
-            node => (node, "node"),
+    for host in hosts {
+        let name = match host.node.as_str() {
+            "" => format!("{}.service.{}", host.service, host.datacenter),
+            node => format!("{node}.node.{}", host.datacenter),
         };
-        let name = format!("{name}.{kind}.{}", client::text(service, "Datacenter"));
-        let of = |key: &str| service[key].as_array().cloned().unwrap_or_default();
-        let mut ports: Vec<String> = of("Ports").iter().map(Value::to_string).collect();
-        ports.extend(of("UDPPorts").iter().map(|port| format!("{port}/udp")));
+        let mut ports: Vec<String> = host.ports.iter().map(u16::to_string).collect();
+        ports.extend(host.udp_ports.iter().map(|port| format!("{port}/udp")));
         let ports = if ports.is_empty() { "-".to_owned() } else { ports.join(",") };
-        let mut row = vec![name.clone(), client::text(service, "Address"), ports];
-        row.extend(["Open", "Total", "Refused"].map(|key| client::text(service, key)));
-        row.extend(["Sent", "Received"].map(|key| links::bytes(&service[key])));
+
+        let mut row = vec![name.clone(), host.address.clone(), ports];
+        row.extend([host.open, host.total, host.refused].map(|count| count.to_string()));
+        row.extend([host.sent, host.received].map(links::bytes));
         rows.push(row);
-        let failed = service["Failed"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let last = service["LastError"].as_str().filter(|reason| !reason.is_empty());
-        for reason in failed.chain(last) {
+
+        let last_error = Some(&host.last_error).filter(|reason| !reason.is_empty());
+        for reason in host.failed.iter().chain(last_error) {
             reasons.extend([&*cell(&format!("{name}: {reason}")), "\n"]);
         }
     }
@@ -146,8 +145,8 @@ mod tests {
         });
         let mut node = service.clone();
         (node["Service"], node["Node"]) = ("".into(), "db-1".into());
-        assert!(table(&[node]).contains("\ndb-1.node.dc2 "));
-        let text = table(&[service]);
+        assert!(table(&[client::document(&node).unwrap()]).contains("\ndb-1.node.dc2 "));
+        let text = table(&[client::document(&service).unwrap()]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
             lines[1].starts_with("db.service.dc2") && lines[1].contains("20k") && lines[1].contains(" 514/udp "),

@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
+use causeway_api::documents::coordinate::{DatacenterCoordinates, NodeCoordinate};
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi;
-use serde_json::Value;
 
 use super::args::{Command, Input, flag, help, print_out};
-use super::client::{self, Api, ApiError, text};
+use super::client::{self, Api, ApiError};
 
 /// The command.
 pub static COMMAND: Command = Command {
@@ -21,16 +21,13 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-fn coordinate(value: &Value) -> Option<Coordinate> {
-    let number = |key: &str| value[key].as_f64();
-    let vec = value["Vec"].as_array()?.iter().map(Value::as_f64).collect::<Option<Vec<_>>>()?;
-    Some(Coordinate { vec, error: number("Error")?, adjustment: number("Adjustment")?, height: number("Height")? })
-}
-
-/// Parses name, segment and coordinate of each entry.
-fn entries(list: &Value) -> Vec<(String, String, Coordinate)> {
-    let all = list.as_array().into_iter().flatten();
-    all.filter_map(|e| Some((text(e, "Node"), text(e, "Segment"), coordinate(&e["Coord"])?))).collect()
+/// The name, segment and coordinate of each node that has a coordinate.
+fn entries(nodes: Vec<NodeCoordinate>) -> Vec<(String, String, Coordinate)> {
+    let entry = |node: NodeCoordinate| {
+        let coordinate = node.coord.filter(|coordinate| !coordinate.vec.is_empty())?;
+        Some((node.node, node.segment, coordinate.into()))
+    };
+    nodes.into_iter().filter_map(entry).collect()
 }
 
 /// Selects comparable coordinates of two nodes, which must have the same segment.
@@ -57,9 +54,19 @@ fn fail(words: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn own(api: &Api) -> Result<(String, String), ApiError> {
-    let this = api.get("/v1/agent/self")?;
-    Ok((text(&this["Config"], "NodeName"), text(&this["Config"], "Datacenter")))
+/// Reads the [`entries`] of the nodes of this datacenter, or of the servers of all (`wan`).
+fn read_coordinates(api: &Api, wan: bool) -> Result<Vec<(String, String, Coordinate)>, ApiError> {
+    if !wan {
+        return Ok(entries(api.read("/v1/coordinate/nodes")?));
+    }
+
+    let mut servers = Vec::new();
+    for entry in api.read::<Vec<DatacenterCoordinates>>("/v1/coordinate/datacenters")? {
+        for server in entry.coordinates {
+            servers.push(NodeCoordinate { node: format!("{}.{}", server.node, entry.datacenter), ..server });
+        }
+    }
+    Ok(entries(servers))
 }
 
 fn run(input: &Input) -> ExitCode {
@@ -75,33 +82,16 @@ fn run(input: &Input) -> ExitCode {
         let first = input.operands.first().cloned().unwrap_or_default();
         let second = match input.operands.get(1) {
             Some(second) => second.clone(),
-            None => match own(api) {
-                Ok((name, dc)) => {
-                    if wan {
-                        format!("{name}.{dc}")
-                    } else {
-                        name
-                    }
-                }
+            None => match api.agent_config() {
+                Ok(own) if wan => format!("{}.{}", own.node_name, own.datacenter),
+                Ok(own) => own.node_name,
                 Err(error) => return Ok(fail(&format!("Unable to look up agent info: {error}"))),
             },
         };
-        let path = if wan { "/v1/coordinate/datacenters" } else { "/v1/coordinate/nodes" };
-        let found = match api.get(path) {
-            Ok(found) => found,
+
+        let all = match read_coordinates(api, wan) {
+            Ok(all) => all,
             Err(error) => return Ok(fail(&format!("Error getting coordinates: {error}"))),
-        };
-        let all = if wan {
-            let sites = found.as_array().into_iter().flatten();
-            let of = |site: &Value| {
-                let dc = text(site, "Datacenter");
-                entries(&site["Coordinates"])
-                    .into_iter()
-                    .map(move |(node, segment, coord)| (format!("{node}.{dc}"), segment, coord))
-            };
-            sites.flat_map(of).collect()
-        } else {
-            entries(&found)
         };
         let nodes = [first, second];
         let (a, b) = match pair(&all, &nodes) {
@@ -129,8 +119,8 @@ mod tests {
     fn two_of_one_segment() {
         let coord = |x: f64| json!({"Vec": [x, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.001});
         let entry = |node: &str, segment: &str, x| json!({"Node": node, "Segment": segment, "Coord": coord(x)});
-        let all =
-            entries(&json!([entry("a", "", 0.1), entry("a", "s", 0.5), entry("b", "s", 0.9), entry("c", "t", 0.0)]));
+        let nodes = json!([entry("a", "", 0.1), entry("a", "s", 0.5), entry("b", "s", 0.9), entry("c", "t", 0.0)]);
+        let all = entries(client::document(&nodes).unwrap());
         let name = |a: &str, b: &str| [a.to_owned(), b.to_owned()];
         let (a, b) = pair(&all, &name("a", "b")).unwrap();
         assert!((vivaldi::distance(&a, &b).unwrap() - 0.402).abs() < 1e-9);

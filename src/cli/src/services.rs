@@ -1,10 +1,12 @@
 //! `services register | deregister` and `maint`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_api::definition::{CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort};
+use causeway_api::documents::catalog::Check;
 use causeway_config::options::{ConfigError, Settings};
 use causeway_config::plan::definitions;
 use causeway_util::duration;
@@ -308,17 +310,17 @@ fn maint(input: &Input) -> ExitCode {
     };
     client::run(input, failed, |api| {
         if !enable && !disable {
-            let checks = api.get("/v1/agent/checks")?;
-            for (id, check) in checks.as_object().into_iter().flatten() {
+            let checks: BTreeMap<String, Check> = api.read("/v1/agent/checks")?;
+            for (id, check) in checks {
                 let service = id.strip_prefix("_service_maintenance:");
                 if id != "_node_maintenance" && service.is_none() {
                     continue;
                 }
                 let (what, key, name) = match service {
                     Some(id) => ("Service", "ID:    ", id.to_owned()),
-                    None => ("Node", "Name:  ", text(check, "Node")),
+                    None => ("Node", "Name:  ", check.node),
                 };
-                let text = format!("{what}:\n  {key} {name}\n  Reason: {}\n\n", text(check, "Notes"));
+                let text = format!("{what}:\n  {key} {name}\n  Reason: {}\n\n", check.notes);
                 print_out(&printable(&text));
             }
             return Ok(ExitCode::SUCCESS);

@@ -4,13 +4,15 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
+use causeway_api::documents::acl::{AuthMethod, BindingRule, Token};
 use causeway_util::files;
 use serde_json::{Map, Value, json};
 
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, misuse, shown, text};
+use super::format::AclObject;
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, misuse, shown};
 use crate::args::{Command, Flag, Input, NAMESPACE, flag, print_out};
 use crate::client;
-use crate::client::{Api, ApiError, escape};
+use crate::client::{Api, ApiError, document, escape};
 
 const NAME: Flag = flag("name", "string", "Name.");
 const TYPE: Flag = flag("type", "jwt|kubernetes", "Type.");
@@ -53,14 +55,14 @@ macro_rules! rows {
 rows! {
     METHOD_CREATE = "acl auth-method create", "Create an auth method",
         [NAME, TYPE, DESCRIPTION, DISPLAY, TTL, LOCALITY, NAME_FORMAT, CONFIG, FORMAT, META, K8S_HOST, K8S_CA, K8S_JWT, NAMESPACE], method_create;
-    METHOD_LIST = "acl auth-method list", "List auth methods", [FORMAT, META, NAMESPACE], |input| list(input, &METHODS);
+    METHOD_LIST = "acl auth-method list", "List auth methods", [FORMAT, META, NAMESPACE], |input| list::<AuthMethod>(input);
     METHOD_READ = "acl auth-method read", "Show an auth method", [NAME, FORMAT, META, NAMESPACE], method_read;
     METHOD_UPDATE = "acl auth-method update", "Change an auth method",
         [NAME, DESCRIPTION, DISPLAY, TTL, LOCALITY, NAME_FORMAT, CONFIG, NO_MERGE, FORMAT, META, K8S_HOST, K8S_CA, K8S_JWT, NAMESPACE], method_update;
     METHOD_DELETE = "acl auth-method delete", "Delete an auth method, its rules and its tokens", [NAME, NAMESPACE], method_delete;
     RULE_CREATE = "acl binding-rule create", "Create a binding rule",
         [METHOD, DESCRIPTION, SELECTOR, BIND_TYPE, BIND_NAME, BIND_VARS, FORMAT, META, NAMESPACE], rule_create;
-    RULE_LIST = "acl binding-rule list", "List binding rules", [METHOD, FORMAT, META, NAMESPACE], |input| list(input, &RULES);
+    RULE_LIST = "acl binding-rule list", "List binding rules", [METHOD, FORMAT, META, NAMESPACE], |input| list::<BindingRule>(input);
     RULE_READ = "acl binding-rule read", "Show a binding rule", [ID, FORMAT, META, NAMESPACE], rule_read;
     RULE_UPDATE = "acl binding-rule update", "Change a binding rule",
         [ID, DESCRIPTION, SELECTOR, BIND_TYPE, BIND_NAME, BIND_VARS, NO_MERGE, FORMAT, META, NAMESPACE], rule_update;
@@ -76,95 +78,15 @@ rows! {
     LOGOUT = "logout", "Delete the token that a login created", [NAMESPACE], logout;
 }
 
-/// Kind of object, for code that both kinds share.
-struct ObjectKind {
-    one: &'static str,
-    many: &'static str,
-    show: fn(&Value, bool, bool) -> String,
-}
-
-static METHODS: ObjectKind = ObjectKind { one: "auth method", many: "auth-methods", show: show_method };
-static RULES: ObjectKind = ObjectKind { one: "binding rule", many: "binding-rules", show: show_rule };
-
 fn said<'a>(input: &'a Input, name: &str) -> Option<&'a str> {
     input.value(name).filter(|value| !value.is_empty())
 }
 
-fn indexes(value: &Value, before: &str, width: usize, out: &mut String) {
-    for (title, key) in [("Create Index:", "CreateIndex"), ("Modify Index:", "ModifyIndex")] {
-        out.push_str(&format!("{before}{title:width$}{}\n", value[key]));
-    }
-}
-
-fn show_method(value: &Value, listed: bool, meta: bool) -> String {
-    let mut out = String::new();
-    let (before, width) = if listed { ("   ", 14) } else { ("", 15) };
-    match listed {
-        true => out.push_str(&format!("{}:\n", text(value, "Name"))),
-        false => out.push_str(&format!("{:width$}{}\n", "Name:", text(value, "Name"))),
-    }
-    let mut line = |title: &str, shown: &str| out.push_str(&format!("{before}{title:width$}{shown}\n"));
-    line("Type:", text(value, "Type"));
-    if !text(value, "DisplayName").is_empty() {
-        line("DisplayName:", text(value, "DisplayName"));
-    }
-    line("Description:", text(value, "Description"));
-    for (title, key) in
-        [("MaxTokenTTL:", "MaxTokenTTL"), ("TokenLocality:", "TokenLocality"), ("NameFormat:", "TokenNameFormat")]
-    {
-        if !text(value, key).is_empty() {
-            line(title, text(value, key));
-        }
-    }
-    if meta {
-        indexes(value, before, width, &mut out);
-    }
-    if !listed {
-        let config = serde_json::to_string_pretty(&value["Config"]).unwrap_or_default();
-        out.push_str(&format!("Config:\n{config}\n"));
-    }
-    out
-}
-
-fn show_rule(value: &Value, listed: bool, meta: bool) -> String {
-    let mut out = String::new();
-    let before = if listed { "   " } else { "" };
-    match listed {
-        true => out.push_str(&format!("{}:\n", text(value, "ID"))),
-        false => out.push_str(&format!("{:14}{}\n", "ID:", text(value, "ID"))),
-    }
-    for (title, key) in [
-        ("AuthMethod:", "AuthMethod"),
-        ("Description:", "Description"),
-        ("BindType:", "BindType"),
-        ("BindName:", "BindName"),
-        ("Selector:", "Selector"),
-    ] {
-        out.push_str(&format!("{before}{title:14}{}\n", text(value, key)));
-    }
-    let variable = text(&value["BindVars"], "Name");
-    if !variable.is_empty() {
-        out.push_str(&format!("{before}{:14}Name: {variable}\n", "BindVars:"));
-    }
-    if meta {
-        indexes(value, before, 14, &mut out);
-    }
-    if !listed {
-        out.push('\n');
-    }
-    out
-}
-
-fn list(input: &Input, sort: &ObjectKind) -> ExitCode {
-    client::run(input, &format!("Failed to retrieve the {} list", sort.one), |api| {
+fn list<T: AclObject>(input: &Input) -> ExitCode {
+    client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
         let of = said(input, "method").map(|m| format!("?authmethod={}", escape(m, false))).unwrap_or_default();
-        let all = api.get(&format!("/v1/acl/{}{of}", sort.many))?;
-        let show = |all: &Value| -> String {
-            let items = all.as_array().into_iter().flatten();
-            let text: String = items.map(|it| (sort.show)(it, true, input.on("meta"))).collect();
-            if text.is_empty() { text } else { text + "\n" }
-        };
-        Ok(shown(input, &all, show))
+        let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
+        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.on("meta"))))
     })
 }
 
@@ -174,9 +96,9 @@ fn get(api: &Api, path: &str) -> Result<Option<Value>, ApiError> {
     if answer.code == 404 { Ok(None) } else { answer.json().map(Some) }
 }
 
-fn put(input: &Input, api: &Api, path: &str, body: &Value, sort: &ObjectKind) -> Result<ExitCode, ApiError> {
+fn put<T: AclObject>(input: &Input, api: &Api, path: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let made = api.request("PUT", path, body.to_string())?.json()?;
-    Ok(shown(input, &made, |it| (sort.show)(it, false, input.on("meta"))))
+    Ok(shown(input, &made, |object: &T| object.format(false, input.on("meta"))))
 }
 
 fn method_path(name: &str) -> String {
@@ -277,7 +199,7 @@ fn method_create(input: &Input) -> ExitCode {
     set(&mut body, input, &[("name", "Name"), ("type", "Type")]);
     set(&mut body, input, METHOD_FIELDS);
     client::run(input, "Failed to create new auth method", |api| {
-        put(input, api, "/v1/acl/auth-method", &body, &METHODS)
+        put::<AuthMethod>(input, api, "/v1/acl/auth-method", &body)
     })
 }
 
@@ -286,7 +208,7 @@ fn method_read(input: &Input) -> ExitCode {
     client::run(input, &format!("Error reading auth method {name:?}"), |api| {
         let found = get(api, &method_path(name))?;
         Ok(match found {
-            Some(it) => shown(input, &it, |it| show_method(it, false, input.on("meta"))),
+            Some(it) => shown(input, &it, |method: &AuthMethod| method.format(false, input.on("meta"))),
             None => no_method(name),
         })
     })
@@ -312,8 +234,8 @@ fn method_update(input: &Input) -> ExitCode {
         if let Err(e) = set_cluster(&mut it["Config"], input) {
             return Ok(misuse(&e));
         }
-        let path = method_path(text(&it, "Name"));
-        put(input, api, &path, &it, &METHODS)
+        let path = method_path(&document::<AuthMethod>(&it)?.name);
+        put::<AuthMethod>(input, api, &path, &it)
     })
 }
 
@@ -331,8 +253,8 @@ fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
     if id.len() == 36 {
         return Ok(Ok(id.to_owned()));
     }
-    let all = api.get("/v1/acl/binding-rules")?;
-    let mut found = all.as_array().into_iter().flatten().map(|it| text(it, "ID")).filter(|it| it.starts_with(id));
+    let all: Vec<BindingRule> = api.read("/v1/acl/binding-rules")?;
+    let mut found = all.iter().map(BindingRule::id).filter(|it| it.starts_with(id));
     let reason = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(Ok(only.to_owned())),
         (None, _) => format!("No such rule ID with prefix: {id}"),
@@ -377,7 +299,7 @@ fn rule_create(input: &Input) -> ExitCode {
         return misuse(&text);
     }
     client::run(input, "Failed to create new binding rule", |api| {
-        put(input, api, "/v1/acl/binding-rule", &body, &RULES)
+        put::<BindingRule>(input, api, "/v1/acl/binding-rule", &body)
     })
 }
 
@@ -389,7 +311,7 @@ fn rule_read(input: &Input) -> ExitCode {
             Err(code) => return Ok(code),
         };
         Ok(match get(api, &rule_path(&id))? {
-            Some(it) => shown(input, &it, |it| show_rule(it, false, input.on("meta"))),
+            Some(it) => shown(input, &it, |rule: &BindingRule| rule.format(false, input.on("meta"))),
             None => no_rule(&id),
         })
     })
@@ -414,7 +336,7 @@ fn rule_update(input: &Input) -> ExitCode {
         if let Err(text) = set_rule(&mut it, input) {
             return Ok(misuse(&text));
         }
-        put(input, api, &rule_path(&id), &it, &RULES)
+        put::<BindingRule>(input, api, &rule_path(&id), &it)
     })
 }
 
@@ -470,8 +392,8 @@ fn login(input: &Input) -> ExitCode {
         body["Meta"] = Value::Object(meta);
     }
     client::run(input, "Error logging in", |api| {
-        let made = api.request("POST", "/v1/acl/login", body.to_string())?.json()?;
-        if let Err(e) = sink(Path::new(into), text(&made, "SecretID")) {
+        let token: Token = api.request("POST", "/v1/acl/login", body.to_string())?.document()?;
+        if let Err(e) = sink(Path::new(into), &token.secret_id) {
             return Ok(misuse(&format!("Error writing token to file sink {into}: {e}")));
         }
         Ok(ExitCode::SUCCESS)
@@ -502,21 +424,21 @@ mod tests {
             "TokenLocality": "local", "Config": { "ClaimMappings": { "name": "name" } }, "CreateIndex": 1, "ModifyIndex": 2,
         });
         assert_eq!(
-            show_method(&method, false, true),
+            document::<AuthMethod>(&method).unwrap().format(false, true),
             "Name:          cm\nType:          jwt\nDisplayName:   D\nDescription:   d\nMaxTokenTTL:   5m0s\nTokenLocality: local\n\
              Create Index:  1\nModify Index:  2\nConfig:\n{\n  \"ClaimMappings\": {\n    \"name\": \"name\"\n  }\n}\n"
         );
         let listed = json!({ "Name": "cm", "Type": "jwt", "CreateIndex": 1, "ModifyIndex": 2 });
         assert_eq!(
-            show_method(&listed, true, true),
+            document::<AuthMethod>(&listed).unwrap().format(true, true),
             "cm:\n   Type:         jwt\n   Description:  \n   Create Index: 1\n   Modify Index: 2\n"
         );
         let rule = json!({ "ID": "x", "AuthMethod": "cm", "BindType": "service", "BindName": "b", "Selector": "" });
         assert_eq!(
-            show_rule(&rule, false, false),
+            document::<BindingRule>(&rule).unwrap().format(false, false),
             "ID:           x\nAuthMethod:   cm\nDescription:  \nBindType:     service\nBindName:     b\nSelector:     \n\n"
         );
-        assert!(show_rule(&rule, true, false).starts_with("x:\n   AuthMethod:   cm\n"));
+        assert!(document::<BindingRule>(&rule).unwrap().format(true, false).starts_with("x:\n   AuthMethod:   cm\n"));
     }
 
     #[test]

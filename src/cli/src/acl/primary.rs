@@ -2,9 +2,11 @@
 
 use std::process::ExitCode;
 
+use causeway_api::documents::acl::PrimaryMove;
+
 use crate::args::{Command, Input, flag, print_out};
 use crate::client;
-use crate::client::{escape, text};
+use crate::client::escape;
 
 /// `acl primary move`.
 pub static MOVE: Command = Command {
@@ -31,9 +33,7 @@ fn move_primary(input: &Input) -> ExitCode {
     let force = if input.on("force") { "&force" } else { "" };
     let path = format!("/v1/acl/primary?to={}{force}", escape(to, false));
     client::run(input, "Error moving the primary datacenter", |api| {
-        let moved = api.request("PUT", &path, "")?.json()?;
-        let (to, term) = (text(&moved, "Datacenter"), &moved["Term"]);
-        let done = moved["Done"].as_bool() == Some(true);
+        let PrimaryMove { datacenter: to, term, done } = api.request("PUT", &path, "")?.document()?;
         let first = if done {
             format!("{to} is the primary datacenter now (move {term}).\n")
         } else {

@@ -1,10 +1,13 @@
 //! `acl templated-policy list | preview | read`, and the flags for templated policies of tokens and roles.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use causeway_api::documents::acl::{Policy, Template};
 use serde_json::{Value, json};
 
-use super::{misuse, shown, text};
+use super::format::AclObject;
+use super::{misuse, shown};
 use crate::args::{Command, FORMAT, Flag, Input, flag};
 use crate::client;
 use crate::client::escape;
@@ -71,22 +74,18 @@ pub(super) fn of_flags(input: &Input) -> Result<Vec<Value>, String> {
     Ok(vec![json!({ "TemplateName": name, "TemplateVariables": variables(variable(input)?) })])
 }
 
-fn show(template: &Value) -> String {
-    let variables = if text(template, "Schema").is_empty() { "None" } else { "\n\tName: String - Required" };
+fn show(template: &Template) -> String {
+    let variables = if template.schema.is_empty() { "None" } else { "\n\tName: String - Required" };
     format!(
         "Name:            {}\nDescription:     {}\nInput variables: {variables}\nRaw Template:\n{}\n",
-        text(template, "TemplateName"),
-        text(template, "Description"),
-        text(template, "Template"),
+        template.template_name, template.description, template.template,
     )
 }
 
 fn list(input: &Input) -> ExitCode {
     client::run(input, "Failed to retrieve the templated policies list", |api| {
         let found = api.get("/v1/acl/templated-policies")?;
-        let names = |all: &Value| {
-            all.as_object().into_iter().flatten().map(|(name, _)| format!("{name}\n")).collect::<String>()
-        };
+        let names = |all: &BTreeMap<String, Template>| all.keys().map(|name| format!("{name}\n")).collect::<String>();
         Ok(shown(input, &found, names))
     })
 }
@@ -108,6 +107,6 @@ fn preview(input: &Input) -> ExitCode {
     client::run(input, "Failed to generate the templated policy preview", |api| {
         let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));
         let made = api.request("POST", &path, variables(value).to_string())?.json()?;
-        Ok(shown(input, &made, |policy| super::show_policy(policy, false, false)))
+        Ok(shown(input, &made, |policy: &Policy| policy.format(false, false)))
     })
 }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use causeway_api::documents::kv::Entry;
 pub use causeway_api::exec_job::join;
 use causeway_util::base64;
 use serde_json::{Value, json};
 
-use super::{Api, ApiError, escape, text};
+use super::{Api, ApiError, escape};
 
 /// TTL of sessions, in the API's format; Consul's.
 pub const TTL: &str = "15s";
@@ -88,18 +89,18 @@ async fn pairs(api: &Api, path: &str) -> Result<(Vec<Pair>, u64), ApiError> {
     if answer.code == 404 {
         return Ok((Vec::new(), index));
     }
-    let list = answer.json()?;
-    let pair = |v: &Value| -> Result<Pair, ApiError> {
-        let value = base64::decode(v["Value"].as_str().unwrap_or_default());
+
+    let pair = |entry: Entry| -> Result<Pair, ApiError> {
+        let value = base64::decode(&entry.value);
         Ok(Pair {
-            key: text(v, "Key"),
+            key: entry.key,
             value: value.map_err(|e| ApiError::Unreadable(format!("the value of a key: {e}")))?,
-            flags: v["Flags"].as_u64().unwrap_or(0),
-            session: text(v, "Session"),
-            modified: v["ModifyIndex"].as_u64().unwrap_or(0),
+            flags: entry.flags,
+            session: entry.session,
+            modified: entry.modify_index,
         })
     };
-    let pairs = list.as_array().into_iter().flatten().map(pair).collect::<Result<_, _>>()?;
+    let pairs = answer.document::<Vec<Entry>>()?.into_iter().map(pair).collect::<Result<_, _>>()?;
     Ok((pairs, index))
 }
 
@@ -110,8 +111,7 @@ pub async fn keys(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec
     if answer.code == 404 {
         return Ok((Vec::new(), index));
     }
-    let names = answer.json()?;
-    Ok((names.as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect(), index))
+    Ok((answer.document()?, index))
 }
 
 /// Writes a key if the condition holds; returns whether it did.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_rpc::dial::http1;
 use http_body_util::{BodyExt, Full};
-use serde_json::Value;
+
+use crate::client::Document;
 
 /// A response.
 pub struct Answer {
@@ -15,8 +16,9 @@ pub struct Answer {
 }
 
 impl Answer {
-    pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or(Value::Null)
+    /// The body as a typed document; its default if the body is something else.
+    pub fn document<T: Document>(&self) -> T {
+        serde_json::from_slice(&self.body).unwrap_or_default()
     }
 }
 

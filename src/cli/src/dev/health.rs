@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use causeway_api::documents::catalog::Check;
+
 use super::agent_api::ask;
 use super::progress::say;
 
@@ -22,13 +24,12 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
         }
         index = if answer.index < index { 0 } else { answer.index };
         let mut now = BTreeMap::new();
-        for check in answer.json().as_array().into_iter().flatten() {
-            let text = |key: &str| check[key].as_str().unwrap_or_default().to_owned();
-            let what = match text("ServiceID").as_str() {
-                "" => format!("node {}", text("Node")),
-                id => format!("service {id} on {}", text("Node")),
+        for check in answer.document::<Vec<Check>>() {
+            let what = match check.service_id.as_str() {
+                "" => format!("node {}", check.node),
+                id => format!("service {id} on {}", check.node),
             };
-            now.insert(format!("{what}, check {:?}", text("Name")), text("Status"));
+            now.insert(format!("{what}, check {:?}", check.name), check.status);
         }
         if !first {
             for (what, status) in &now {

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
+use causeway_api::documents::agent::Member;
 use causeway_node::END_WITH_STDIN;
+use causeway_proto::member::MemberStatus;
 
 use super::agent_api::get;
 use super::hints;
@@ -172,17 +174,18 @@ async fn come_up(layout: &Layout, running: &mut [Running], began: Instant) -> Re
             let agent = site.agent().http;
             if !lead[i]
                 && let Ok(answer) = get(agent, "/v1/status/leader").await
-                && let Some(addr) = answer.json().as_str().filter(|a| !a.is_empty())
+                && let Some(addr) = Some(answer.document::<String>()).filter(|addr| !addr.is_empty())
             {
                 let port = addr.rsplit_once(':').and_then(|(_, p)| p.parse::<u16>().ok());
-                let name = site.nodes.iter().find(|n| Some(n.rpc) == port).map_or(addr, |n| n.name.as_str());
+                let name = site.nodes.iter().find(|n| Some(n.rpc) == port).map_or(addr.as_str(), |n| n.name.as_str());
                 lead[i] = true;
                 say(began, &site.name, &format!("leader elected: {name}"));
             }
             if !joined[i]
                 && let Ok(answer) = get(agent, "/v1/agent/members").await
             {
-                let alive = answer.json().as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
+                let members: Vec<Member> = answer.document();
+                let alive = members.iter().filter(|member| member.status() == Some(MemberStatus::Alive)).count();
                 if alive >= site.nodes.len() {
                     joined[i] = true;
                     say(began, &site.name, &format!("{alive} members joined"));

@@ -1,10 +1,11 @@
 //! Creates and deletes the ACL tokens of a joining datacenter or gateway, with the permissions of the operator who creates the join
 //! token.
 
-use serde_json::{Value, json};
+use causeway_api::documents::acl::{Policy, Token};
+use serde_json::json;
 
 use super::folder::{TokenSpec, Tokens};
-use crate::client::{Api, ApiError, text};
+use crate::client::{Api, ApiError};
 
 /// Tokens to create for a new datacenter, or for another gateway of one. Their secrets are chosen before they are created.
 ///
@@ -15,13 +16,13 @@ pub(super) struct TokenPlan {
     gateway: bool,
     tokens: Tokens,
     /// Existing policies.
-    policies: Value,
+    policies: Vec<Policy>,
 }
 
 impl TokenPlan {
     /// Prepares the tokens, and changes nothing. `None`: access control is off.
     pub(super) fn new(api: &Api, datacenter: &str, gateway: bool) -> Result<Option<Self>, ApiError> {
-        match api.get("/v1/acl/policies?dc=") {
+        match api.read("/v1/acl/policies?dc=") {
             Ok(policies) => {
                 Ok(Some(Self { datacenter: datacenter.to_owned(), gateway, tokens: Tokens::new(), policies }))
             }
@@ -42,7 +43,7 @@ impl TokenPlan {
     }
 
     fn has_policy(&self, name: &str) -> bool {
-        self.policies.as_array().into_iter().flatten().any(|policy| text(policy, "Name") == name)
+        self.policies.iter().any(|policy| policy.name == name)
     }
 
     /// Whether such tokens were created before: their policies remain after deletion.
@@ -70,24 +71,22 @@ impl TokenPlan {
 
 /// Whether a token was created for the machines or operators of a datacenter: it has such a description, and the policy of that name.
 /// Operators may use the same description for other tokens.
-fn is_of(datacenter: &str, token: &Value) -> bool {
-    let description = text(token, "Description");
+fn is_of(datacenter: &str, token: &Token) -> bool {
     // The description of a token that a rotation replaces.
-    let name = description.split(", replaced by ").next().unwrap_or_default();
+    let name = token.description.split(", replaced by ").next().unwrap_or_default();
     let whose = name.strip_prefix(datacenter).and_then(|rest| rest.strip_prefix('-'));
-    let mut policies = token["Policies"].as_array().into_iter().flatten();
     matches!(whose, Some("operators" | "servers" | "replication"))
-        && policies.any(|policy| text(policy, "Name") == name)
+        && token.policies.iter().any(|policy| policy.name == name)
 }
 
 /// Accessor IDs of the tokens that were created for a datacenter. `None`: access control is off.
 fn made(api: &Api, datacenter: &str) -> Result<Option<Vec<String>>, ApiError> {
-    let tokens = match api.get("/v1/acl/tokens?dc=") {
+    let tokens: Vec<Token> = match api.read("/v1/acl/tokens?dc=") {
         Err(ApiError::Refused { code: 401, .. }) => return Ok(None),
         tokens => tokens?,
     };
-    let own = tokens.as_array().into_iter().flatten().filter(|token| is_of(datacenter, token));
-    Ok(Some(own.map(|token| text(token, "AccessorID")).collect()))
+    let own = tokens.into_iter().filter(|token| is_of(datacenter, token));
+    Ok(Some(own.map(|token| token.accessor_id).collect()))
 }
 
 /// Deletes the tokens that were created for a datacenter, and returns their number.
@@ -114,8 +113,8 @@ pub(super) fn renew(api: &Api, datacenter: &str) -> Result<Option<Tokens>, ApiEr
 fn forget(api: &Api, tokens: &[&str]) {
     for secret in tokens {
         // Best effort: their secrets were never published.
-        let own = api.get_as(secret, "/v1/acl/token/self?dc=").and_then(|answer| answer.json()).unwrap_or(Value::Null);
-        let accessor = text(&own, "AccessorID");
+        let own = api.get_as(secret, "/v1/acl/token/self?dc=").and_then(|answer| answer.document::<Token>());
+        let accessor = own.unwrap_or_default().accessor_id;
         if !accessor.is_empty() {
             let _ = api.request("DELETE", &format!("/v1/acl/token/{accessor}?dc="), "");
         }
@@ -125,11 +124,13 @@ fn forget(api: &Api, tokens: &[&str]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::document;
 
     #[test]
     fn tokens_of_a_datacenter_are_known_by_what_they_are_for() {
-        let token =
-            |said: &str, policy: &str| json!({ "Description": said, "Policies": [{ "ID": "p", "Name": policy }] });
+        let token = |said: &str, policy: &str| {
+            document(&json!({ "Description": said, "Policies": [{ "ID": "p", "Name": policy }] })).unwrap()
+        };
         for own in ["dc3-operators", "dc3-servers", "dc3-replication"] {
             assert!(is_of("dc3", &token(own, own)), "{own}");
             assert!(is_of("dc3", &token(&format!("{own}, replaced by 9f2b7c1e"), own)), "{own}");
@@ -138,13 +139,13 @@ mod tests {
         for other in ["dc33-servers", "dc3-servers of mine", "dc3", "dc3-web", "Initial Management Token", ""] {
             assert!(!is_of("dc3", &token(other, other)), "{other}");
         }
-        assert!(!is_of("dc3", &json!({ "Description": "dc3-servers", "Policies": null })));
+        assert!(!is_of("dc3", &document(&json!({ "Description": "dc3-servers", "Policies": null })).unwrap()));
     }
 
     #[test]
     fn a_datacenter_that_never_had_tokens_of_a_join_is_given_none() {
         for (policy, is_known) in [("dc3-servers", true), ("dc33-servers", false), ("global-management", false)] {
-            let (datacenter, policies) = ("dc3".to_owned(), json!([{ "Name": policy }]));
+            let (datacenter, policies) = ("dc3".to_owned(), document(&json!([{ "Name": policy }])).unwrap());
             let plan = TokenPlan { datacenter, gateway: false, tokens: Tokens::new(), policies };
             assert_eq!(plan.is_known(), is_known, "{policy}");
         }

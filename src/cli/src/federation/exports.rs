@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
+use causeway_api::documents::exports::{Export, Exports, Replica};
 
 use crate::args::{Command, FORMAT, Input, columns, print_out};
 use crate::client;
@@ -34,54 +34,55 @@ const RULING: [&str; 4] = ["acl", "keyring", "operator", "snapshot"];
 const OPEN: &str = "all data";
 const CLOSED: &str = "no administration (keyring, operator, snapshot, exec)";
 
-fn texts(value: &Value) -> Vec<&str> {
-    value.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
-}
-
 /// Describes a grant.
-fn words(rule: &Value) -> String {
-    let mut what = Vec::new();
-    for (key, name) in [("Services", "services"), ("KV", "keys")] {
-        let names = texts(&rule[key]);
+fn describe(export: &Export) -> String {
+    let mut resources = Vec::new();
+    for (names, kind) in [(&export.services, "services"), (&export.kv, "keys")] {
         match names.as_slice() {
             [] => {}
-            all if all.contains(&"*") => what.push(format!("all {name}")),
-            some => what.push(format!("{name} {}", some.join(" "))),
+            all if all.iter().any(|name| name == "*") => resources.push(format!("all {kind}")),
+            some => resources.push(format!("{kind} {}", some.join(" "))),
         }
     }
-    if rule["Sessions"] == true {
-        what.push("sessions".to_owned());
+    if export.sessions {
+        resources.push("sessions".to_owned());
     }
-    let methods = texts(&rule["Methods"]);
-    if what.is_empty() {
-        let ruling: Vec<&str> = methods.into_iter().filter(|m| RULING.contains(m)).collect();
-        let operations = texts(&rule["Operations"]).join("+");
-        return if ruling.is_empty() { "nothing".to_owned() } else { format!("{operations} {}", ruling.join(", ")) };
+
+    let Export { methods, networks, .. } = export;
+    let operations = export.operations.join("+");
+    if resources.is_empty() {
+        let granted: Vec<&str> = methods.iter().map(String::as_str).filter(|method| RULING.contains(method)).collect();
+        return if granted.is_empty() { "nothing".to_owned() } else { format!("{operations} {}", granted.join(", ")) };
     }
-    let by = if methods.is_empty() { String::new() } else { format!(" by {}", methods.join(" ")) };
-    let rate = rule["Rate"].as_u64().filter(|rate| *rate > 0);
-    let rate = rate.map(|rate| format!(", {rate} calls a second")).unwrap_or_default();
-    let ports: Vec<String> = rule["Ports"].as_array().into_iter().flatten().map(Value::to_string).collect();
-    let udp = rule["UDPPorts"].as_array().into_iter().flatten().map(|port| format!("{port}/udp"));
-    let ports: Vec<String> = ports.into_iter().chain(udp).collect();
-    let ports = if ports.is_empty() { String::new() } else { format!(", ports {} of their nodes", ports.join(" ")) };
-    let networks = texts(&rule["Networks"]).join(" ");
-    let networks = if networks.is_empty() { networks } else { format!(", also in {networks}") };
-    let most = |key: &str, of: &str| {
-        let most = rule[key].as_u64().filter(|most| *most > 0);
-        most.map(|most| format!(", {most} connections of one {of}")).unwrap_or_default()
-    };
-    let (flows, each) = (most("Flows", "datacenter"), most("FlowsPerClient", "node"));
-    format!("{} {}{by}{rate}{ports}{networks}{flows}{each}", texts(&rule["Operations"]).join("+"), what.join(", "))
+
+    let mut text = format!("{operations} {}", resources.join(", "));
+    if !methods.is_empty() {
+        text.push_str(&format!(" by {}", methods.join(" ")));
+    }
+    if export.rate > 0 {
+        text.push_str(&format!(", {} calls a second", export.rate));
+    }
+    let udp_ports = export.udp_ports.iter().map(|port| format!("{port}/udp"));
+    let ports: Vec<String> = export.ports.iter().map(u32::to_string).chain(udp_ports).collect();
+    if !ports.is_empty() {
+        text.push_str(&format!(", ports {} of their nodes", ports.join(" ")));
+    }
+    if !networks.is_empty() {
+        text.push_str(&format!(", also in {}", networks.join(" ")));
+    }
+    for (limit, scope) in [(export.flows, "datacenter"), (export.flows_per_client, "node")] {
+        if limit > 0 {
+            text.push_str(&format!(", {limit} connections of one {scope}"));
+        }
+    }
+    text
 }
 
 /// Describes the permissions of a datacenter; `exports`: response of `/v1/internal/exports`.
-pub fn summary(exports: &Value, site: &str) -> String {
-    let rules = exports["Rules"].as_array().into_iter().flatten();
-    let concerned =
-        rules.filter(|r| r["To"] == "*" || r["To"].as_str().is_some_and(|to| to.eq_ignore_ascii_case(site)));
-    let mut grants: Vec<String> = concerned.map(words).filter(|w| w != "nothing").collect();
-    if exports["Open"] == true {
+pub fn summary(exports: &Exports, datacenter: &str) -> String {
+    let concerned = exports.rules.iter().filter(|rule| rule.to == "*" || rule.to.eq_ignore_ascii_case(datacenter));
+    let mut grants: Vec<String> = concerned.map(describe).filter(|grant| grant != "nothing").collect();
+    if exports.open {
         grants.insert(0, OPEN.to_owned());
     }
     if grants.is_empty() { "nothing".to_owned() } else { grants.join("; ") }
@@ -94,9 +95,9 @@ fn exports(input: &Input) -> ExitCode {
             print_out(&format!("{found:#}\n"));
             return Ok(ExitCode::SUCCESS);
         }
-        let open = found["Open"] == true;
-        let connects = found["Rules"].as_array().is_some_and(|rules| !rules.is_empty());
-        if open && !connects {
+
+        let Exports { open, rules, .. } = client::document(&found)?;
+        if open && rules.is_empty() {
             print_out(&format!("every linked datacenter: {OPEN}, {CLOSED}, since no exports are set\n"));
             return Ok(ExitCode::SUCCESS);
         }
@@ -104,8 +105,8 @@ fn exports(input: &Input) -> ExitCode {
         if open {
             rows.push(vec!["*".to_owned(), format!("{OPEN}, {CLOSED}")]);
         }
-        for rule in found["Rules"].as_array().into_iter().flatten() {
-            rows.push(vec![client::text(rule, "To"), words(rule)]);
+        for rule in &rules {
+            rows.push(vec![rule.to.clone(), describe(rule)]);
         }
         if rows.len() == 1 {
             rows.push(vec!["*".to_owned(), "nothing".to_owned()]);
@@ -118,23 +119,21 @@ fn exports(input: &Input) -> ExitCode {
 fn replication(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the copies", |api| {
         let found = api.get("/v1/internal/replication")?;
-        let copies = found.as_array().cloned().unwrap_or_default();
-        let well = copies.iter().all(|copy| copy["State"] == "in-sync");
+        let replicas: Vec<Replica> = client::document(&found)?;
+        let in_sync = replicas.iter().all(|replica| replica.state == "in-sync");
         if input.value("format") == Some("json") {
             print_out(&format!("{found:#}\n"));
         } else {
             let head = ["From", "Prefix", "Here", "State", "Lag", "Keys", "Index", "Error"];
             let mut rows = vec![head.map(str::to_owned).to_vec()];
-            for copy in &copies {
-                let lag =
-                    copy["LagMs"].as_u64().map_or("-".to_owned(), |ms| format!("{}.{} s", ms / 1000, ms % 1000 / 100));
-                let mut row = ["From", "Prefix", "ToPrefix", "State"].map(|key| client::text(copy, key)).to_vec();
-                row.extend([lag, client::text(copy, "Keys"), client::text(copy, "Index"), client::text(copy, "Error")]);
-                rows.push(row);
+            for replica in replicas {
+                let lag = replica.lag_ms.map_or("-".to_owned(), |ms| format!("{}.{} s", ms / 1000, ms % 1000 / 100));
+                let Replica { from, prefix, to_prefix, state, keys, index, error, .. } = replica;
+                rows.push(vec![from, prefix, to_prefix, state, lag, keys.to_string(), index.to_string(), error]);
             }
             print_out(&columns(&rows));
         }
-        Ok(if well { ExitCode::SUCCESS } else { ExitCode::from(2) })
+        Ok(if in_sync { ExitCode::SUCCESS } else { ExitCode::from(2) })
     })
 }
 
@@ -150,16 +149,20 @@ mod tests {
             |to: &str| json!({"To": to, "Services": ["web", "api*"], "KV": [], "Operations": ["read"], "Methods": []});
         let all = json!({"To": "*", "KV": ["*"], "Sessions": true, "Operations": ["read", "write"], "Methods": ["kv"], "Rate": 50});
         let exports = json!({"Open": false, "Rules": [rule("dc2"), all, {"To": "*", "Operations": ["read"]}]});
+        let exports: Exports = client::document(&exports).unwrap();
         assert_eq!(
             summary(&exports, "DC2"),
             "read services web api*; read+write all keys, sessions by kv, 50 calls a second"
         );
         assert_eq!(summary(&exports, "dc3"), "read+write all keys, sessions by kv, 50 calls a second");
-        assert_eq!(summary(&json!({"Open": false, "Rules": []}), "dc3"), "nothing");
+        assert_eq!(summary(&client::document(&json!({"Open": false, "Rules": []})).unwrap(), "dc3"), "nothing");
         let galera = json!({"To": "dc2", "Services": ["db"], "Operations": ["connect"], "Ports": [4567], "Flows": 9});
-        assert_eq!(words(&galera), "connect services db, ports 4567 of their nodes, 9 connections of one datacenter");
+        assert_eq!(
+            describe(&client::document(&galera).unwrap()),
+            "connect services db, ports 4567 of their nodes, 9 connections of one datacenter"
+        );
         let connect = json!({"To": "*", "Services": ["db"], "Operations": ["connect"]});
-        let open = summary(&json!({"Open": true, "Rules": [connect]}), "dc3");
+        let open = summary(&client::document(&json!({"Open": true, "Rules": [connect]})).unwrap(), "dc3");
         assert!(open == "all data; connect services db", "{open}");
     }
 }

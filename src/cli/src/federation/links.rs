@@ -1,26 +1,25 @@
 //! Formats links for `federation status -detailed`.
 
-use serde_json::Value;
+use causeway_api::documents::federation::{DatacenterLinks, Link, Traffic};
 
 use crate::args::columns;
 use crate::args::printable::cell;
-use crate::client;
 
-fn number(value: &Value) -> String {
-    value.as_u64().map_or_else(|| "-".to_owned(), |n| n.to_string())
+fn number(value: Option<u64>) -> String {
+    value.map_or_else(|| "-".to_owned(), |n| n.to_string())
 }
 
 /// Formats microseconds as milliseconds; `-`: unknown.
-pub fn milliseconds(us: &Value) -> String {
-    match us.as_u64() {
-        None | Some(0) => "-".to_owned(),
-        Some(us) => format!("{}.{} ms", us / 1000, us % 1000 / 100),
+pub fn milliseconds(us: u64) -> String {
+    match us {
+        0 => "-".to_owned(),
+        us => format!("{}.{} ms", us / 1000, us % 1000 / 100),
     }
 }
 
 /// Formats an age in milliseconds.
-pub fn age(ms: &Value) -> String {
-    let seconds = ms.as_u64().unwrap_or(0) / 1000;
+pub fn age(ms: u64) -> String {
+    let seconds = ms / 1000;
     match seconds {
         0..120 => format!("{seconds}s"),
         120..7200 => format!("{}m", seconds / 60),
@@ -30,8 +29,8 @@ pub fn age(ms: &Value) -> String {
 }
 
 /// Formats packet loss: percentage and count.
-fn loss(link: &Value) -> String {
-    match (link["LostPackets"].as_u64(), link["SentPackets"].as_u64()) {
+fn loss(link: &Link) -> String {
+    match (link.lost_packets, link.sent_packets) {
         (Some(lost), Some(sent)) => {
             let per_mille = lost.saturating_mul(1000) / sent.max(1);
             format!("{}.{} % ({lost})", per_mille / 10, per_mille % 10)
@@ -41,8 +40,7 @@ fn loss(link: &Value) -> String {
 }
 
 /// Formats a number of bytes with a unit.
-pub fn bytes(value: &Value) -> String {
-    let n = value.as_u64().unwrap_or(0);
+pub fn bytes(n: u64) -> String {
     match n {
         0..10_000 => n.to_string(),
         10_000..10_000_000 => format!("{}k", n / 1000),
@@ -51,19 +49,17 @@ pub fn bytes(value: &Value) -> String {
     }
 }
 
-fn both_ways(link: &Value, class: &str) -> String {
-    let of = &link["Bytes"][class];
-    format!("{} / {}", bytes(&of["Sent"]), bytes(&of["Received"]))
+fn both_directions(traffic: &Traffic) -> String {
+    format!("{} / {}", bytes(traffic.sent), bytes(traffic.received))
 }
 
-fn transport(link: &Value) -> String {
-    let via = client::text(link, "Via");
-    let name = client::text(link, "Transport");
-    if via.is_empty() { name } else { format!("{name} via {via}") }
+fn transport(link: &Link) -> String {
+    let Link { transport, via, .. } = link;
+    if via.is_empty() { transport.clone() } else { format!("{transport} via {via}") }
 }
 
-/// Formats tables of all links, with the reasons for each; `sites`: from `/v1/internal/federation`.
-pub fn tables(sites: &[Value]) -> String {
+/// Formats tables of all links, with the reasons for each; `datacenters`: from `/v1/internal/federation`.
+pub fn tables(datacenters: &[DatacenterLinks]) -> String {
     let head = |names: &[&str]| vec![names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>()];
     let mut lines = head(&[
         "Link",
@@ -97,52 +93,56 @@ pub fn tables(sites: &[Value]) -> String {
     ]);
     let mut reasons = String::new();
     let mut explain = |line: String| reasons.extend([&*cell(&line), "\n"]);
-    for site in sites {
-        let datacenter = client::text(site, "Datacenter");
-        for link in site["Links"].as_array().into_iter().flatten() {
-            let id = number(&link["ID"]);
+
+    for DatacenterLinks { status, links } in datacenters {
+        let datacenter = &status.datacenter;
+        for link in links {
+            let id = link.id.to_string();
             lines.push(vec![
                 id.clone(),
                 datacenter.clone(),
-                client::text(link, "Gateway"),
+                link.gateway.clone(),
                 transport(link),
-                client::text(link, "State"),
-                if link["Chosen"] == true { "calls" } else { "-" }.to_owned(),
-                if link["Dialled"] == true { "us" } else { "them" }.to_owned(),
-                client::text(link, "Remote"),
-                age(&link["AgeMs"]),
-                milliseconds(&link["RttUs"]),
+                link.state.clone(),
+                if link.chosen { "calls" } else { "-" }.to_owned(),
+                if link.dialled { "us" } else { "them" }.to_owned(),
+                link.remote.clone(),
+                age(link.age_ms),
+                milliseconds(link.rtt_us.unwrap_or(0)),
                 loss(link),
-                number(&link["MtuBytes"]),
-                number(&link["Migrations"]),
-                number(&link["Fallbacks"]),
-                link["ClockSkewMs"].as_i64().map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms")),
+                number(link.mtu_bytes),
+                number(link.migrations),
+                link.fallbacks.to_string(),
+                link.clock_skew_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms")),
             ]);
             volume.push(vec![
                 id.clone(),
                 datacenter.clone(),
                 transport(link),
-                number(&link["Calls"]),
-                both_ways(link, "RPC"),
-                both_ways(link, "Gossip"),
-                both_ways(link, "Relay"),
-                number(&link["SentPackets"]),
-                number(&link["CongestionEvents"]),
-                link["CwndBytes"].as_u64().map_or_else(|| "-".to_owned(), |_| bytes(&link["CwndBytes"])),
-                number(&link["BlackHoles"]),
+                link.calls.to_string(),
+                both_directions(&link.bytes.rpc),
+                both_directions(&link.bytes.gossip),
+                both_directions(&link.bytes.relay),
+                number(link.sent_packets),
+                number(link.congestion_events),
+                link.cwnd_bytes.map_or_else(|| "-".to_owned(), bytes),
+                number(link.black_holes),
             ]);
-            let (reason, standing) = (client::text(link, "Reason"), client::text(link, "Standing"));
+
+            let Link { reason, standing, .. } = link;
             explain(format!("  {id}  {datacenter}, {}: {reason} ({standing})", transport(link)));
-            if link["Fallbacks"].as_u64().unwrap_or(0) > 0 {
-                let (reason, ago) = (client::text(link, "FallbackReason"), age(&link["FallbackMs"]));
+            if link.fallbacks > 0 {
+                let reason = &link.fallback_reason;
+                let ago = age(link.fallback_ms.unwrap_or(0));
                 explain(format!("     last fallback {ago} ago: {reason}"));
             }
-            let error = client::text(link, "LastError");
+            let error = &link.last_error;
             if !error.is_empty() {
                 explain(format!("     last error: {error}"));
             }
         }
     }
+
     if lines.len() == 1 {
         return "no links\n".to_owned();
     }
@@ -154,6 +154,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::client::document;
 
     #[test]
     fn what_is_not_known_is_a_dash() {
@@ -163,13 +164,13 @@ mod tests {
             "Standing": "the direct link", "Bytes": {"RPC": {"Sent": 12_345, "Received": 7}}});
         let tcp = json!({"ID": 2, "Gateway": "g", "Transport": "tcp", "State": "up", "Fallbacks": 2, "FallbackMs": 600_000,
             "FallbackReason": "quic: no answer to probes", "Reason": "r", "Standing": "s", "LastError": "closed by peer: \u{1b}[2J"});
-        let text = tables(&[json!({"Datacenter": "dc2", "Links": [quic, tcp]})]);
+        let text = tables(&[document(&json!({"Datacenter": "dc2", "Links": [quic, tcp]})).unwrap()]);
         let line = |n: usize| text.lines().nth(n).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(line(1), "1 dc2 g quic up calls us 10.0.0.1:443 5s 20.5 ms 1.5 % (15) 1452 0 0 -3 ms");
         assert_eq!(line(2), "2 dc2 g tcp up - them 0s - - - - 2 -");
         assert!(text.contains("12k / 7"), "{text}");
         assert!(text.contains("last fallback 10m ago: quic: no answer to probes"), "{text}");
         assert!(text.contains("last error: closed by peer: \\x1b[2J\n"), "{text}");
-        assert_eq!(tables(&[json!({"Datacenter": "dc1", "Links": []})]), "no links\n");
+        assert_eq!(tables(&[document(&json!({"Datacenter": "dc1", "Links": []})).unwrap()]), "no links\n");
     }
 }

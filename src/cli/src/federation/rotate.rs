@@ -8,12 +8,13 @@ mod tokens;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use causeway_api::documents::operator::Rotation;
 use retries::{Retries, is_passing};
 
 use super::misuse;
 use crate::args::{Command, Input, flag, print_out};
 use crate::client;
-use crate::client::{Api, ApiError, escape, text};
+use crate::client::{Api, ApiError, escape};
 
 /// Default time for retrying a failed step, in nanoseconds.
 const TIMEOUT: i64 = 300 * 1_000_000_000;
@@ -120,8 +121,8 @@ impl From<ApiError> for RotationError {
 /// Requests a step in a datacenter, and returns the number of members or servers that completed it.
 fn ask(api: &Api, what: &str, datacenter: &str, body: impl Into<bytes::Bytes>) -> Result<String, RotationError> {
     let path = format!("/v1/operator/rotate/{what}?dc={}", escape(datacenter, false));
-    let answer = api.request("PUT", &path, body).and_then(client::Answer::json)?;
-    Ok(text(&answer, "NumNodes"))
+    let rotation: Rotation = api.request("PUT", &path, body)?.document()?;
+    Ok(rotation.num_nodes.to_string())
 }
 
 /// Prints the result for a datacenter.

@@ -4,20 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use causeway_api::documents::acl::Token;
 use causeway_proto::access::{ANONYMOUS, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
 use causeway_util::uuid;
 
 use super::decide::{Conflict, Decision, decide, obstacle};
 use super::end::End;
 use super::error::ImportError;
-use super::item::{Item, Items, Kind, digest, list};
+use super::item::{Item, Items, Kind, digest};
 use super::permissions::{Scope, adapt, grants, merged_anonymous};
 use super::read::{config_kinds, read};
 use super::record::Record;
 use super::report::{Report, progress};
 use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
 use crate::args::printable::cell;
-use crate::client::{ApiError, text};
+use crate::client::ApiError;
 
 /// Reads of the destination while written items are replicated back from the primary datacenter, and the pause between two.
 const REPLICATION_READS: usize = 120;
@@ -122,8 +123,8 @@ impl<'a> Import<'a> {
     /// Reads the secrets of new tokens, and removes from both ends those that the destination has under another accessor ID.
     fn prepare_tokens(&mut self, tokens: &mut Items) -> Result<(), ImportError> {
         let existing = &self.existing[&Kind::Token];
-        let policies = self.source.token.as_ref().map_or(&[][..], |own| list(&own["Policies"]));
-        let is_global_management = policies.iter().any(|link| link["ID"] == GLOBAL_MANAGEMENT_ID);
+        let policies = self.source.token.as_ref().map_or(&[][..], |own| &own.policies);
+        let is_global_management = policies.iter().any(|link| link.id == GLOBAL_MANAGEMENT_ID);
 
         let mut twins = Vec::new();
         for (key, token) in tokens.iter().filter(|(key, _)| !existing.contains_key(*key)) {
@@ -133,7 +134,7 @@ impl<'a> Import<'a> {
                 continue;
             }
             let path = format!("/v1/acl/token/{}", token.id);
-            let secret = text(&self.source.api.get(&path)?, "SecretID");
+            let secret = self.source.api.read::<Token>(&path)?.secret_id;
             if secret.is_empty() || secret == HIDDEN {
                 if !is_global_management {
                     return Err(self.source.hidden(&path));
@@ -142,8 +143,8 @@ impl<'a> Import<'a> {
                 continue;
             }
 
-            match self.destination.api.get_as(&secret, "/v1/acl/token/self")?.json() {
-                Ok(twin) => twins.push((key.clone(), Kind::Token.key(&text(&twin, "AccessorID")))),
+            match self.destination.api.get_as(&secret, "/v1/acl/token/self")?.document::<Token>() {
+                Ok(twin) => twins.push((key.clone(), Kind::Token.key(&twin.accessor_id))),
                 Err(ApiError::Refused { code: 403 | 404, .. }) if uuid::is_valid(&secret) => {
                     self.secrets.insert(key.clone(), secret);
                 }
@@ -347,7 +348,7 @@ impl<'a> Import<'a> {
         self.report.counts(kind).extra = extra.len();
 
         let users = if kind.is_acl() { self.references() } else { BTreeSet::new() };
-        let own_token = self.destination.token.as_ref().map(|own| text(own, "AccessorID"));
+        let own_token = self.destination.token.as_ref().map(|own| own.accessor_id.clone());
         let mut kept = 0;
         for (key, item) in &extra {
             self.report.difference('-', kind, &item.name);

@@ -2,12 +2,12 @@
 //!
 //! Lists omit what a token may not read, and Consul before 1.11 does not say when they do. The proof therefore reads the token's rules.
 
+use causeway_api::documents::acl::{Link, Policy, Role, Token};
 use causeway_proto::access::{Access, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, Kind as Resource, Ruleset};
 use serde_json::Value;
 
 use super::error::ImportError;
-use super::item::list;
-use crate::client::{Api, ApiError, escape, text};
+use crate::client::{Api, ApiError, escape};
 
 /// The source or the destination.
 pub(super) struct End<'a> {
@@ -18,7 +18,7 @@ pub(super) struct End<'a> {
     pub(super) datacenter: String,
     pub(super) is_causeway: bool,
     /// The token of the requests; `None`: ACLs are disabled.
-    pub(super) token: Option<Value>,
+    pub(super) token: Option<Token>,
 }
 
 impl<'a> End<'a> {
@@ -30,14 +30,14 @@ impl<'a> End<'a> {
         datacenter: Option<&str>,
     ) -> Result<Self, ImportError> {
         let mut end = Self { api, is_source, flag, datacenter: String::new(), is_causeway: false, token: None };
-        end.token = match api.get("/v1/acl/token/self") {
+        end.token = match api.read("/v1/acl/token/self") {
             Err(ApiError::Refused { code: 401, .. }) => None,
             token => Some(token.map_err(|error| end.denied("itself", error))?),
         };
 
-        let agent = api.get("/v1/agent/self").map_err(|error| end.denied("the agent's configuration", error))?;
-        let own = text(&agent["Config"], "Datacenter").to_lowercase();
-        end.is_causeway = text(&agent["Config"], "Revision").starts_with("causeway");
+        let agent = api.agent_config().map_err(|error| end.denied("the agent's configuration", error))?;
+        let own = agent.datacenter.to_lowercase();
+        end.is_causeway = agent.revision.starts_with("causeway");
         end.datacenter = datacenter.filter(|name| !name.is_empty()).map_or_else(|| own.clone(), str::to_lowercase);
         if is_source && end.is_causeway && end.datacenter != own {
             return Err(ImportError::RemoteSource(end.datacenter));
@@ -75,26 +75,25 @@ impl<'a> End<'a> {
     }
 
     /// The merged rules of a token's policies and roles in this datacenter.
-    fn rules_of(&self, token: &Value) -> Result<Ruleset, ApiError> {
-        let read =
-            |kind: &str, link: &Value| self.api.get(&format!("/v1/acl/{kind}/{}", escape(&text(link, "ID"), false)));
+    fn rules_of(&self, token: &Token) -> Result<Ruleset, ApiError> {
+        let path = |kind: &str, link: &Link| format!("/v1/acl/{kind}/{}", escape(&link.id, false));
         let parse = |rules: &str| Ruleset::parse(rules).map_err(|error| ApiError::Unreadable(error.to_string()));
-        let mut links = list(&token["Policies"]).to_vec();
-        for role in list(&token["Roles"]) {
-            links.extend_from_slice(list(&read("role", role)?["Policies"]));
+        let mut links = token.policies.clone();
+        for role in &token.roles {
+            links.extend(self.api.read::<Role>(&path("role", role))?.policies);
         }
 
         let mut rules = Ruleset::default();
         for link in &links {
-            if link["ID"] == GLOBAL_MANAGEMENT_ID {
+            if link.id == GLOBAL_MANAGEMENT_ID {
                 rules.merge(&parse(GLOBAL_MANAGEMENT)?);
                 continue;
             }
-            let policy = read("policy", link)?;
-            let datacenters = list(&policy["Datacenters"]);
-            let is_here = |name: &Value| name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(&self.datacenter));
+            let policy: Policy = self.api.read(&path("policy", link))?;
+            let datacenters = policy.datacenters();
+            let is_here = |name: &String| name.eq_ignore_ascii_case(&self.datacenter);
             if datacenters.is_empty() || datacenters.iter().any(is_here) {
-                rules.merge(&parse(&text(&policy, "Rules"))?);
+                rules.merge(&parse(policy.rules.as_deref().unwrap_or_default())?);
             }
         }
         Ok(rules)

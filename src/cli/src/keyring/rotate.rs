@@ -6,12 +6,14 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
 
+use causeway_api::documents::catalog::Check;
+use causeway_api::documents::operator::Keyring;
 use causeway_util::files;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::PATH;
 use crate::args::print_out;
-use crate::client::{Api, ApiError, escape, text};
+use crate::client::{Api, ApiError, escape};
 use crate::keygen;
 
 /// Maximum steps for a datacenter: three, and one for each remaining key of earlier changes.
@@ -33,11 +35,10 @@ enum Step {
 }
 
 /// Derives the next step from a datacenter's list of keys.
-fn next(pool: &Value, new: &str) -> Step {
-    let nodes = pool["NumNodes"].as_u64().unwrap_or_default();
-    let all = |which: &str| nodes > 0 && pool[which][new].as_u64() == Some(nodes);
-    let old = pool["Keys"].as_object().into_iter().flatten().map(|(key, _)| key).find(|key| *key != new);
-    match (all("Keys"), all("PrimaryKeys"), old) {
+fn next(pool: &Keyring, new: &str) -> Step {
+    let all_have = |keys: &BTreeMap<String, u32>| pool.num_nodes > 0 && keys.get(new) == Some(&pool.num_nodes);
+    let old = pool.keys.keys().find(|key| *key != new);
+    match (all_have(&pool.keys), all_have(&pool.primary_keys), old) {
         (false, ..) => Step::Install,
         (_, false, _) => Step::Use,
         (_, _, Some(old)) => Step::Remove(old.clone()),
@@ -79,33 +80,34 @@ fn reason(error: ApiError) -> String {
 
 /// Members that have the old key only: those that are down and, as the list of keys has them, those that left and may come back. Servers of
 /// release 0.1.0 leave them out of the list.
-fn away(pool: &Value, critical: &Value) -> BTreeSet<String> {
-    let down = critical.as_array().into_iter().flatten().filter(|check| check["CheckID"] == "serfHealth");
-    let listed = pool["Away"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
-    down.map(|check| text(check, "Node")).chain(listed).collect()
+fn away(pool: &Keyring, critical: &[Check]) -> BTreeSet<String> {
+    let down = critical.iter().filter(|check| check.check_id == "serfHealth");
+    down.map(|check| &check.node).chain(&pool.away).cloned().collect()
+}
+
+/// Reads the first keyring of a list.
+fn first_keyring(api: &Api, path: &str) -> Result<Keyring, ApiError> {
+    Ok(api.read::<Vec<Keyring>>(path)?.into_iter().next().unwrap_or_default())
 }
 
 /// Switches a datacenter to its new key, and returns the number of its members.
-fn rotate(api: &Api, site: &str, new: &str) -> Result<u64, String> {
+fn rotate(api: &Api, site: &str, new: &str) -> Result<u32, String> {
     for _ in 0..STEPS {
-        let pools = api.get(&path(site)).map_err(reason)?;
-        let pool = &pools[0];
-        let error = text(pool, "Error");
-        if !error.is_empty() {
-            let silent = pool["Messages"].as_object().into_iter().flatten();
-            let silent: String =
-                silent.map(|(node, reason)| format!("\n  {node}: {}", reason.as_str().unwrap_or_default())).collect();
-            return Err(format!("{error}{silent}"));
+        let pool = first_keyring(api, &path(site)).map_err(reason)?;
+        if !pool.error.is_empty() {
+            let silent: String = pool.messages.iter().map(|(node, reason)| format!("\n  {node}: {reason}")).collect();
+            return Err(format!("{}{silent}", pool.error));
         }
-        let (method, key) = match next(pool, new) {
+
+        let (method, key) = match next(&pool, new) {
             Step::Install => ("POST", new.to_owned()),
             Step::Use => ("PUT", new.to_owned()),
             Step::Remove(old) => ("DELETE", old),
-            Step::Done => return Ok(pool["NumNodes"].as_u64().unwrap_or_default()),
+            Step::Done => return Ok(pool.num_nodes),
         };
         if method != "POST" {
             let critical = format!("/v1/health/state/critical?dc={}", escape(site, false));
-            let away = away(pool, &api.get(&critical).map_err(reason)?);
+            let away = away(&pool, &api.read::<Vec<Check>>(&critical).map_err(reason)?);
             if !away.is_empty() {
                 return Err(format!(
                     "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {site}",
@@ -142,10 +144,10 @@ pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, A
 
 /// The agent's datacenter; prints which others keep their keys.
 fn own(api: &Api) -> Result<Vec<String>, ApiError> {
-    let own = text(&api.get(&format!("{PATH}?local-only=true"))?[0], "Datacenter");
-    let all = api.get("/v1/catalog/datacenters")?;
-    let others = all.as_array().into_iter().flatten().filter_map(Value::as_str).filter(|dc| *dc != own);
-    let others = others.collect::<Vec<_>>().join(", ");
+    let own = first_keyring(api, &format!("{PATH}?local-only=true"))?.datacenter;
+    let mut others: Vec<String> = api.read("/v1/catalog/datacenters")?;
+    others.retain(|datacenter| *datacenter != own);
+    let others = others.join(", ");
     if !others.is_empty() {
         eprintln!("Only the key of {own} is changed. For others name them all, {own} too, with -datacenter: {others}");
     }
@@ -156,11 +158,16 @@ fn own(api: &Api) -> Result<Vec<String>, ApiError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use serde_json::Value;
+
     use super::*;
+    use crate::client::document;
 
     #[test]
     fn what_is_next_is_read_off_the_members() {
-        let pool = |keys: Value, primary: Value| json!({"Keys": keys, "PrimaryKeys": primary, "NumNodes": 3});
+        let pool = |keys: Value, primary: Value| {
+            document(&json!({"Keys": keys, "PrimaryKeys": primary, "NumNodes": 3})).unwrap()
+        };
         for (keys, primary, wanted) in [
             (json!({"old": 3}), json!({"old": 3}), Step::Install),
             (json!({"old": 3, "new": 2}), json!({"old": 3}), Step::Install),
@@ -176,10 +183,11 @@ mod tests {
 
     #[test]
     fn members_that_left_keep_the_old_key_too() {
-        let pool = json!({"Away": ["left", "down"]});
+        let pool = document(&json!({"Away": ["left", "down"]})).unwrap();
         let critical = json!([{"CheckID": "serfHealth", "Node": "down"}, {"CheckID": "web", "Node": "fine"}]);
+        let critical: Vec<Check> = document(&critical).unwrap();
         assert_eq!(away(&pool, &critical), ["down", "left"].map(str::to_owned).into());
-        assert_eq!(away(&json!({}), &critical), ["down".to_owned()].into(), "as release 0.1.0 answers");
+        assert_eq!(away(&Keyring::default(), &critical), ["down".to_owned()].into(), "as release 0.1.0 answers");
     }
 
     #[test]

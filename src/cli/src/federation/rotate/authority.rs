@@ -175,8 +175,7 @@ pub(super) fn rotate(
     }
     let (ca, key) = named(input)?;
     // The agent's own datacenter is last, since it may refuse this command's certificate afterwards.
-    let own = retries.retry("the own datacenter", is_passing, || api.get("/v1/agent/self"))?;
-    let own = text(&own["Config"], "Datacenter");
+    let own = retries.retry("the own datacenter", is_passing, || api.agent_config())?.datacenter;
     let mut datacenters = datacenters.to_vec();
     datacenters.sort_by_key(|datacenter| *datacenter == own);
     let datacenters = datacenters.as_slice();

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use causeway_api::documents::acl::Token;
+use causeway_api::documents::agent::AgentConfig;
 use causeway_util::uuid;
 use serde_json::{Value, json};
 
@@ -56,8 +58,7 @@ fn matching<'a>(tokens: &'a [Value], name: &str) -> Matches<'a> {
 }
 
 fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
-    let read = api.get(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")))?;
-    let secret = text(&read, "SecretID");
+    let secret = api.read::<Token>(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")))?.secret_id;
     if uuid::is_valid(&secret) {
         return Ok(secret);
     }
@@ -160,8 +161,7 @@ fn keep(input: &Input, successors: &Successors) -> Result<(), ApiError> {
 
 /// The primary datacenter, which must be the agent's own.
 fn primary(api: &Api) -> Result<String, ApiError> {
-    let config = &api.get("/v1/agent/self")?["Config"];
-    let (own, primary) = (text(config, "Datacenter"), text(config, "PrimaryDatacenter"));
+    let AgentConfig { datacenter: own, primary_datacenter: primary, .. } = api.agent_config()?;
     if primary.is_empty() || primary == own {
         return Ok(own);
     }
