@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::format::AclObject;
 use super::args::printable::printable;
-use super::args::{Command, Flag, Input, NAMESPACE, flag, pretty, print_out};
+use super::args::{Command, Flag, Input, NAMESPACE, Rest, flag, pretty, print_out};
 use super::client::{self, Api, ApiError, Document, document, escape};
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
@@ -36,7 +36,8 @@ macro_rules! rows {
     ($($name:ident = $command:literal, $operands:literal, $about:literal, [$($flag:expr),*], $run:expr;)*) => {$(
         /// As in `about`.
         pub static $name: Command = Command {
-            name: $command, operands: $operands, about: $about, more: "", flags: &[$($flag),*], http: true, run: $run,
+            name: $command, operands: $operands, rest: Rest::Flags, about: $about, more: "",
+            flags: &[$($flag),*], http: true, run: $run,
         };
     )*};
 }
@@ -190,7 +191,7 @@ pub(super) fn read_rules(text: &str) -> Result<String, String> {
 fn list<T: AclObject>(input: &Input) -> ExitCode {
     client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
         let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
-        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.on("meta"))))
+        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
     })
 }
 
@@ -248,7 +249,7 @@ fn with<T: AclObject>(
 fn read<T: AclObject>(input: &Input) -> ExitCode {
     with::<T>(input, &format!("Error reading {}", T::SINGULAR), |api, id| {
         let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
-        Ok(shown(input, &it, |object: &T| object.format(false, input.on("meta"))))
+        Ok(shown(input, &it, |object: &T| object.format(false, input.bool("meta"))))
     })
 }
 
@@ -265,7 +266,7 @@ fn delete<T: AclObject>(input: &Input) -> ExitCode {
 fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let path = if id.is_empty() { String::new() } else { format!("/{}", escape(id, false)) };
     let made = api.request("PUT", &format!("/v1/acl/{}{path}", T::SINGULAR), body.to_string())?.json()?;
-    Ok(shown(input, &made, |object: &T| object.format(false, input.on("meta"))))
+    Ok(shown(input, &made, |object: &T| object.format(false, input.bool("meta"))))
 }
 
 fn token_create(input: &Input) -> ExitCode {
@@ -284,7 +285,7 @@ fn token_create(input: &Input) -> ExitCode {
         );
     }
     let mut body = json!({
-        "Description": input.value("description").unwrap_or_default(), "Local": input.on("local"), "Policies": policies,
+        "Description": input.value("description").unwrap_or_default(), "Local": input.bool("local"), "Policies": policies,
         "Roles": roles, "ServiceIdentities": services, "NodeIdentities": nodes, "TemplatedPolicies": templated,
     });
     for (flag, key) in [("accessor", "AccessorID"), ("secret", "SecretID"), ("expires-ttl", "ExpirationTTL")] {
@@ -296,9 +297,9 @@ fn token_create(input: &Input) -> ExitCode {
 }
 
 fn token_read(input: &Input) -> ExitCode {
-    let expanded = if input.on("expanded") { "?expanded=true" } else { "" };
+    let expanded = if input.bool("expanded") { "?expanded=true" } else { "" };
     let show = |response: &ExpandedToken| {
-        let mut out = response.token.format(false, input.on("meta"));
+        let mut out = response.token.format(false, input.bool("meta"));
         let mut append = |title: &str, name: &str, text: String| {
             out.push_str(&format!("=== {title}: {name} ===\n{}\n", text.trim_end()));
         };
@@ -311,7 +312,7 @@ fn token_read(input: &Input) -> ExitCode {
         out
     };
 
-    if input.on("self") {
+    if input.bool("self") {
         return client::run(input, "Error reading token", |api| {
             Ok(shown(input, &api.get(&format!("/v1/acl/token/self{expanded}"))?, show))
         });
@@ -329,7 +330,7 @@ fn changed(value: &mut Value, key: &str, said: Vec<Value>, merge: bool) {
 }
 
 fn token_update(input: &Input) -> ExitCode {
-    if input.on("upgrade-legacy") {
+    if input.bool("upgrade-legacy") {
         return misuse("Can't use -upgrade-legacy on a non-legacy token");
     }
     let nodes = match nodes(input) {
@@ -345,10 +346,10 @@ fn token_update(input: &Input) -> ExitCode {
         if let Some(text) = input.value("description") {
             it["Description"] = json!(text);
         }
-        changed(&mut it, "Policies", links(input, "policy"), input.on("merge-policies"));
-        changed(&mut it, "Roles", links(input, "role"), input.on("merge-roles"));
-        changed(&mut it, "ServiceIdentities", services(input), input.on("merge-service-identities"));
-        changed(&mut it, "NodeIdentities", nodes, input.on("merge-node-identities"));
+        changed(&mut it, "Policies", links(input, "policy"), input.bool("merge-policies"));
+        changed(&mut it, "Roles", links(input, "role"), input.bool("merge-roles"));
+        changed(&mut it, "ServiceIdentities", services(input), input.bool("merge-service-identities"));
+        changed(&mut it, "NodeIdentities", nodes, input.bool("merge-node-identities"));
         if !templated.is_empty() {
             changed(&mut it, "TemplatedPolicies", templated, false);
         }
@@ -361,7 +362,7 @@ fn token_clone(input: &Input) -> ExitCode {
         let body = json!({ "Description": input.value("description").unwrap_or_default() });
         let path = format!("/v1/acl/token/{}/clone", escape(id, false));
         let made = api.request("PUT", &path, body.to_string())?.json()?;
-        Ok(shown(input, &made, |token: &Token| token.format(false, input.on("meta"))))
+        Ok(shown(input, &made, |token: &Token| token.format(false, input.bool("meta"))))
     })
 }
 
@@ -369,7 +370,7 @@ fn policy_create(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|n| !n.is_empty()) else {
         return misuse("Missing require '-name' flag");
     };
-    if input.value("from-token").is_some() || input.on("token-secret") {
+    if input.value("from-token").is_some() || input.bool("token-secret") {
         return misuse(&format!("Error loading rules: {}", self::translate::NO_RULES));
     }
     let rules = match rules(input) {
@@ -386,7 +387,7 @@ fn policy_create(input: &Input) -> ExitCode {
 /// The current object, or with `-no-merge` an empty one, with the name and description from the flags.
 fn begun<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiError> {
     let mut it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
-    if input.on("no-merge") {
+    if input.bool("no-merge") {
         it = json!({ "Name": it["Name"] });
     }
     for (flag, key) in [("name", "Name"), ("description", "Description")] {
@@ -453,7 +454,7 @@ fn role_update(input: &Input) -> ExitCode {
     };
     with::<Role>(input, "Error updating role", |api, id| {
         let mut it = begun::<Role>(input, api, id)?;
-        let merge = !input.on("no-merge");
+        let merge = !input.bool("no-merge");
         changed(&mut it, "Policies", links(input, "policy"), merge);
         changed(&mut it, "ServiceIdentities", services(input), merge);
         changed(&mut it, "NodeIdentities", nodes, merge);

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use causeway_config::options::{ConfigError, Format, find_flag};
 use causeway_config::plan::sources::Sources;
 
-use super::args::{Command, Flag, Input, flag};
+use super::args::{Command, Flag, Input, Rest, flag};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "agent",
     operands: "",
+    rest: Rest::Flags,
     about: "Run an agent, server or gateway",
     more: "Read configuration files and directories in the order given, then flags; later values win. The agent runs until SIGINT or\n\
            SIGTERM; SIGHUP reloads the configuration.",

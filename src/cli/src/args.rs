@@ -43,6 +43,8 @@ pub struct Command {
     pub name: &'static str,
     /// Operands: `KEY [DATA]`.
     pub operands: &'static str,
+    /// The syntax after the first operand.
+    pub rest: Rest,
     /// One-line description.
     pub about: &'static str,
     /// Further description for its help; may be empty.
@@ -80,7 +82,7 @@ impl Command {
         self.flags
             .iter()
             .filter(|flag| flag.value == "duration")
-            .try_for_each(|flag| input.time(flag.name, 0).map(drop))
+            .try_for_each(|flag| input.duration(flag.name, 0).map(drop))
     }
 }
 
@@ -120,7 +122,7 @@ pub static HTTP_FLAGS: &[Flag] = &[
 
 /// Syntax after a command's first operand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rest {
+pub enum Rest {
     /// Operands and flags.
     Flags,
     /// Arbitrary text: unknown flags are operands, such as negative numbers or PEM keys.
@@ -129,26 +131,6 @@ pub(super) enum Rest {
     Child,
     /// Anything, since the command is always rejected.
     Refused,
-}
-
-impl Rest {
-    /// The syntax of a command.
-    pub(super) fn of(command: &str) -> Self {
-        match command {
-            "kv put" => Self::Data,
-            "exec" | "lock" | "watch" => Self::Child,
-            "connect"
-            | "intention"
-            | "peering delete"
-            | "peering establish"
-            | "peering generate-token"
-            | "resource"
-            | "services export"
-            | "troubleshoot proxy"
-            | "troubleshoot upstreams" => Self::Refused,
-            _ => Self::Flags,
-        }
-    }
 }
 
 /// Flags and operands of a command line.
@@ -186,12 +168,12 @@ impl Input {
     }
 
     /// Whether a boolean flag is set. Invalid values were already rejected.
-    pub fn on(&self, name: &str) -> bool {
+    pub fn bool(&self, name: &str) -> bool {
         self.value(name).and_then(boolean::parse).unwrap_or(false)
     }
 
     /// An integer; the error is worded like Go's.
-    pub fn whole(&self, name: &str, default: i64) -> Result<i64, String> {
+    pub fn integer(&self, name: &str, default: i64) -> Result<i64, String> {
         match self.value(name) {
             None => Ok(default),
             Some(text) => text.parse().map_err(|_| format!("invalid value {text:?} for flag -{name}: parse error")),
@@ -199,7 +181,7 @@ impl Input {
     }
 
     /// A duration in nanoseconds; the error is worded like Go's.
-    pub fn time(&self, name: &str, default: i64) -> Result<i64, String> {
+    pub fn duration(&self, name: &str, default: i64) -> Result<i64, String> {
         match self.value(name) {
             None => Ok(default),
             Some(text) => {
@@ -299,16 +281,16 @@ mod tests {
         };
         let (flags, child) = (Rest::Flags, Rest::Child);
         let input = parse(&known, flags, &words("-wan --token=a -token b key -- -x")).ok().unwrap();
-        assert!(input.on("wan"));
+        assert!(input.bool("wan"));
         assert_eq!(input.values("token"), ["a", "b"]);
         assert_eq!(input.operands, ["key", "-x"]);
-        assert!(!parse(&known, flags, &words("-wan=false")).ok().unwrap().on("wan"));
+        assert!(!parse(&known, flags, &words("-wan=false")).ok().unwrap().bool("wan"));
         assert_eq!(parse(&known, flags, &words("-nope")).err(), Some(UsageError::Unknown("nope".into())));
         assert_eq!(parse(&known, flags, &words("-token")).err(), Some(UsageError::NoValue("token".into())));
         assert_eq!(parse(&known, flags, &words("--help")).err(), Some(UsageError::Help));
         assert_eq!(parse(&known, flags, &words("a -")).ok().unwrap().operands, ["a", "-"]);
         let input = parse(&known, child, &words("-wan grep -token -- x")).ok().unwrap();
-        assert!(input.on("wan"));
+        assert!(input.bool("wan"));
         assert_eq!(input.operands, ["grep", "-token", "--", "x"], "what follows a child command is the child's");
         let input = parse(&known, child, &words("-token t -- -x")).ok().unwrap();
         assert_eq!((input.value("token"), input.operands.len()), (Some("t"), 1));
@@ -326,7 +308,7 @@ mod tests {
             assert_eq!(input.operands, ["key", value]);
         }
         let input = parse(&known, Rest::Data, &words("key value -cas")).ok().unwrap();
-        assert!(input.on("cas") && input.operands == ["key", "value"], "its own flags may come last");
+        assert!(input.bool("cas") && input.operands == ["key", "value"], "its own flags may come last");
         assert_eq!(parse(&known, Rest::Data, &words("-5 key")).err(), Some(UsageError::Unknown("5".into())));
         assert_eq!(beginning("-----BEGIN PRIVATE KEY-----\nMIIE"), "-----BEGIN PRIVATE KEY-----…");
         assert_eq!(beginning("detialed"), "detialed");

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 
 use causeway_api::documents::catalog::{Node, NodeServices, ServiceNode, ServiceSummary};
 
-use super::args::{Command, Input, NAMESPACE, columns, flag, is_terminal, names, print_out};
+use super::args::{Command, Input, NAMESPACE, Rest, columns, flag, is_terminal, names, print_out};
 use super::client::{self, escape};
 
 /// `catalog datacenters`.
 pub static DATACENTERS: Command = Command {
     name: "catalog datacenters",
     operands: "",
+    rest: Rest::Flags,
     about: "List datacenters, nearest first",
     more: "",
     flags: &[],
@@ -22,6 +23,7 @@ pub static DATACENTERS: Command = Command {
 pub static NODES: Command = Command {
     name: "catalog nodes",
     operands: "",
+    rest: Rest::Flags,
     about: "List nodes",
     more: "",
     flags: &[
@@ -39,6 +41,7 @@ pub static NODES: Command = Command {
 pub static SERVICES: Command = Command {
     name: "catalog services",
     operands: "",
+    rest: Rest::Flags,
     about: "List services",
     more: "",
     flags: &[
@@ -100,7 +103,7 @@ fn nodes(input: &Input) -> ExitCode {
             return Ok(ExitCode::SUCCESS);
         }
 
-        let (detailed, changes) = (input.on("detailed"), input.on("changes"));
+        let (detailed, changes) = (input.bool("detailed"), input.bool("changes"));
         let mut rows = vec![["Node", "ID", "Address", "DC"].map(str::to_owned).to_vec()];
         if detailed {
             rows[0].extend(["TaggedAddresses".to_owned(), "Meta".to_owned()]);
@@ -164,7 +167,7 @@ fn services(input: &Input) -> ExitCode {
     client::run(input, "Error listing services", |api| {
         // Name, tags, and time of the last change.
         let mut found: Vec<(String, Vec<String>, String)> = Vec::new();
-        let changes = input.on("changes");
+        let changes = input.bool("changes");
         let filter = escape(input.value("filter").unwrap_or_default(), false);
         if let Some(node) = input.value("node") {
             let path = format!("/v1/catalog/node/{}?filter={filter}", escape(node, false));
@@ -203,7 +206,7 @@ fn services(input: &Input) -> ExitCode {
             .into_iter()
             .map(|(name, mut tags, time)| {
                 let mut row = vec![name];
-                if input.on("tags") {
+                if input.bool("tags") {
                     tags.sort();
                     tags.dedup();
                     row.push(tags.join(","));

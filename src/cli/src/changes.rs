@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use causeway_api::documents::changes::{Change, Journal};
 use causeway_util::backoff;
 
-use super::args::{Command, Input, columns, flag, print_out};
+use super::args::{Command, Input, Rest, columns, flag, print_out};
 use super::client::{self, Api, ApiError};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "changes",
     operands: "",
+    rest: Rest::Flags,
     about: "Show what changed lately in a datacenter",
     more: "Shows checks whose status changed, nodes and services that were registered or deregistered, keys that were written (without\n\
            values), new leaders, and links to other datacenters that went up, down or to another transport, with the reason. The servers\n\
@@ -36,7 +37,7 @@ fn run(input: &Input) -> ExitCode {
         eprintln!("Too many arguments (expected 0, got {})", input.operands.len());
         return ExitCode::FAILURE;
     }
-    let limit = match input.whole("limit", 100) {
+    let limit = match input.integer("limit", 100) {
         Ok(limit) => limit,
         Err(e) => {
             eprintln!("{e}");
@@ -78,7 +79,7 @@ fn run(input: &Input) -> ExitCode {
             let most = usize::try_from(limit).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
             let older = changes.len().saturating_sub(most);
             print_out(&columns(&changes.iter().skip(older).map(row).collect::<Vec<_>>()));
-            if !input.on("follow") {
+            if !input.bool("follow") {
                 return Ok(ExitCode::SUCCESS);
             }
             let follows = followed.iter().map(|(query, index)| Box::pin(follow(api, query, *index, limit)));

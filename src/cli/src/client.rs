@@ -185,7 +185,7 @@ impl Api {
         if let Some(dc) = input.value("datacenter") {
             query.push_str(&format!("&dc={}", escape(dc, false)));
         }
-        if input.on("stale") {
+        if input.bool("stale") {
             query.push_str("&stale");
         }
         if let Some(name) = choose("namespace", "CONSUL_NAMESPACE").filter(|n| !n.is_empty()) {

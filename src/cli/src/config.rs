@@ -7,7 +7,7 @@ use causeway_api::documents::catalog::ConfigEntryName;
 use causeway_util::text;
 use serde_json::Value;
 
-use super::args::{Command, Flag, Input, NAMESPACE, flag, is_terminal, name, pretty, print_out};
+use super::args::{Command, Flag, Input, NAMESPACE, Rest, flag, is_terminal, name, pretty, print_out};
 use super::client::{self, escape};
 
 const KIND: Flag =
@@ -18,6 +18,7 @@ const NAME: Flag = flag("name", "string", "Name of the entry: a service, or * fo
 pub static WRITE: Command = Command {
     name: "config write",
     operands: "FILE",
+    rest: Rest::Flags,
     about: "Create or update a config entry",
     more: "FILE holds the entry in HCL or JSON; - reads standard input. For example, to answer `web` from the nearest other\n\
            datacenter when it is not healthy here, and from here again once it has been healthy for 10 s:\n\n\
@@ -38,6 +39,7 @@ pub static WRITE: Command = Command {
 pub static READ: Command = Command {
     name: "config read",
     operands: "",
+    rest: Rest::Flags,
     about: "Read a config entry",
     more: "",
     flags: &[KIND, NAME, NAMESPACE],
@@ -48,6 +50,7 @@ pub static READ: Command = Command {
 pub static LIST: Command = Command {
     name: "config list",
     operands: "",
+    rest: Rest::Flags,
     about: "List config entries of a kind",
     more: "",
     flags: &[KIND, NAMESPACE],
@@ -58,6 +61,7 @@ pub static LIST: Command = Command {
 pub static DELETE: Command = Command {
     name: "config delete",
     operands: "",
+    rest: Rest::Flags,
     about: "Delete a config entry",
     more: "",
     flags: &[KIND, NAME, NAMESPACE],
@@ -111,7 +115,7 @@ fn write(input: &Input) -> ExitCode {
     };
     let words = format!("Error writing config entry {kind}/{name}");
     client::run(input, &words, |api| {
-        let cas = match input.on("cas") {
+        let cas = match input.bool("cas") {
             true => format!("?cas={}", escape(input.value("modify-index").unwrap_or("0"), false)),
             false => String::new(),
         };

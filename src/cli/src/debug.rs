@@ -18,13 +18,14 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::args::child::Signals;
-use super::args::{Command, Input, flag, pretty, print_out};
+use super::args::{Command, Input, Rest, flag, pretty, print_out};
 use super::client::{Api, ApiError, document};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "debug",
     operands: "",
+    rest: Rest::Flags,
     about: "Record a debugging archive",
     more: "Writes information about the agent, its host and its datacenter, with metrics and log over time, to OUTPUT.tar.gz. Tokens, keys and\n\
            passwords are removed. Profiles (pprof) are recorded from Consul agents only.",
@@ -76,8 +77,8 @@ impl DebugOptions {
     fn read(input: &Input, now: u64) -> Result<Self, DebugError> {
         let invalid = |text: String| DebugError::Invalid(text);
         let (duration, interval) = (
-            input.time("duration", 120 * SECOND).map_err(invalid)?,
-            input.time("interval", 30 * SECOND).map_err(invalid)?,
+            input.duration("duration", 120 * SECOND).map_err(invalid)?,
+            input.duration("interval", 30 * SECOND).map_err(invalid)?,
         );
         let as_go = |nanos: i64| go(Duration::from_nanos(nanos.unsigned_abs()));
         // Consul's error says 10 s for both.
@@ -103,7 +104,7 @@ impl DebugOptions {
             duration: Duration::from_nanos(duration.unsigned_abs()),
             interval: Duration::from_nanos(interval.unsigned_abs()),
             output: PathBuf::from(output),
-            archive: input.value("archive").is_none() || input.on("archive"),
+            archive: input.value("archive").is_none() || input.bool("archive"),
             capture,
         })
     }

@@ -10,12 +10,13 @@ mod samples;
 
 use std::process::ExitCode;
 
-use super::args::{Command, Input, flag};
+use super::args::{Command, Input, Rest, flag};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "dev",
     operands: "",
+    rest: Rest::Flags,
     about: "Run a federation with sample services on this machine",
     more: "Each datacenter has three servers, a gateway and an agent, each in its own process. Agents answer DNS at 8600, 8601, ... and HTTP\n\
            at 8500, 8501, ... Stop with Ctrl-C.",

@@ -4,13 +4,14 @@ use std::process::ExitCode;
 
 use causeway_api::documents::agent::FiredEvent;
 
-use super::args::{Command, Input, flag, help, print_out};
+use super::args::{Command, Input, Rest, flag, help, print_out};
 use super::client::{self, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "event",
     operands: "[PAYLOAD]",
+    rest: Rest::Flags,
     about: "Fire a user event",
     more: "Every live agent of the datacenter receives the event; `curl localhost:8500/v1/event/list` shows what an agent received. With\n\
            -datacenter, the event is fired there only. Filters are regular expressions.",

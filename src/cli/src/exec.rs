@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::args::child::Signals;
 use super::args::printable::cell;
-use super::args::{Command, Input, flag, help, print_out};
+use super::args::{Command, Input, Rest, flag, help, print_out};
 use super::client::store::{self, BlockingOptions, Condition, join};
 use super::client::{Api, ApiError, escape};
 
@@ -24,6 +24,7 @@ use super::client::{Api, ApiError, escape};
 pub static COMMAND: Command = Command {
     name: "exec",
     operands: "[-|COMMAND...]",
+    rest: Rest::Child,
     about: "Execute a command on Consul nodes",
     more: "Only agents with `disable_remote_exec = false` take part. Filters are regular expressions. With `-`, the script is read from\n\
            standard input. Exit code 2: the command failed on a node, or did not finish.",
@@ -63,11 +64,11 @@ struct Job {
 impl Job {
     fn read(input: &Input, stdin: &mut dyn Read) -> Result<Self, String> {
         let time = |name, default| {
-            let nanos = input.time(name, default)?;
+            let nanos = input.duration(name, default)?;
             Ok::<_, String>(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
         };
         let (wait, replication) = (time("wait", 2_000_000_000)?, time("wait-repl", 200_000_000)?);
-        let shell = input.value("shell").is_none() || input.on("shell");
+        let shell = input.value("shell").is_none() || input.bool("shell");
         let (mut command, mut args, mut script) = (input.operands.join(" "), Vec::new(), Vec::new());
         if command == "-" {
             if !shell {
@@ -90,7 +91,7 @@ impl Job {
             wait,
             replication,
             filters: filters(input)?,
-            verbose: input.on("verbose"),
+            verbose: input.bool("verbose"),
         })
     }
 

@@ -20,13 +20,14 @@ use serde_json::{Value, json};
 
 use self::access::TokenPlan;
 use super::args::printable::{cell, printable};
-use super::args::{Command, FORMAT, Input, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
 use super::client::{self, ApiError, document};
 
 /// `federation token create`.
 pub static TOKEN: Command = Command {
     name: "federation token",
     operands: "create",
+    rest: Rest::Flags,
     about: "Create a join token for a new datacenter (`federation token create`); ask a gateway",
     more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the key of the authority\n\
            (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
@@ -54,6 +55,7 @@ pub static TOKEN: Command = Command {
 pub static LIST: Command = Command {
     name: "federation list",
     operands: "",
+    rest: Rest::Flags,
     about: "List the datacenters of the federation",
     more: "",
     flags: &[FORMAT],
@@ -64,6 +66,7 @@ pub static LIST: Command = Command {
 pub static STATUS: Command = Command {
     name: "federation status",
     operands: "",
+    rest: Rest::Flags,
     about: "Show the path, round-trip time, clock skew and last error of each datacenter",
     more: "Links are those of the gateway that answers, or of another gateway of its datacenter where it has none. Unknown values are shown\n\
            as \"-\", such as packet loss of TCP. -format=json prints all fields.",
@@ -82,6 +85,7 @@ pub static STATUS: Command = Command {
 pub static WHY: Command = Command {
     name: "federation why",
     operands: "DATACENTER",
+    rest: Rest::Flags,
     about: "Explain how a datacenter is reached, or why it is not",
     more: "",
     flags: &[FORMAT],
@@ -92,6 +96,7 @@ pub static WHY: Command = Command {
 pub static REMOVE: Command = Command {
     name: "federation remove",
     operands: "DATACENTER",
+    rest: Rest::Flags,
     about: "Remove a datacenter: reject its certificates and close its links; ask a gateway",
     more: "With the key of the authority (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
            that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
@@ -110,6 +115,7 @@ pub static REMOVE: Command = Command {
 pub static GATEWAY: Command = Command {
     name: "federation gateway",
     operands: "remove NAME",
+    rest: Rest::Flags,
     about: "Remove the record of a retired gateway; ask another gateway of its datacenter",
     more: "Without this, other datacenters try to connect to the gateway for up to 72 hours.",
     flags: &[],
@@ -120,6 +126,7 @@ pub static GATEWAY: Command = Command {
 pub static DOCTOR: Command = Command {
     name: "federation doctor",
     operands: "[DATACENTER]",
+    rest: Rest::Flags,
     about: "Check DNS, UDP, TCP, proxy, MTU, certificates and clocks at both ends",
     more: "The other end checks, too, if there is a link. Exit code 2 if a check fails. Changes nothing.",
     flags: &[
@@ -141,7 +148,7 @@ fn misuse(text: &str) -> ExitCode {
 }
 
 fn wants_json(input: &Input) -> bool {
-    input.value("format") == Some("json") || input.on("json")
+    input.value("format") == Some("json") || input.bool("json")
 }
 
 fn print_json(value: &Value) -> ExitCode {
@@ -163,13 +170,13 @@ fn token(input: &Input) -> ExitCode {
         Ok(name) => name,
         Err(error) => return misuse(&format!("Error creating the token: {error}")),
     };
-    let purpose = match (input.on("gateway"), input.on("renew")) {
+    let purpose = match (input.bool("gateway"), input.bool("renew")) {
         (false, false) => "",
         (true, false) => "gateway",
         (false, true) => "renewal",
         (true, true) => return misuse("A token is for another gateway or for new certificates: -gateway or -renew"),
     };
-    if input.on("forgotten") && purpose.is_empty() {
+    if input.bool("forgotten") && purpose.is_empty() {
         return misuse("-forgotten goes with -gateway or -renew");
     }
     client::run(input, "Error creating the token", |api| {
@@ -184,7 +191,7 @@ fn token(input: &Input) -> ExitCode {
                 "Expires": input.value("expires").unwrap_or_default(),
                 "Addresses": input.values("address"),
                 "For": purpose,
-                "Forgotten": input.on("forgotten"),
+                "Forgotten": input.bool("forgotten"),
                 "Tokens": own,
             });
             let answer = api.put("/v1/federation/token?dc=", body.to_string())?;
@@ -278,7 +285,7 @@ fn status(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the datacenters", |api| {
         let response = api.get("/v1/internal/federation")?;
         if wants_json(input) {
-            return Ok(print_json(if input.on("detailed") { &response } else { &response["Sites"] }));
+            return Ok(print_json(if input.bool("detailed") { &response } else { &response["Sites"] }));
         }
 
         let federation: FederationStatus = document(&response)?;
@@ -292,7 +299,7 @@ fn status(input: &Input) -> ExitCode {
         for status in datacenters().filter(|status| status.local && !status.last_error.is_empty()) {
             eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&status.last_error));
         }
-        if input.on("detailed") {
+        if input.bool("detailed") {
             let gateway = or_dash(&federation.gateway);
             print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&federation.datacenters)));
         }
@@ -389,7 +396,7 @@ fn remove(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else {
         return misuse("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
     };
-    let (undo, old) = (input.on("undo"), input.on("old-certificates"));
+    let (undo, old) = (input.bool("undo"), input.bool("old-certificates"));
     if old && !undo {
         return misuse("-old-certificates goes with -undo");
     }

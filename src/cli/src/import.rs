@@ -20,13 +20,14 @@ use std::process::ExitCode;
 use self::copy::{Import, Options};
 use self::end::End;
 use self::error::ImportError;
-use super::args::{Command, Flag, Input, flag};
+use super::args::{Command, Flag, Input, Rest, flag};
 use super::client::{self, Api};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "import",
     operands: "",
+    rest: Rest::Flags,
     about: "Copy keys, tokens, queries and more from a Consul datacenter, or to one",
     more: "Copies ACL policies, roles, auth methods, binding rules and tokens (with their secrets), keys, prepared queries, config entries\n\
            and external services. Services of agents come with their agents; sessions and locks are not copied. Both tokens must be able\n\
@@ -76,10 +77,10 @@ fn run(input: &Input) -> ExitCode {
         (None, Some(to)) => (to, false),
         _ => return fail("name either the agent to copy -from, or the one to copy -to"),
     };
-    if input.on("diff") && input.on("delete") {
+    if input.bool("diff") && input.bool("delete") {
         return fail("-diff writes nothing, so -delete has nothing to do");
     }
-    if input.on("stale") && input.on("delete") {
+    if input.bool("stale") && input.bool("delete") {
         return fail("-delete needs current lists, so it cannot be used with -stale");
     }
     let token = match input.value("other-token-file").map(|path| (path, std::fs::read_to_string(path))) {
@@ -96,10 +97,10 @@ fn run(input: &Input) -> ExitCode {
 
 fn import(input: &Input, own: &Api, other: &Api, from_other: bool) -> Result<ExitCode, ImportError> {
     let options = Options {
-        diff: input.on("diff"),
-        delete: input.on("delete"),
-        overwrite: input.on("overwrite"),
-        overwrite_shared: input.on("overwrite-shared"),
+        diff: input.bool("diff"),
+        delete: input.bool("delete"),
+        overwrite: input.bool("overwrite"),
+        overwrite_shared: input.bool("overwrite-shared"),
         valid: input.values("valid-datacenter").iter().map(|name| name.to_lowercase()).collect(),
     };
     let other = End::open(other, from_other, "-other-token", None)?;

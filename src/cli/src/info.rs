@@ -4,13 +4,14 @@ use std::process::ExitCode;
 
 use causeway_api::documents::agent::AgentSelf;
 
-use super::args::{Command, Input, print_out};
+use super::args::{Command, Input, Rest, print_out};
 use super::client;
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "info",
     operands: "",
+    rest: Rest::Flags,
     about: "Show runtime statistics of an agent",
     more: "",
     flags: &[],

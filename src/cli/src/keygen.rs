@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use base64::Engine;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::args::{Command, Input, print_out};
+use super::args::{Command, Input, Rest, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "keygen",
     operands: "",
+    rest: Rest::Flags,
     about: "Generate a gossip key",
     more: "",
     flags: &[],

@@ -8,13 +8,14 @@ use causeway_api::documents::operator::Keyring;
 use serde_json::json;
 
 use super::args::printable::printable;
-use super::args::{Command, Input, flag, help, print_out};
+use super::args::{Command, Input, Rest, flag, help, print_out};
 use super::client::{self, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "keyring",
     operands: "",
+    rest: Rest::Flags,
     about: "Manage gossip keys",
     more: "Each datacenter has gossip keys of its own: without -datacenter, changes are for that of the agent alone.\n\
            To change the key without an outage: -rotate. It makes a new key, keeps it in a file, has all members install and use it, and\n\
@@ -78,7 +79,7 @@ fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {
 /// The operation selected by the flags, and its key. `Err`: there are several (`true`) or none.
 fn action(input: &Input) -> Result<(&'static str, String), bool> {
     let key = |flag: &'static str| input.value(flag).filter(|v| !v.is_empty()).map(|v| (flag, v.to_owned()));
-    let list = |flag: &'static str| input.on(flag).then(|| (flag, String::new()));
+    let list = |flag: &'static str| input.bool(flag).then(|| (flag, String::new()));
     let all = [key("install"), list("list"), list("list-primary"), key("remove"), key("rotate"), key("use")];
     let mut given = all.into_iter().flatten();
     match (given.next(), given.next()) {
@@ -104,7 +105,7 @@ fn run(input: &Input) -> ExitCode {
         Err(_) => return fail(&format!("invalid value {factor:?} for flag -relay-factor: parse error")),
     }
     let lists = action.starts_with("list");
-    if input.on("local-only") && !lists {
+    if input.bool("local-only") && !lists {
         return fail("Error validating local-only: local-only can only be set for list requests");
     }
     if action == "rotate" {
@@ -119,7 +120,7 @@ fn run(input: &Input) -> ExitCode {
         _ => ("Gathering installed encryption keys...", "GET"),
     };
     print_out(&format!("==> {words}\n"));
-    let local = if input.on("local-only") { "&local-only=true" } else { "" };
+    let local = if input.bool("local-only") { "&local-only=true" } else { "" };
     let path = format!("{PATH}?relay-factor={}{local}", escape(factor, false));
     client::run(input, "error", |api| {
         let body = if lists { String::new() } else { json!({ "Key": key }).to_string() };

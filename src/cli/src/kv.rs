@@ -8,13 +8,14 @@ use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_util::{base64, text};
 use serde_json::{Value, json};
 
-use super::args::{Command, Input, NAMESPACE, flag, is_terminal, name, names, pretty, print_out};
+use super::args::{Command, Input, NAMESPACE, Rest, flag, is_terminal, name, names, pretty, print_out};
 use super::client::{self, escape};
 
 /// `kv get`.
 pub static GET: Command = Command {
     name: "kv get",
     operands: "[KEY_OR_PREFIX]",
+    rest: Rest::Flags,
     about: "Read or list keys",
     more: "",
     flags: &[
@@ -32,6 +33,7 @@ pub static GET: Command = Command {
 pub static PUT: Command = Command {
     name: "kv put",
     operands: "KEY [DATA]",
+    rest: Rest::Data,
     about: "Write a key",
     more: "DATA may be @FILE, or - for standard input.",
     flags: &[
@@ -51,6 +53,7 @@ pub static PUT: Command = Command {
 pub static DELETE: Command = Command {
     name: "kv delete",
     operands: "KEY_OR_PREFIX",
+    rest: Rest::Flags,
     about: "Delete keys",
     more: "",
     flags: &[
@@ -66,6 +69,7 @@ pub static DELETE: Command = Command {
 pub static EXPORT: Command = Command {
     name: "kv export",
     operands: "[PREFIX]",
+    rest: Rest::Flags,
     about: "Export keys as JSON",
     more: "",
     flags: &[NAMESPACE],
@@ -76,6 +80,7 @@ pub static EXPORT: Command = Command {
 pub static IMPORT: Command = Command {
     name: "kv import",
     operands: "[DATA]",
+    rest: Rest::Flags,
     about: "Import keys from JSON",
     more: "DATA may be @FILE, or - (or nothing) for standard input.",
     flags: &[flag("prefix", "string", "Prefix to put before each key."), NAMESPACE],
@@ -107,12 +112,12 @@ fn get(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let key = key_of(input);
-    if key.is_empty() && !input.on("keys") && !input.on("recurse") {
+    if key.is_empty() && !input.bool("keys") && !input.bool("recurse") {
         return misuse("Missing KEY argument");
     }
     client::run(input, "Error querying Consul agent", |api| {
         let path = format!("/v1/kv/{}", escape(key, true));
-        if input.on("keys") {
+        if input.bool("keys") {
             let separator = escape(input.value("separator").unwrap_or("/"), false);
             let answer = api.request("GET", &format!("{path}?keys&separator={separator}"), "")?;
             if answer.code == 404 {
@@ -123,7 +128,7 @@ fn get(input: &Input) -> ExitCode {
             return Ok(ExitCode::SUCCESS);
         }
 
-        let recurse = input.on("recurse");
+        let recurse = input.bool("recurse");
         let answer = api.request("GET", &if recurse { format!("{path}?recurse") } else { path }, "")?;
         if answer.code == 404 {
             if recurse {
@@ -133,8 +138,8 @@ fn get(input: &Input) -> ExitCode {
         }
         let entries: Vec<Entry> = answer.document()?;
         let form = Form {
-            detailed: input.on("detailed"),
-            keep_base64: input.on("base64"),
+            detailed: input.bool("detailed"),
+            keep_base64: input.bool("base64"),
             with_key: recurse,
             on_terminal: is_terminal(),
         };
@@ -206,7 +211,7 @@ fn put(input: &Input) -> ExitCode {
     if input.operands.len() > 2 {
         return misuse(&format!("Too many arguments (expected 1 or 2, got {})", input.operands.len()));
     }
-    let (cas, acquire, release) = (input.on("cas"), input.on("acquire"), input.on("release"));
+    let (cas, acquire, release) = (input.bool("cas"), input.bool("acquire"), input.bool("release"));
     let session = input.value("session").unwrap_or_default();
     if (acquire || release) && session.is_empty() {
         return misuse("Missing -session (required with -acquire and -release)");
@@ -218,7 +223,7 @@ fn put(input: &Input) -> ExitCode {
         Ok(data) => data,
         Err(e) => return misuse(&e),
     };
-    if input.on("base64") {
+    if input.bool("base64") {
         data = match base64::decode(data) {
             Ok(data) => data,
             Err(e) => return misuse(&format!("Cannot base 64 decode data: {e}")),
@@ -262,7 +267,7 @@ fn delete(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let key = key_of(input);
-    let recurse = input.on("recurse");
+    let recurse = input.bool("recurse");
     if key.is_empty() && !(recurse && input.operands.len() == 1) {
         return misuse("Missing KEY argument");
     }
@@ -271,7 +276,7 @@ fn delete(input: &Input) -> ExitCode {
         if recurse {
             path.push_str("&recurse");
         }
-        if input.on("cas") {
+        if input.bool("cas") {
             let Some(index) = input.value("modify-index").filter(|i| *i != "0") else {
                 return Ok(misuse("Must specify a -modify-index greater than 0 with -cas"));
             };

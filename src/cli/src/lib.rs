@@ -43,7 +43,7 @@ use std::process::ExitCode;
 use causeway_config::options::nearest;
 
 use self::acl::{login, primary, templates, translate};
-use self::args::{Command, Input, Rest, UsageError, completion, print_out};
+use self::args::{Command, Input, UsageError, completion, print_out};
 use self::federation::{create, exports, join, rotate};
 
 /// All commands, in the order of the help.
@@ -211,7 +211,7 @@ pub fn main(args: &[String]) -> ExitCode {
         eprint!("{hint}{}", args::overview(COMMANDS));
         return ExitCode::from(127);
     };
-    match args::parse(&|name| command.find_flag(name), Rest::of(command.name), &args[words..]) {
+    match args::parse(&|name| command.find_flag(name), command.rest, &args[words..]) {
         Ok(mut input) => {
             if let Err(refused) = command.check_durations(&input) {
                 eprintln!("{refused}");

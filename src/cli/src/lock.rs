@@ -12,7 +12,7 @@ use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
 use super::args::child::{GRACE, Signals, Target};
-use super::args::{Command, Input, child, flag, print_out};
+use super::args::{Command, Input, Rest, child, flag, print_out};
 use super::client::store::{self, BlockingOptions, join};
 use super::client::{Api, ApiError};
 
@@ -20,6 +20,7 @@ use super::client::{Api, ApiError};
 pub static COMMAND: Command = Command {
     name: "lock",
     operands: "PREFIX CHILD...",
+    rest: Rest::Child,
     about: "Run a command while holding a lock",
     more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is lost, the command gets SIGTERM, and SIGKILL\n\
            after 5 s. Flags behind PREFIX belong to the command.",
@@ -94,10 +95,10 @@ struct LockOptions {
 
 impl LockOptions {
     fn read(input: &Input) -> Result<Self, String> {
-        let limit = input.whole("n", 1)?;
-        let retries = input.whole("monitor-retry", 3)?;
-        let timeout = match input.time("timeout", 0)? {
-            0 => input.time("try", 0)?,
+        let limit = input.integer("n", 1)?;
+        let retries = input.integer("monitor-retry", 3)?;
+        let timeout = match input.duration("timeout", 0)? {
+            0 => input.duration("try", 0)?,
             timeout => timeout,
         };
         if limit <= 0 {
@@ -119,10 +120,10 @@ impl LockOptions {
             limit: limit.unsigned_abs(),
             retries: u64::try_from(retries).map_err(|_| "Number for 'monitor-retry' must be >= 0".to_owned())?,
             name,
-            shell: input.value("shell").is_none() || input.on("shell"),
-            pass_stdin: input.on("pass-stdin"),
-            child_code: input.on("child-exit-code"),
-            verbose: input.on("verbose"),
+            shell: input.value("shell").is_none() || input.bool("shell"),
+            pass_stdin: input.bool("pass-stdin"),
+            child_code: input.bool("child-exit-code"),
+            verbose: input.bool("verbose"),
             timeout: Some(Duration::from_nanos(timeout)).filter(|t| !t.is_zero()),
             prefix,
             child: child.to_vec(),

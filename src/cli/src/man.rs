@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use causeway_config::options::reference as options;
 use causeway_config::version;
 
-use super::args::{Command, Flag, HTTP_FLAGS, Input, print_out};
+use super::args::{Command, Flag, HTTP_FLAGS, Input, Rest, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "reference man",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the manual page causeway(1)",
     more: "For packages: `causeway reference man > causeway.1`.",
     flags: &[],

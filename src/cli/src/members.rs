@@ -7,13 +7,14 @@ use causeway_api::documents::agent::Member;
 use causeway_api::documents::federation::DatacenterStatus;
 use causeway_proto::member::{MemberStatus, tag};
 
-use super::args::{Command, Input, columns, flag, print_out};
+use super::args::{Command, Input, Rest, columns, flag, print_out};
 use super::{client, federation};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "members",
     operands: "",
+    rest: Rest::Flags,
     about: "List members of the datacenter",
     more: "",
     flags: &[
@@ -29,7 +30,7 @@ pub static COMMAND: Command = Command {
 
 fn run(input: &Input) -> ExitCode {
     client::run(input, "Error retrieving members", |api| {
-        let wan = if input.on("wan") { "wan=1" } else { "" };
+        let wan = if input.bool("wan") { "wan=1" } else { "" };
         let filter = client::escape(input.value("filter").unwrap_or_default(), false);
         let mut members: Vec<Member> = api.read(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
 
@@ -48,11 +49,11 @@ fn run(input: &Input) -> ExitCode {
 
         // Sorted by segment, as in Consul, with servers first.
         members.sort_by_key(|member| (!is_server(member), member.name.clone()));
-        print_out(&if input.on("detailed") { detailed_table(&members) } else { table(&members) });
+        print_out(&if input.bool("detailed") { detailed_table(&members) } else { table(&members) });
 
         // Warns of known reasons why a datacenter is missing. Without the permission to read them, and for scripts, only the table is
         // printed: scripts may take other output for an error.
-        if input.on("wan")
+        if input.bool("wan")
             && std::io::stderr().is_terminal()
             && let Ok(datacenters) = api.read::<Vec<DatacenterStatus>>("/v1/federation/sites")
         {

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
-use super::args::{Command, Input, flag, print_out};
+use super::args::{Command, Input, Rest, flag, print_out};
 use super::client::{self, escape};
 
 /// `join`.
 pub static JOIN: Command = Command {
     name: "join",
     operands: "ADDRESS ...",
+    rest: Rest::Flags,
     about: "Join members of a datacenter",
     more: "",
     flags: &[flag("wan", "", "Rejected: datacenters are linked by gateways (`gateway.peers`).")],
@@ -19,6 +20,7 @@ pub static JOIN: Command = Command {
 pub static LEAVE: Command = Command {
     name: "leave",
     operands: "",
+    rest: Rest::Flags,
     about: "Leave the datacenter and stop the agent",
     more: "",
     flags: &[],
@@ -29,6 +31,7 @@ pub static LEAVE: Command = Command {
 pub static FORCE_LEAVE: Command = Command {
     name: "force-leave",
     operands: "NODE",
+    rest: Rest::Flags,
     about: "Mark a failed member as left",
     more: "",
     flags: &[
@@ -42,6 +45,7 @@ pub static FORCE_LEAVE: Command = Command {
 pub static RELOAD: Command = Command {
     name: "reload",
     operands: "",
+    rest: Rest::Flags,
     about: "Reload the configuration of the agent",
     more: "",
     flags: &[],
@@ -57,7 +61,7 @@ fn join(input: &Input) -> ExitCode {
     client::run(input, "Error connecting to Consul agent", |api| {
         let mut joined = 0;
         for address in &input.operands {
-            let wan = if input.on("wan") { "?wan=1" } else { "" };
+            let wan = if input.bool("wan") { "?wan=1" } else { "" };
             match api.put(&format!("/v1/agent/join/{}{wan}", escape(address, false)), "") {
                 Ok(_) => joined += 1,
                 Err(e) => eprintln!("Error joining address '{address}': {e}"),
@@ -91,7 +95,7 @@ fn force_leave(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     };
     client::run(input, "Error force leaving", |api| {
-        let given = |name: &&str| input.on(name);
+        let given = |name: &&str| input.bool(name);
         let query = ["prune", "wan"].into_iter().filter(given).map(|name| format!("{name}=1")).collect::<Vec<_>>();
         api.put(&format!("/v1/agent/force-leave/{}?{}", escape(node, false), query.join("&")), "")?;
         Ok(ExitCode::SUCCESS)

@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 
 use super::args::printable::printable;
-use super::args::{Command, Input, flag, print_out};
+use super::args::{Command, Input, Rest, flag, print_out};
 use super::client::{self, escape};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "monitor",
     operands: "",
+    rest: Rest::Flags,
     about: "Stream the log of an agent",
     more: "The level is independent of the agent's log_level. Stop with Ctrl-C.",
     flags: &[
@@ -22,7 +23,7 @@ pub static COMMAND: Command = Command {
 
 fn run(input: &Input) -> ExitCode {
     let level = input.value("log-level").filter(|v| !v.is_empty()).unwrap_or("info");
-    let json = input.on("log-json");
+    let json = input.bool("log-json");
     let format = if json { "&logjson" } else { "" };
     let path = format!("/v1/agent/monitor?loglevel={}{format}", escape(level, false));
     client::run(input, "Error starting monitor", |api| {

@@ -9,13 +9,14 @@ use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
 use super::client::{self, ApiError, document, escape};
 
 /// `operator raft list-peers`.
 pub static LIST_PEERS: Command = Command {
     name: "operator raft list-peers",
     operands: "",
+    rest: Rest::Flags,
     about: "List the Raft peers",
     more: "",
     flags: &[],
@@ -26,6 +27,7 @@ pub static LIST_PEERS: Command = Command {
 pub static REMOVE_PEER: Command = Command {
     name: "operator raft remove-peer",
     operands: "",
+    rest: Rest::Flags,
     about: "Remove a server from the Raft configuration",
     more: "For a server that is gone for good. A live server is added again after a minute: let it leave, or use force-leave. Rejected if\n\
            the live servers would not be a quorum of those that remain.",
@@ -37,6 +39,7 @@ pub static REMOVE_PEER: Command = Command {
 pub static TRANSFER_LEADER: Command = Command {
     name: "operator raft transfer-leader",
     operands: "",
+    rest: Rest::Flags,
     about: "Transfer leadership to another server",
     more: "",
     flags: &[flag("id", "string", "Node ID of the new leader. Default: the most up-to-date server.")],
@@ -47,6 +50,7 @@ pub static TRANSFER_LEADER: Command = Command {
 pub static AUTOPILOT_GET: Command = Command {
     name: "operator autopilot get-config",
     operands: "",
+    rest: Rest::Flags,
     about: "Show the autopilot configuration",
     more: "",
     flags: &[],
@@ -57,6 +61,7 @@ pub static AUTOPILOT_GET: Command = Command {
 pub static AUTOPILOT_SET: Command = Command {
     name: "operator autopilot set-config",
     operands: "",
+    rest: Rest::Flags,
     about: "Change the autopilot configuration",
     more: "Settings without a flag stay as they are.",
     flags: &[
@@ -76,6 +81,7 @@ pub static AUTOPILOT_SET: Command = Command {
 pub static AUTOPILOT_STATE: Command = Command {
     name: "operator autopilot state",
     operands: "",
+    rest: Rest::Flags,
     about: "Show the health of servers",
     more: "",
     flags: &[FORMAT],
@@ -87,6 +93,7 @@ pub static AUTOPILOT_STATE: Command = Command {
 pub static FEATURE_LEVEL: Command = Command {
     name: "operator feature-level",
     operands: "",
+    rest: Rest::Flags,
     about: "Show or raise the feature level of the datacenter",
     more: "A feature that earlier releases lack raises the level when it is first used, once all servers support it. Until then, each server\n\
            can go back to the release before.",
@@ -105,6 +112,7 @@ pub static FEATURE_LEVEL: Command = Command {
 pub static JOBS: Command = Command {
     name: "operator jobs",
     operands: "",
+    rest: Rest::Flags,
     about: "List background jobs of an agent",
     more: "Jobs of the leader are idle on other agents. Queue: waiting items of the maximum.",
     flags: &[FORMAT],
@@ -116,6 +124,7 @@ pub static JOBS: Command = Command {
 pub static USAGE: Command = Command {
     name: "operator usage instances",
     operands: "",
+    rest: Rest::Flags,
     about: "Show the number of services and instances",
     more: "",
     flags: &[
@@ -129,14 +138,14 @@ pub static USAGE: Command = Command {
 
 fn usage(input: &Input) -> ExitCode {
     client::run(input, "Error fetching usage information", |api| {
-        let all = if input.on("all-datacenters") { "?global" } else { "" };
+        let all = if input.bool("all-datacenters") { "?global" } else { "" };
         let found: Usage = api.read(&format!("/v1/operator/usage{all}"))?;
-        if input.on("connect") {
+        if input.bool("connect") {
             print_out("No Connect enabled service instances: Causeway has no service mesh\n");
             return Ok(ExitCode::SUCCESS);
         }
 
-        let billable = input.on("billable");
+        let billable = input.bool("billable");
         let title = if billable { "Billable Service Instances" } else { "Service instances" };
         let mut rows = vec![["Datacenter", "Services", title].map(str::to_owned).to_vec()];
         let mut total = [0, 0];
@@ -191,7 +200,7 @@ fn jobs(input: &Input) -> ExitCode {
 
 fn feature_level(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the feature level", |api| {
-        if input.on("raise") {
+        if input.bool("raise") {
             api.put(LEVEL, "")?;
         }
         let found = api.get(LEVEL)?;

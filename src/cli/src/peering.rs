@@ -7,13 +7,14 @@ use causeway_api::documents::catalog::PeerService;
 use causeway_api::documents::federation::Peering;
 use serde_json::Value;
 
-use super::args::{Command, FORMAT, Input, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
 use super::client::{self, document, escape};
 
 /// `peering list`.
 pub static LIST: Command = Command {
     name: "peering list",
     operands: "",
+    rest: Rest::Flags,
     about: "List linked datacenters as peers",
     more: "Links are made by `causeway federation`.",
     flags: &[FORMAT],
@@ -24,6 +25,7 @@ pub static LIST: Command = Command {
 pub static READ: Command = Command {
     name: "peering read",
     operands: "",
+    rest: Rest::Flags,
     about: "Show a linked datacenter as a peer",
     more: "Links are made by `causeway federation`.",
     flags: &[flag("name", "string", "Name of the datacenter."), FORMAT],
@@ -35,6 +37,7 @@ pub static READ: Command = Command {
 pub static EXPORTED: Command = Command {
     name: "services exported-services",
     operands: "",
+    rest: Rest::Flags,
     about: "List services that config entries export to peers",
     more: "There are none: linked datacenters read what `causeway federation exports` shows.",
     flags: &[FORMAT],
@@ -45,6 +48,7 @@ pub static EXPORTED: Command = Command {
 pub static IMPORTED: Command = Command {
     name: "services imported-services",
     operands: "",
+    rest: Rest::Flags,
     about: "List services that peers export to this datacenter by config entries",
     more: "There are none: services of a linked datacenter are read with -datacenter.",
     flags: &[FORMAT],

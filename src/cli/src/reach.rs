@@ -8,7 +8,7 @@ use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
 use causeway_api::documents::exports::TunnelHost;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Flag, Input, columns, flag, print_out};
+use super::args::{Command, FORMAT, Flag, Input, Rest, columns, flag, print_out};
 use super::client;
 use super::federation::links;
 
@@ -16,6 +16,7 @@ use super::federation::links;
 pub static LIST: Command = Command {
     name: "reach list",
     operands: "",
+    rest: Rest::Flags,
     about: "List services and nodes of other datacenters that programs on this machine connect to",
     more: "A datacenter exports a service with the operation \"connect\" (`causeway reference config`, \"exports\"). A name is listed\nafter the first DNS query for it. Exit code 2 if the agent cannot listen on a port.",
     flags: &[FORMAT],
@@ -28,6 +29,7 @@ const PRINT: Flag = flag("print", "", "Print the rule instead of applying it.");
 pub static ENABLE: Command = Command {
     name: "reach enable",
     operands: "",
+    rest: Rest::Flags,
     about: "Set the firewall rule that leads connections to services of other datacenters to the agent",
     more: "Run it as root after each boot; needs nft. Without it, the agent listens at an address of its own for each service. With it, ports\nbelow 1024 work, and programs may listen at the same ports of all addresses (0.0.0.0). Agents notice it within seconds.",
     flags: &[PRINT],
@@ -38,6 +40,7 @@ pub static ENABLE: Command = Command {
 pub static DISABLE: Command = Command {
     name: "reach disable",
     operands: "",
+    rest: Rest::Flags,
     about: "Remove the firewall rule of `reach enable`",
     more: "",
     flags: &[],
@@ -55,7 +58,7 @@ fn rule() -> String {
 }
 
 fn enable(input: &Input) -> ExitCode {
-    if input.on("print") {
+    if input.bool("print") {
         print_out(&rule());
         return ExitCode::SUCCESS;
     }

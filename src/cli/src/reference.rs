@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use causeway_config::options::reference as options;
 
-use super::args::{Command, Flag, HTTP_FLAGS, Input, print_out};
+use super::args::{Command, Flag, HTTP_FLAGS, Input, Rest, print_out};
 
 /// `reference config`.
 pub static CONFIG: Command = Command {
     name: "reference config",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the reference of configuration keys",
     more: "",
     flags: &[],
@@ -24,6 +25,7 @@ pub static CONFIG: Command = Command {
 pub static COMMANDS_PAGE: Command = Command {
     name: "reference commands",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the reference of commands",
     more: "",
     flags: &[],
@@ -38,6 +40,7 @@ pub static COMMANDS_PAGE: Command = Command {
 pub static HTTP: Command = Command {
     name: "reference http",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the reference of the HTTP API",
     more: "",
     flags: &[],
@@ -52,6 +55,7 @@ pub static HTTP: Command = Command {
 pub static DNS: Command = Command {
     name: "reference dns",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the reference of DNS",
     more: "",
     flags: &[],

@@ -6,13 +6,14 @@ use causeway_api::documents::coordinate::{DatacenterCoordinates, NodeCoordinate}
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi;
 
-use super::args::{Command, Input, flag, help, print_out};
+use super::args::{Command, Input, Rest, flag, help, print_out};
 use super::client::{self, Api, ApiError};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "rtt",
     operands: "node1 [node2]",
+    rest: Rest::Flags,
     about: "Estimate the round-trip time between nodes",
     more: "Nodes are named as in `causeway members`; without the second one, it is the node of this agent. With -wan, they are servers with\n\
            their datacenter (myserver.dc1), and the time is that between the gateways.",
@@ -70,7 +71,7 @@ fn read_coordinates(api: &Api, wan: bool) -> Result<Vec<(String, String, Coordin
 }
 
 fn run(input: &Input) -> ExitCode {
-    let wan = input.on("wan");
+    let wan = input.bool("wan");
     if !(1..=2).contains(&input.operands.len()) {
         eprint!("One or two node names must be specified\n\n{}", help(&COMMAND));
         return ExitCode::FAILURE;

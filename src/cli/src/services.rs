@@ -13,13 +13,14 @@ use causeway_util::duration;
 use serde_json::{Map, Value, json};
 
 use super::args::printable::printable;
-use super::args::{Command, Input, NAMESPACE, flag, print_out};
+use super::args::{Command, Input, NAMESPACE, Rest, flag, print_out};
 use super::client::{self, escape, text};
 
 /// `services register`.
 pub static REGISTER: Command = Command {
     name: "services register",
     operands: "[FILE ...]",
+    rest: Rest::Flags,
     about: "Register services with the agent",
     more: "Use files with service definitions, or flags.",
     flags: &[
@@ -40,6 +41,7 @@ pub static REGISTER: Command = Command {
 pub static DEREGISTER: Command = Command {
     name: "services deregister",
     operands: "[FILE ...]",
+    rest: Rest::Flags,
     about: "Deregister services from the agent",
     more: "",
     flags: &[flag("id", "id", "ID of the service."), NAMESPACE],
@@ -50,6 +52,7 @@ pub static DEREGISTER: Command = Command {
 pub static MAINT: Command = Command {
     name: "maint",
     operands: "",
+    rest: Rest::Flags,
     about: "Enable or disable maintenance mode of a node or service",
     more: "",
     flags: &[
@@ -218,7 +221,7 @@ fn from_flags(input: &Input, name: &str) -> Result<Value, String> {
             service.insert(key.into(), v.into());
         }
     }
-    service.insert("Port".into(), input.whole("port", 0)?.into());
+    service.insert("Port".into(), input.integer("port", 0)?.into());
     service.insert("Tags".into(), json!(input.values("tag")));
     let meta: Map<String, Value> = pairs(input, "meta")?.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
     service.insert("Meta".into(), Value::Object(meta));
@@ -296,7 +299,7 @@ fn deregister(input: &Input) -> ExitCode {
 }
 
 fn maint(input: &Input) -> ExitCode {
-    let (enable, disable) = (input.on("enable"), input.on("disable"));
+    let (enable, disable) = (input.bool("enable"), input.bool("disable"));
     if enable && disable {
         eprintln!("Only one of -enable or -disable may be provided");
         return ExitCode::FAILURE;

@@ -14,13 +14,14 @@ use causeway_util::files;
 use prost::Message;
 use serde_json::json;
 
-use super::args::{Command, Input, columns, flag, print_out};
+use super::args::{Command, Input, Rest, columns, flag, print_out};
 use super::client;
 
 /// `snapshot save`.
 pub static SAVE: Command = Command {
     name: "snapshot save",
     operands: "FILE",
+    rest: Rest::Flags,
     about: "Save a snapshot of the servers' state",
     more: "The snapshot is verified before it replaces FILE.",
     flags: &[],
@@ -31,6 +32,7 @@ pub static SAVE: Command = Command {
 pub static RESTORE: Command = Command {
     name: "snapshot restore",
     operands: "FILE",
+    rest: Rest::Flags,
     about: "Restore a snapshot of the servers' state",
     more: "Replaces the whole catalog, keys, sessions, queries and config entries. A damaged file changes nothing.",
     flags: &[],
@@ -41,6 +43,7 @@ pub static RESTORE: Command = Command {
 pub static INSPECT: Command = Command {
     name: "snapshot inspect",
     operands: "FILE",
+    rest: Rest::Flags,
     about: "Show the contents of a snapshot file",
     more: "",
     flags: &[
@@ -56,6 +59,7 @@ pub static INSPECT: Command = Command {
 pub static DECODE: Command = Command {
     name: "snapshot decode",
     operands: "FILE",
+    rest: Rest::Flags,
     about: "Print the contents of a snapshot file as JSON, one record a line",
     more: "Each line has the \"Type\" of the record and its \"Data\" as the API shows it. Tokens are printed with their secrets.",
     flags: &[],
@@ -131,10 +135,10 @@ fn inspect(input: &Input) -> ExitCode {
                 ("Version", meta.version.to_string()),
             ];
             print_out(&rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect::<String>());
-            if !input.on("kvdetails") {
+            if !input.bool("kvdetails") {
                 return ExitCode::SUCCESS;
             }
-            let depth = match input.whole("kvdepth", 2).map(usize::try_from) {
+            let depth = match input.integer("kvdepth", 2).map(usize::try_from) {
                 Ok(Ok(depth)) if depth > 0 => depth,
                 _ => return failed("-kvdepth must be a number from 1"),
             };

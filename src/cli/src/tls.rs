@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use causeway_certs::tls_command as certs_tls;
 use causeway_certs::tls_command::{CaOptions, CertOptions, TlsError};
 
-use super::args::{Command, Input, flag, print_out};
+use super::args::{Command, Input, Rest, flag, print_out};
 
 /// `tls ca create`.
 pub static CA_CREATE: Command = Command {
     name: "tls ca create",
     operands: "",
+    rest: Rest::Flags,
     about: "Create a certificate authority",
     more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One authority serves all datacenters.",
     flags: &[
@@ -27,6 +28,7 @@ pub static CA_CREATE: Command = Command {
 pub static CERT_CREATE: Command = Command {
     name: "tls cert create",
     operands: "",
+    rest: Rest::Flags,
     about: "Create a certificate",
     more: "Writes DC-KIND-DOMAIN-N.pem and its key to the current directory, signed by the authority there.",
     flags: &[
@@ -51,6 +53,7 @@ pub static CERT_CREATE: Command = Command {
 pub static CERT_REVOKE: Command = Command {
     name: "tls cert revoke",
     operands: "CERTIFICATE...",
+    rest: Rest::Flags,
     about: "Revoke certificates",
     more: "Adds the certificates to the revocation list in the authority's file. Copy that file to every machine that has it as ca_file: within\n\
            seconds, the certificates are rejected and their connections closed. Revocation lists of other tools (PEM) work, too.",
@@ -97,7 +100,7 @@ fn ca_create(input: &Input) -> ExitCode {
         Ok(CaOptions {
             domain: input.value("domain").map_or(defaults.domain, str::to_owned),
             days: days(input, defaults.days)?,
-            name_constraint: input.on("name-constraint"),
+            name_constraint: input.bool("name-constraint"),
             additional_name_constraints: input.values("additional-name-constraint").to_vec(),
         })
     });
@@ -106,7 +109,8 @@ fn ca_create(input: &Input) -> ExitCode {
 
 fn cert_create(input: &Input) -> ExitCode {
     let options = only_flags(input).and_then(|()| {
-        let kind = certs_tls::kind(input.on("server"), input.on("client"), input.on("cli"), input.on("gateway"))?;
+        let kind =
+            certs_tls::kind(input.bool("server"), input.bool("client"), input.bool("cli"), input.bool("gateway"))?;
         let defaults = CertOptions::new(kind);
         let mut ips = Vec::new();
         for text in input.values("additional-ipaddress") {

@@ -4,12 +4,13 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::args::{Command, Input, flag, print_out};
+use super::args::{Command, Input, Rest, flag, print_out};
 
 /// `troubleshoot ports`.
 pub static PORTS: Command = Command {
     name: "troubleshoot ports",
     operands: "",
+    rest: Rest::Flags,
     about: "Show which ports of a server accept TCP connections",
     more: "`causeway federation doctor` checks the links to other datacenters.",
     flags: &[

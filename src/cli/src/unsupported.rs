@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
-use super::args::{Command, Input};
+use super::args::{Command, Input, Rest};
 
 macro_rules! refused {
     ($($name:ident = $command:literal, $about:literal, $reason:expr;)*) => {$(
         /// See the row.
         pub static $name: Command = Command {
-            name: $command, operands: "[ARGS...]", about: $about, more: "", flags: &[], http: true, run: $reason,
+            name: $command, operands: "[ARGS...]", rest: Rest::Refused, about: $about, more: "",
+            flags: &[], http: true, run: $reason,
         };
     )*};
 }

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use causeway_config::plan::sources::Sources;
 
 use super::agent::{CONFIG_FORMAT, config_format};
-use super::args::{Command, Input, flag, print_out};
+use super::args::{Command, Input, Rest, flag, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "validate",
     operands: "FILE_OR_DIRECTORY ...",
+    rest: Rest::Flags,
     about: "Validate configuration files and directories",
     more: "",
     flags: &[flag("quiet", "", "Print nothing if the configuration is valid."), CONFIG_FORMAT],
@@ -35,7 +36,7 @@ fn run(input: &Input) -> ExitCode {
     });
     match outcome {
         Ok(warnings) => {
-            if !input.on("quiet") {
+            if !input.bool("quiet") {
                 for warning in warnings {
                     eprintln!("warning: {warning}");
                 }

@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use causeway_config::version::{OURS, SPOKEN};
 use serde_json::json;
 
-use super::args::{Command, FORMAT, Input, pretty, print_out};
+use super::args::{Command, FORMAT, Input, Rest, pretty, print_out};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "version",
     operands: "",
+    rest: Rest::Flags,
     about: "Print the version",
     more: "Linked as `consul`, it prints the version that Consul's scripts expect.",
     flags: &[FORMAT],

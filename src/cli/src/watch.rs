@@ -11,13 +11,14 @@ use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt;
 
 use super::args::child::{Signals, Target};
-use super::args::{Command, Input, child, flag, help, pretty, print_out};
+use super::args::{Command, Input, Rest, child, flag, help, pretty, print_out};
 use super::client::{Api, ApiError};
 
 /// The command.
 pub static COMMAND: Command = Command {
     name: "watch",
     operands: "[CHILD...]",
+    rest: Rest::Child,
     about: "Run a command when data changes",
     more: "The command runs at the start and after each change, with the state as JSON on standard input and the index in CONSUL_INDEX. Flags\n\
            behind its name belong to it. If it fails, the watch ends. Without a command, the state is printed once.",
@@ -136,7 +137,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
 
 /// Runs the child; `false`: a signal came, which was forwarded to it.
 async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signals) -> Result<bool, String> {
-    let shell = input.value("shell").is_none() || input.on("shell");
+    let shell = input.value("shell").is_none() || input.bool("shell");
     let mut command = child::command(&input.operands, shell).map_err(|e| format!("Error executing handler: {e}"))?;
     command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
     let mut child = command.spawn().map_err(|e| format!("Error starting handler: {e}"))?;

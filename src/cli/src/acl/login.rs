@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::format::AclObject;
 use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, misuse, shown};
-use crate::args::{Command, Flag, Input, NAMESPACE, flag, print_out};
+use crate::args::{Command, Flag, Input, NAMESPACE, Rest, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, document, escape};
 
@@ -47,7 +47,8 @@ macro_rules! rows {
     ($($name:ident = $command:literal, $about:literal, [$($flag:expr),*], $run:expr;)*) => {$(
         /// As in `about`.
         pub static $name: Command = Command {
-            name: $command, operands: "", about: $about, more: "", flags: &[$($flag),*], http: true, run: $run,
+            name: $command, operands: "", rest: Rest::Flags, about: $about, more: "",
+            flags: &[$($flag),*], http: true, run: $run,
         };
     )*};
 }
@@ -86,7 +87,7 @@ fn list<T: AclObject>(input: &Input) -> ExitCode {
     client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
         let of = said(input, "method").map(|m| format!("?authmethod={}", escape(m, false))).unwrap_or_default();
         let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
-        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.on("meta"))))
+        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
     })
 }
 
@@ -98,7 +99,7 @@ fn get(api: &Api, path: &str) -> Result<Option<Value>, ApiError> {
 
 fn put<T: AclObject>(input: &Input, api: &Api, path: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let made = api.request("PUT", path, body.to_string())?.json()?;
-    Ok(shown(input, &made, |object: &T| object.format(false, input.on("meta"))))
+    Ok(shown(input, &made, |object: &T| object.format(false, input.bool("meta"))))
 }
 
 fn method_path(name: &str) -> String {
@@ -208,7 +209,7 @@ fn method_read(input: &Input) -> ExitCode {
     client::run(input, &format!("Error reading auth method {name:?}"), |api| {
         let found = get(api, &method_path(name))?;
         Ok(match found {
-            Some(it) => shown(input, &it, |method: &AuthMethod| method.format(false, input.on("meta"))),
+            Some(it) => shown(input, &it, |method: &AuthMethod| method.format(false, input.bool("meta"))),
             None => no_method(name),
         })
     })
@@ -224,7 +225,7 @@ fn method_update(input: &Input) -> ExitCode {
     };
     client::run(input, &format!("Error updating auth method {name:?}"), |api| {
         let Some(mut it) = get(api, &method_path(name))? else { return Ok(no_method(name)) };
-        if input.on("no-merge") {
+        if input.bool("no-merge") {
             it = json!({ "Name": it["Name"], "Type": it["Type"] });
         }
         set(&mut it, input, METHOD_FIELDS);
@@ -311,7 +312,7 @@ fn rule_read(input: &Input) -> ExitCode {
             Err(code) => return Ok(code),
         };
         Ok(match get(api, &rule_path(&id))? {
-            Some(it) => shown(input, &it, |rule: &BindingRule| rule.format(false, input.on("meta"))),
+            Some(it) => shown(input, &it, |rule: &BindingRule| rule.format(false, input.bool("meta"))),
             None => no_rule(&id),
         })
     })
@@ -321,7 +322,7 @@ fn rule_update(input: &Input) -> ExitCode {
     let Some(id) = said(input, "id") else {
         return misuse("Cannot update a binding rule without specifying the -id parameter");
     };
-    if input.on("no-merge") && said(input, "bind-name").is_none() {
+    if input.bool("no-merge") && said(input, "bind-name").is_none() {
         return misuse("Missing required '-bind-name' flag");
     }
     client::run(input, &format!("Error updating binding rule {id:?}"), |api| {
@@ -330,7 +331,7 @@ fn rule_update(input: &Input) -> ExitCode {
             Err(code) => return Ok(code),
         };
         let Some(mut it) = get(api, &rule_path(&id))? else { return Ok(no_rule(&id)) };
-        if input.on("no-merge") {
+        if input.bool("no-merge") {
             it = json!({ "ID": it["ID"], "AuthMethod": it["AuthMethod"], "BindType": "service" });
         }
         if let Err(text) = set_rule(&mut it, input) {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use causeway_api::documents::acl::PrimaryMove;
 
-use crate::args::{Command, Input, flag, print_out};
+use crate::args::{Command, Input, Rest, flag, print_out};
 use crate::client;
 use crate::client::escape;
 
@@ -12,6 +12,7 @@ use crate::client::escape;
 pub static MOVE: Command = Command {
     name: "acl primary move",
     operands: "",
+    rest: Rest::Flags,
     about: "Move the primary role for access control to another datacenter",
     more: "The current primary stops accepting writes of tokens, policies and roles; the new one takes over once it has replicated everything.\n\
            Tokens stay valid meanwhile. Rejected if the new primary lags behind (GET /v1/acl/replication). The move survives restarts and\n\
@@ -30,7 +31,7 @@ fn move_primary(input: &Input) -> ExitCode {
         eprintln!("Must specify the -to parameter");
         return ExitCode::FAILURE;
     };
-    let force = if input.on("force") { "&force" } else { "" };
+    let force = if input.bool("force") { "&force" } else { "" };
     let path = format!("/v1/acl/primary?to={}{force}", escape(to, false));
     client::run(input, "Error moving the primary datacenter", |api| {
         let PrimaryMove { datacenter: to, term, done } = api.request("PUT", &path, "")?.document()?;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::format::AclObject;
 use super::{misuse, shown};
-use crate::args::{Command, FORMAT, Flag, Input, flag};
+use crate::args::{Command, FORMAT, Flag, Input, Rest, flag};
 use crate::client;
 use crate::client::escape;
 
@@ -24,6 +24,7 @@ const NAME: Flag = flag("name", "string", "Name of the templated policy.");
 pub static LIST: Command = Command {
     name: "acl templated-policy list",
     operands: "",
+    rest: Rest::Flags,
     about: "List templated policies",
     more: "",
     flags: &[FORMAT],
@@ -34,6 +35,7 @@ pub static LIST: Command = Command {
 pub static PREVIEW: Command = Command {
     name: "acl templated-policy preview",
     operands: "",
+    rest: Rest::Flags,
     about: "Show the policy that a templated policy gives",
     more: "",
     flags: &[NAME, VARIABLE, FORMAT],
@@ -44,6 +46,7 @@ pub static PREVIEW: Command = Command {
 pub static READ: Command = Command {
     name: "acl templated-policy read",
     operands: "",
+    rest: Rest::Flags,
     about: "Show a templated policy",
     more: "",
     flags: &[NAME, FORMAT],

@@ -6,12 +6,13 @@ use causeway_proto::access::{RuleError, Ruleset};
 use causeway_util::hcl;
 
 use super::{misuse, read_rules};
-use crate::args::{Command, Input, flag, print_out};
+use crate::args::{Command, Input, Rest, flag, print_out};
 
 /// `acl translate-rules`.
 pub static COMMAND: Command = Command {
     name: "acl translate-rules",
     operands: "RULES",
+    rest: Rest::Flags,
     about: "Translate ACL rules from before Consul 1.4",
     more: "RULES is the text of the rules, @FILE, or - for standard input. Needs no agent.",
     flags: &[
@@ -31,7 +32,7 @@ fn run(input: &Input) -> ExitCode {
     let [rules] = input.operands.as_slice() else {
         return misuse("Error! Missing TRANSLATE argument");
     };
-    if input.on("token-accessor") || input.on("token-secret") {
+    if input.bool("token-accessor") || input.bool("token-secret") {
         return misuse(NO_RULES);
     }
     match read_rules(rules) {

@@ -55,7 +55,7 @@ pub fn help(command: &Command) -> String {
         (name, f.doc.to_owned())
     };
     section("Command options", command.flags.iter().map(show).collect());
-    if command.name == "agent" {
+    if command.takes_options() {
         section("Configuration options (each has a key in the files, too)", options::help());
     }
     if command.http {

@@ -81,21 +81,21 @@ impl Command {
         own_datacenter: impl FnOnce() -> Option<String>,
     ) -> Result<(), UnusedFlag> {
         let value = |flag: &str| input.value(flag).filter(|value| !value.is_empty());
-        if input.on("stale") && !self.offers("stale") {
+        if input.bool("stale") && !self.offers("stale") {
             return Err(UnusedFlag::Stale(self.name));
         }
         if self.name == "members" && value("segment").is_some_and(|segment| segment != "_all") {
             return Err(UnusedFlag::Segment);
         }
         for &(_, flag, switches) in DEPENDENT.iter().filter(|(command, ..)| *command == self.name) {
-            if value(flag).is_some_and(|value| value != "0") && !switches.iter().any(|switch| input.on(switch)) {
+            if value(flag).is_some_and(|value| value != "0") && !switches.iter().any(|switch| input.bool(switch)) {
                 return Err(UnusedFlag::Alone(flag, switches.join(" or -")));
             }
         }
 
         let is_local = !self.offers("datacenter")
             || OF_THE_DATACENTER.contains(&self.name)
-            || self.name == "rtt" && input.on("wan")
+            || self.name == "rtt" && input.bool("wan")
             || self.name == "watch" && value("type") == Some("event");
         match value("datacenter").filter(|_| is_local) {
             Some(name) if !own_datacenter().is_some_and(|own| own.eq_ignore_ascii_case(name)) => {

@@ -42,7 +42,7 @@ impl Setup {
             port_base: number("port-base", 21_000, 60_000)?,
             http_port: number("http-port", 8500, 65_000)?,
             dns_port: number("dns-port", 8600, 65_000)?,
-            quiet: input.on("quiet"),
+            quiet: input.bool("quiet"),
         })
     }
 }

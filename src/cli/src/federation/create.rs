@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::folder::{Secrets, Site, TokenSpec, Tokens, addresses, is_plain};
 use super::{FederationError, write};
-use crate::args::{Command, Input, flag, print_out};
+use crate::args::{Command, Input, Rest, flag, print_out};
 
 /// File of the authority.
 const CA: &str = "consul-agent-ca.pem";
@@ -19,6 +19,7 @@ const CA_KEY: &str = "consul-agent-ca-key.pem";
 pub static CREATE: Command = Command {
     name: "federation create",
     operands: "NAME=ADDRESS[,ADDRESS...]...",
+    rest: Rest::Flags,
     about: "Create keys, certificates, tokens and configuration for a new federation",
     more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its gateway does not use 443. One datacenter needs an\n\
            address that the others reach: a public one, or one with port forwarding. The others may name private addresses; they connect\n\
@@ -117,7 +118,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
             _ => return Err(usage(format!("-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"))),
         }
     }
-    let offline = input.on("offline-ca");
+    let offline = input.bool("offline-ca");
     federate(&mut sites, offline);
     for (at, site) in sites.iter().enumerate() {
         if sites[..at].iter().any(|other| other.name == site.name) {

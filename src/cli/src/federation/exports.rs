@@ -4,13 +4,14 @@ use std::process::ExitCode;
 
 use causeway_api::documents::exports::{Export, Exports, Replica};
 
-use crate::args::{Command, FORMAT, Input, columns, print_out};
+use crate::args::{Command, FORMAT, Input, Rest, columns, print_out};
 use crate::client;
 
 /// `federation exports`.
 pub static EXPORTS: Command = Command {
     name: "federation exports",
     operands: "",
+    rest: Rest::Flags,
     about: "Show which requests other datacenters may send here; with -datacenter, which ones this one may send there",
     more: "Configured by \"exports\" on the servers (`causeway reference config`).",
     flags: &[FORMAT],
@@ -21,6 +22,7 @@ pub static EXPORTS: Command = Command {
 pub static REPLICATION: Command = Command {
     name: "kv replication",
     operands: "",
+    rest: Rest::Flags,
     about: "Show key prefixes that are replicated from other datacenters, and their lag",
     more: "Configured by \"kv_replication\" on the servers. Exit code 2 if a replica is not in sync.",
     flags: &[FORMAT],

@@ -14,12 +14,13 @@ use causeway_gateway::federation::join::{JoinError, JoinGrant, Keys, Kind, Purpo
 
 use super::folder::{self, Site};
 use super::{FederationError, disk, write};
-use crate::args::{Command, Input, flag, print_out};
+use crate::args::{Command, Input, Rest, flag, print_out};
 
 /// The command.
 pub static JOIN: Command = Command {
     name: "federation join",
     operands: "TOKEN",
+    rest: Rest::Flags,
     about: "Join a federation as a new datacenter: create its keys, certificates and configuration",
     more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the folder of this datacenter,\n\
            as `federation create` makes it: `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` sets the\n\

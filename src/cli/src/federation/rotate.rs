@@ -12,7 +12,7 @@ use causeway_api::documents::operator::Rotation;
 use retries::{Retries, is_passing};
 
 use super::misuse;
-use crate::args::{Command, Input, flag, print_out};
+use crate::args::{Command, Input, Rest, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, escape};
 
@@ -23,6 +23,7 @@ const TIMEOUT: i64 = 300 * 1_000_000_000;
 pub static ROTATE: Command = Command {
     name: "federation rotate",
     operands: "gossip|tokens|authority",
+    rest: Rest::Flags,
     about: "Replace the gossip keys, the tokens or the certificate authority of all datacenters",
     more: "gossip: each datacenter makes a new key for itself. tokens: those that `federation create` and `join` made; ask the primary datacenter.\n\
            authority: a new one, and new certificates for all nodes; needs the old key, which stands beside CONSUL_CACERT or is named by -key.\n\
@@ -52,7 +53,7 @@ fn run(input: &Input) -> ExitCode {
         "authority" => authority::rotate,
         other => return misuse(&format!("Cannot rotate {other:?}: write gossip, tokens or authority")),
     };
-    let time = match input.time("timeout", TIMEOUT).map(u64::try_from) {
+    let time = match input.duration("timeout", TIMEOUT).map(u64::try_from) {
         Ok(Ok(time)) => Duration::from_nanos(time),
         Ok(Err(_)) => return misuse("-timeout must not be negative"),
         Err(error) => return misuse(&error),
