@@ -4,12 +4,13 @@
 mod refresh;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::ServicesReply;
 use causeway_proto::meta::AnswerMeta;
 use http::{HeaderMap, HeaderName, header};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::refresh::{Fetch, Refreshed};
 use super::message::failure::Failure;
@@ -32,7 +33,7 @@ impl<T> Default for Entries<T> {
 
 impl<T> Entries<T> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Arc<T>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The cached response and its age, if it is younger than `most`.

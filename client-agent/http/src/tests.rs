@@ -678,8 +678,8 @@ async fn clients_have_a_limit_of_connections() {
 
 #[tokio::test]
 async fn a_socket_in_the_file_system() {
-    let path = std::env::temp_dir().join(format!("causeway-http-{}.sock", std::process::id()));
-    let _ = std::fs::remove_file(&path);
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("http.sock");
     let agent = Agent::new();
     let listener = UnixListener::bind(&path).unwrap();
     let stop = CancellationToken::new();
@@ -690,7 +690,6 @@ async fn a_socket_in_the_file_system() {
     assert!(to_end(&mut client).await.contains("127.0.0.1:18300"));
     stop.cancel();
     task.await.unwrap();
-    let _ = std::fs::remove_file(&path);
 }
 
 /// Texts and fields are those of Consul 1.8.7.

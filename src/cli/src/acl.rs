@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::format::AclObject;
 use super::args::printable::printable;
-use super::args::{Command, Flag, Input, NAMESPACE, Rest, flag, pretty, print_out};
+use super::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, pretty, print_out};
 use super::client::{self, Api, ApiError, Document, document, escape};
 
 pub(super) const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
@@ -85,11 +85,6 @@ rows! {
     ROLE_DELETE = "acl role delete", "", "Delete a role", [ID, NAME, NAMESPACE], |input| delete::<Role>(input);
 }
 
-pub(super) fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 /// Formats a response as requested: by `format`, or as JSON with all its fields.
 fn formatted<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> Result<String, String> {
     match input.value("format").unwrap_or("pretty") {
@@ -106,7 +101,7 @@ fn formatted<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -
 fn shown<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> ExitCode {
     match formatted(input, response, format) {
         Ok(text) => print_out(&text),
-        Err(text) => return misuse(&text),
+        Err(text) => return fail(&text),
     }
     ExitCode::SUCCESS
 }
@@ -127,9 +122,9 @@ fn bootstrap(input: &Input) -> ExitCode {
         [] => String::new(),
         [file] => match read(file) {
             Ok(secret) => json!({ "BootstrapSecret": secret.trim() }).to_string(),
-            Err(e) => return misuse(&format!("Error loading the secret: {e}")),
+            Err(e) => return fail(&format!("Error loading the secret: {e}")),
         },
-        more => return misuse(&format!("Too many arguments (expected at most 1, got {})", more.len())),
+        more => return fail(&format!("Too many arguments (expected at most 1, got {})", more.len())),
     };
     client::run(input, "Failed ACL bootstrapping", |api| {
         let made = api.request("PUT", "/v1/acl/bootstrap", body)?.json()?;
@@ -138,11 +133,11 @@ fn bootstrap(input: &Input) -> ExitCode {
 }
 
 fn set_agent_token(input: &Input) -> ExitCode {
-    let [of, secret] = input.operands.as_slice() else { return misuse("Incorrect number of arguments") };
+    let [of, secret] = input.operands.as_slice() else { return fail("Incorrect number of arguments") };
     let path = match of.as_str() {
         "default" | "agent" | "replication" | "dns" | "config_file_service_registration" => of.as_str(),
         "master" | "recovery" => "agent_master",
-        _ => return misuse("Unknown token type"),
+        _ => return fail("Unknown token type"),
     };
     client::run(input, &format!("Failed to set ACL token {of:?}"), |api| {
         api.put(&format!("/v1/agent/token/{path}"), json!({ "Token": secret }).to_string())?;
@@ -234,15 +229,15 @@ fn with<T: AclObject>(
 ) -> ExitCode {
     let said = |name: &str| input.value(name).is_some_and(|v| !v.is_empty());
     if T::SINGULAR == "token" && !said("id") {
-        return misuse("Must specify the -id parameter");
+        return fail("Must specify the -id parameter");
     }
     if !said("id") && !said("name") {
-        return misuse("Must specify either the -id or -name parameters");
+        return fail("Must specify either the -id or -name parameters");
     }
     client::run(input, words, |api| match find::<T>(api, input) {
         Ok(id) => body(api, &id),
         Err(LookupError::Api(error)) => Err(error),
-        Err(LookupError::Words(text)) => Ok(misuse(&format!("Error determining {} ID: {text}", T::SINGULAR))),
+        Err(LookupError::Words(text)) => Ok(fail(&format!("Error determining {} ID: {text}", T::SINGULAR))),
     })
 }
 
@@ -272,15 +267,15 @@ fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Result
 fn token_create(input: &Input) -> ExitCode {
     let nodes = match nodes(input) {
         Ok(nodes) => nodes,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let templated = match templates::of_flags(input) {
         Ok(templated) => templated,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let (policies, roles, services) = (links(input, "policy"), links(input, "role"), services(input));
     if [&policies, &roles, &services, &nodes, &templated].iter().all(|given| given.is_empty()) {
-        return misuse(
+        return fail(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
         );
     }
@@ -331,15 +326,15 @@ fn changed(value: &mut Value, key: &str, said: Vec<Value>, merge: bool) {
 
 fn token_update(input: &Input) -> ExitCode {
     if input.bool("upgrade-legacy") {
-        return misuse("Can't use -upgrade-legacy on a non-legacy token");
+        return fail("Can't use -upgrade-legacy on a non-legacy token");
     }
     let nodes = match nodes(input) {
         Ok(nodes) => nodes,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let templated = match templates::of_flags(input) {
         Ok(templated) => templated,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     with::<Token>(input, "Failed to update token", |api, id| {
         let mut it = api.get(&format!("/v1/acl/token/{}", escape(id, false)))?;
@@ -368,14 +363,14 @@ fn token_clone(input: &Input) -> ExitCode {
 
 fn policy_create(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|n| !n.is_empty()) else {
-        return misuse("Missing require '-name' flag");
+        return fail("Missing require '-name' flag");
     };
     if input.value("from-token").is_some() || input.bool("token-secret") {
-        return misuse(&format!("Error loading rules: {}", self::translate::NO_RULES));
+        return fail(&format!("Error loading rules: {}", self::translate::NO_RULES));
     }
     let rules = match rules(input) {
         Ok(rules) => rules.unwrap_or_default(),
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let body = json!({
         "Name": name, "Description": input.value("description").unwrap_or_default(), "Rules": rules,
@@ -401,7 +396,7 @@ fn begun<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiE
 fn policy_update(input: &Input) -> ExitCode {
     let rules = match rules(input) {
         Ok(rules) => rules,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     with::<Policy>(input, "Error updating policy", |api, id| {
         let mut it = begun::<Policy>(input, api, id)?;
@@ -417,19 +412,19 @@ fn policy_update(input: &Input) -> ExitCode {
 
 fn role_create(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|n| !n.is_empty()) else {
-        return misuse("Missing require '-name' flag");
+        return fail("Missing require '-name' flag");
     };
     let nodes = match nodes(input) {
         Ok(nodes) => nodes,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let templated = match templates::of_flags(input) {
         Ok(templated) => templated,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let (policies, services) = (links(input, "policy"), services(input));
     if [&policies, &services, &nodes, &templated].iter().all(|given| given.is_empty()) {
-        return misuse(
+        return fail(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
         );
     }
@@ -442,15 +437,15 @@ fn role_create(input: &Input) -> ExitCode {
 
 fn role_update(input: &Input) -> ExitCode {
     if input.value("id").is_none_or(str::is_empty) {
-        return misuse("Cannot update a role without specifying the -id parameter");
+        return fail("Cannot update a role without specifying the -id parameter");
     }
     let nodes = match nodes(input) {
         Ok(nodes) => nodes,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     let templated = match templates::of_flags(input) {
         Ok(templated) => templated,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     with::<Role>(input, "Error updating role", |api, id| {
         let mut it = begun::<Role>(input, api, id)?;

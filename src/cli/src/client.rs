@@ -4,7 +4,7 @@ pub(crate) mod store;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use causeway_rpc::dial::http1;
 use causeway_util::boolean;
 pub use causeway_util::percent::encode as escape;
 use http_body_util::{BodyExt, Full};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -397,7 +398,7 @@ impl Api {
     async fn exchange(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {
         let begun = self.dial(request).await?;
         if let Some(notice) = begun.headers().get("x-causeway-notice").and_then(|text| text.to_str().ok()) {
-            *self.notice.lock().unwrap_or_else(PoisonError::into_inner) = Some(printable(notice).into_owned());
+            *self.notice.lock() = Some(printable(notice).into_owned());
         }
         Ok(begun)
     }
@@ -494,7 +495,7 @@ fn run_any(input: &Input, words: &str, body: Body<'_>) -> ExitCode {
         Err(e) => return failed(e),
     };
     let code = body(&api).unwrap_or_else(failed);
-    if let Some(notice) = &*api.notice.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(notice) = &*api.notice.lock() {
         eprintln!("Warning: {notice}");
     }
     code

@@ -7,7 +7,7 @@ use causeway_api::documents::catalog::ConfigEntryName;
 use causeway_util::text;
 use serde_json::Value;
 
-use super::args::{Command, Flag, Input, NAMESPACE, Rest, flag, is_terminal, name, pretty, print_out};
+use super::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, is_terminal, name, pretty, print_out};
 use super::client::{self, escape};
 
 const KIND: Flag =
@@ -69,15 +69,10 @@ pub static DELETE: Command = Command {
     run: delete,
 };
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 /// A required flag.
 fn needed<'a>(input: &'a Input, name: &str) -> Result<&'a str, ExitCode> {
     let value = input.value(name).filter(|v| !v.is_empty());
-    value.ok_or_else(|| misuse(&format!("Must specify the -{name} parameter")))
+    value.ok_or_else(|| fail(&format!("Must specify the -{name} parameter")))
 }
 
 /// Parses an entry in JSON or HCL.
@@ -92,7 +87,7 @@ fn entry(text: &str) -> Result<Value, String> {
 
 fn write(input: &Input) -> ExitCode {
     let [file] = input.operands.as_slice() else {
-        return misuse("Must provide exactly one positional argument to specify the config entry to write");
+        return fail("Must provide exactly one positional argument to specify the config entry to write");
     };
     let data = match file.as_str() {
         "-" => {
@@ -103,15 +98,15 @@ fn write(input: &Input) -> ExitCode {
     };
     let data = match data {
         Ok(data) => data,
-        Err(e) => return misuse(&format!("Failed to load data: {file}: {e}")),
+        Err(e) => return fail(&format!("Failed to load data: {file}: {e}")),
     };
     let value = match text::decode(&data).map_err(|e| format!("{file} {e}")).and_then(entry) {
         Ok(value) => value,
-        Err(e) => return misuse(&format!("Failed to decode config entry input: {e}")),
+        Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
     let (kind, name) = match causeway_api::config_entry::config_entry(&value) {
         Ok(entry) => (entry.kind, entry.name),
-        Err(e) => return misuse(&format!("Failed to decode config entry input: {e}")),
+        Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
     let words = format!("Error writing config entry {kind}/{name}");
     client::run(input, &words, |api| {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use causeway_api::documents::agent::FiredEvent;
 
-use super::args::{Command, Input, Rest, flag, help, print_out};
+use super::args::{Command, Input, Rest, fail, flag, help, print_out};
 use super::client::{self, escape};
 
 /// The command.
@@ -25,23 +25,18 @@ pub static COMMAND: Command = Command {
     run: fire,
 };
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn fire(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|v| !v.is_empty()) else {
-        return misuse(&format!("Event name must be specified\n\n{}", help(&COMMAND)));
+        return fail(&format!("Event name must be specified\n\n{}", help(&COMMAND)));
     };
     let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
     if given("tag").is_some() && given("service").is_none() {
-        return misuse("Cannot provide tag filter without service filter.");
+        return fail("Cannot provide tag filter without service filter.");
     }
     let payload = match input.operands.as_slice() {
         [] => String::new(),
         [payload] => payload.clone(),
-        _ => return misuse("Too many command line arguments."),
+        _ => return fail("Too many command line arguments."),
     };
     let filters = ["node", "service", "tag"]
         .into_iter()

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::args::child::Signals;
 use super::args::printable::cell;
-use super::args::{Command, Input, Rest, flag, help, print_out};
+use super::args::{Command, Input, Rest, fail, flag, help, print_out};
 use super::client::store::{self, BlockingOptions, Condition, join};
 use super::client::{Api, ApiError, escape};
 
@@ -162,33 +162,28 @@ fn lines(node: &str, arrow: bool, text: &str) -> String {
     format!("{}\n", all.trim_end())
 }
 
-fn complain(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn run(input: &Input) -> ExitCode {
     let job = match Job::read(input, &mut std::io::stdin()) {
         Ok(job) => job,
-        Err(text) => return complain(&text),
+        Err(text) => return fail(&text),
     };
     let api = match Api::new(input) {
         Ok(api) => api,
-        Err(e) => return complain(&format!("Error connecting to Consul agent: {e}")),
+        Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
     };
     let own = match api.agent_config() {
         Ok(own) => own,
-        Err(e) => return complain(&format!("Error querying Consul agent: {e}")),
+        Err(e) => return fail(&format!("Error querying Consul agent: {e}")),
     };
     let elsewhere = input.value("datacenter").filter(|dc| !dc.is_empty() && own.datacenter != **dc);
     api.block_on(async {
         let mut signals = match Signals::listen() {
             Ok(signals) => signals,
-            Err(e) => return complain(&format!("Cannot listen for signals: {e}")),
+            Err(e) => return fail(&format!("Cannot listen for signals: {e}")),
         };
         let session = match session(&api, &job, &own, elsewhere).await {
             Ok(session) => session,
-            Err(e) => return complain(&format!("Failed to create session: {e}")),
+            Err(e) => return fail(&format!("Failed to create session: {e}")),
         };
         if job.verbose {
             print_out(&format!("Created remote execution session: {session}\n"));
@@ -202,7 +197,7 @@ fn run(input: &Input) -> ExitCode {
         // The session first: without it agents can no longer write keys.
         let _ = timeout(END, store::destroy_session(&api, &session)).await;
         let _ = timeout(END, store::delete_tree(&api, &join(&[&job.prefix, &session]))).await;
-        outcome.unwrap_or_else(|text| complain(&text))
+        outcome.unwrap_or_else(|text| fail(&text))
     })
 }
 

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use self::access::TokenPlan;
 use super::args::printable::{cell, printable};
-use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError, document};
 
 /// `federation token create`.
@@ -142,11 +142,6 @@ pub static DOCTOR: Command = Command {
     run: doctor,
 };
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn wants_json(input: &Input) -> bool {
     input.value("format") == Some("json") || input.bool("json")
 }
@@ -161,23 +156,23 @@ fn token(input: &Input) -> ExitCode {
         [word] if word == "create" => input.value("datacenter"),
         // Accepts `-renew dc3`.
         [word, name] if word == "create" && input.value("datacenter").is_none() => Some(name.as_str()),
-        _ => return misuse("Usage: causeway federation token create --datacenter NAME [options]"),
+        _ => return fail("Usage: causeway federation token create --datacenter NAME [options]"),
     };
     let Some(datacenter) = named else {
-        return misuse("Missing --datacenter: the name of the datacenter that the token is for");
+        return fail("Missing --datacenter: the name of the datacenter that the token is for");
     };
     let datacenter = match causeway_proto::name::own_datacenter(datacenter) {
         Ok(name) => name,
-        Err(error) => return misuse(&format!("Error creating the token: {error}")),
+        Err(error) => return fail(&format!("Error creating the token: {error}")),
     };
     let purpose = match (input.bool("gateway"), input.bool("renew")) {
         (false, false) => "",
         (true, false) => "gateway",
         (false, true) => "renewal",
-        (true, true) => return misuse("A token is for another gateway or for new certificates: -gateway or -renew"),
+        (true, true) => return fail("A token is for another gateway or for new certificates: -gateway or -renew"),
     };
     if input.bool("forgotten") && purpose.is_empty() {
-        return misuse("-forgotten goes with -gateway or -renew");
+        return fail("-forgotten goes with -gateway or -renew");
     }
     client::run(input, "Error creating the token", |api| {
         let without = |error: client::ApiError| {
@@ -326,13 +321,13 @@ fn status_row(status: &DatacenterStatus) -> Vec<String> {
 
 /// Runs `federation why`.
 fn explain(input: &Input) -> ExitCode {
-    let [name] = input.operands.as_slice() else { return misuse("Usage: causeway federation why DATACENTER") };
+    let [name] = input.operands.as_slice() else { return fail("Usage: causeway federation why DATACENTER") };
     client::run(input, "Error asking for the datacenter", |api| {
         let response = api.get(DATACENTERS_PATH)?;
         let datacenters: Vec<DatacenterStatus> = document(&response)?;
         let Some(position) = datacenters.iter().position(|status| status.datacenter.eq_ignore_ascii_case(name)) else {
             let known: Vec<&str> = datacenters.iter().map(|status| status.datacenter.as_str()).collect();
-            return Ok(misuse(&format!(
+            return Ok(fail(&format!(
                 "No path to datacenter {name}: never heard of, or removed, as `causeway federation doctor {name}` says. Known: {}",
                 known.join(", ")
             )));
@@ -394,11 +389,11 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
 
 fn remove(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else {
-        return misuse("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
+        return fail("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
     };
     let (undo, old) = (input.bool("undo"), input.bool("old-certificates"));
     if old && !undo {
-        return misuse("-old-certificates goes with -undo");
+        return fail("-old-certificates goes with -undo");
     }
     client::run(input, "Error changing the federation", |api| {
         let verb = if undo { "readmit" } else { "remove" };
@@ -467,10 +462,10 @@ fn readmit_tokens(api: &client::Api, name: &str) {
 
 fn gateway(input: &Input) -> ExitCode {
     let [verb, name] = input.operands.as_slice() else {
-        return misuse("Usage: causeway federation gateway remove NAME");
+        return fail("Usage: causeway federation gateway remove NAME");
     };
     if verb != "remove" {
-        return misuse("Usage: causeway federation gateway remove NAME");
+        return fail("Usage: causeway federation gateway remove NAME");
     }
     client::run(input, "Error removing the gateway", |api| {
         api.put(&format!("/v1/federation/gateway/remove/{}", client::escape(name, false)), "")?;
@@ -483,12 +478,12 @@ fn doctor(input: &Input) -> ExitCode {
     let name = input.operands.first().map(String::as_str).unwrap_or_default();
     if let Some(dir) = input.value("config-dir") {
         if !name.is_empty() {
-            return misuse("With -config-dir, gateway.peers are checked: leave out the datacenter");
+            return fail("With -config-dir, gateway.peers are checked: leave out the datacenter");
         }
         let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
         return match plan.map_err(|e| e.to_string()).and_then(|plan| causeway_node::examine_peers(&plan)) {
-            Ok(found) => report(input, &json!(found)).unwrap_or_else(|error| misuse(&error.to_string())),
-            Err(error) => misuse(&format!("Cannot check {dir}: {error}")),
+            Ok(found) => report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string())),
+            Err(error) => fail(&format!("Cannot check {dir}: {error}")),
         };
     }
     let mut is_shut_out = false;

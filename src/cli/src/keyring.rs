@@ -8,7 +8,7 @@ use causeway_api::documents::operator::Keyring;
 use serde_json::json;
 
 use super::args::printable::printable;
-use super::args::{Command, Input, Rest, flag, help, print_out};
+use super::args::{Command, Input, Rest, fail, flag, help, print_out};
 use super::client::{self, escape};
 
 /// The command.
@@ -45,11 +45,6 @@ pub static COMMAND: Command = Command {
 };
 
 const PATH: &str = "/v1/operator/keyring";
-
-fn fail(words: &str) -> ExitCode {
-    eprintln!("{words}");
-    ExitCode::FAILURE
-}
 
 /// Formats the installed keys, or only the `primary` ones. The second text has the errors.
 fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {

@@ -12,7 +12,7 @@ use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
 use super::args::child::{GRACE, Signals, Target};
-use super::args::{Command, Input, Rest, child, flag, print_out};
+use super::args::{Command, Input, Rest, child, fail, flag, print_out};
 use super::client::store::{self, BlockingOptions, join};
 use super::client::{Api, ApiError};
 
@@ -146,27 +146,22 @@ impl LockOptions {
     }
 }
 
-fn complain(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn run(input: &Input) -> ExitCode {
     let given = match LockOptions::read(input) {
         Ok(given) => given,
-        Err(text) => return complain(&text),
+        Err(text) => return fail(&text),
     };
     let api = match Api::new(input) {
         Ok(api) => api,
-        Err(e) => return complain(&format!("Error connecting to Consul agent: {e}")),
+        Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
     };
     if let Err(e) = api.get("/v1/agent/self") {
-        return complain(&format!("Error querying Consul agent: {e}"));
+        return fail(&format!("Error querying Consul agent: {e}"));
     }
     api.block_on(async {
         match Signals::listen() {
             Ok(signals) => Box::pin(hold(&api, &given, signals)).await,
-            Err(e) => complain(&format!("Cannot listen for signals: {e}")),
+            Err(e) => fail(&format!("Cannot listen for signals: {e}")),
         }
     })
 }
@@ -258,7 +253,7 @@ async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode 
     given.say("Attempting lock acquisition");
     let lock = match Lock::prepare(api, given).await {
         Ok(lock) => lock,
-        Err(e) => return complain(&format!("Lock acquisition failed: failed to create session: {e}")),
+        Err(e) => return fail(&format!("Lock acquisition failed: failed to create session: {e}")),
     };
     let renewed = store::keep_session(api, &lock.session);
     tokio::pin!(renewed);
@@ -272,7 +267,7 @@ async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode 
         other => {
             // Also deletes a contender's key.
             let _ = timeout(END, store::destroy_session(api, &lock.session)).await;
-            return complain(&match other {
+            return fail(&match other {
                 Err(e) => format!("Lock acquisition failed: {e}"),
                 Ok(_) => "Shutdown triggered or timeout during lock acquisition".to_owned(),
             });
@@ -289,12 +284,12 @@ async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode 
         run_child(given, &mut signals, &mut lost).await
     };
     if let Err(e) = lock.release().await {
-        return complain(&format!("Lock release failed: {e}"));
+        return fail(&format!("Lock release failed: {e}"));
     }
     match lock.clean().await {
         Ok(()) => given.say("Cleanup succeeded"),
         Err(LockError::InUse) => given.say("Cleanup aborted, lock in use"),
-        Err(e) => return complain(&format!("Lock cleanup failed: {e}")),
+        Err(e) => return fail(&format!("Lock cleanup failed: {e}")),
     }
     if failed && given.child_code { ExitCode::from(2) } else { ExitCode::SUCCESS }
 }

@@ -9,7 +9,7 @@ use causeway_util::{boolean, duration};
 use serde_json::Value;
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Input, Rest, columns, flag, print_out};
+use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
 use super::client::{self, ApiError, document, escape};
 
 /// `operator raft list-peers`.
@@ -219,11 +219,6 @@ fn feature_level(input: &Input) -> ExitCode {
     })
 }
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn list_peers(input: &Input) -> ExitCode {
     client::run(input, "Error getting peers", |api| {
         let configuration: RaftConfiguration = api.read("/v1/operator/raft/configuration")?;
@@ -247,8 +242,8 @@ fn list_peers(input: &Input) -> ExitCode {
 fn remove_peer(input: &Input) -> ExitCode {
     let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
     let (what, value) = match (given("id"), given("address")) {
-        (None, None) => return misuse("Error removing peer: an address or id is required for the peer to remove"),
-        (Some(_), Some(_)) => return misuse("Error removing peer: cannot give both an address and id"),
+        (None, None) => return fail("Error removing peer: an address or id is required for the peer to remove"),
+        (Some(_), Some(_)) => return fail("Error removing peer: cannot give both an address and id"),
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
     };
@@ -311,7 +306,7 @@ fn set_config(input: &Input) -> ExitCode {
     let wanted = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
     let wanted: Vec<_> = match wanted.collect() {
         Ok(wanted) => wanted,
-        Err(reason) => return misuse(&reason),
+        Err(reason) => return fail(&reason),
     };
     client::run(input, "Error setting Autopilot configuration", |api| {
         let mut config = api.get(CONFIG)?;
@@ -321,7 +316,7 @@ fn set_config(input: &Input) -> ExitCode {
         }
         let done = api.put(&format!("{CONFIG}?cas={index}"), config.to_string())?;
         if done.trim_ascii() != b"true" {
-            return Ok(misuse("Configuration could not be atomically updated, please try again"));
+            return Ok(fail("Configuration could not be atomically updated, please try again"));
         }
         print_out("Configuration updated!\n");
         Ok(ExitCode::SUCCESS)
@@ -369,7 +364,7 @@ fn state(input: &Input) -> ExitCode {
     let json = match input.value("format") {
         None | Some("pretty") => false,
         Some("json") => true,
-        Some(other) => return misuse(&format!("Invalid output format {other:?}: pretty or json")),
+        Some(other) => return fail(&format!("Invalid output format {other:?}: pretty or json")),
     };
     client::run(input, "Error querying Autopilot state", |api| {
         let state = api.get("/v1/operator/autopilot/state")?;

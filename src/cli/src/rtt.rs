@@ -6,7 +6,7 @@ use causeway_api::documents::coordinate::{DatacenterCoordinates, NodeCoordinate}
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::vivaldi;
 
-use super::args::{Command, Input, Rest, flag, help, print_out};
+use super::args::{Command, Input, Rest, fail, flag, help, print_out};
 use super::client::{self, Api, ApiError};
 
 /// The command.
@@ -48,11 +48,6 @@ fn pair(all: &[(String, String, Coordinate)], nodes: &[String; 2]) -> Result<(Co
 /// Splits `name.datacenter` at the last dot.
 fn split(node: &str) -> Option<(&str, &str)> {
     node.rsplit_once('.').filter(|(name, dc)| !name.is_empty() && !dc.is_empty())
-}
-
-fn fail(words: &str) -> ExitCode {
-    eprintln!("{words}");
-    ExitCode::FAILURE
 }
 
 /// Reads the [`entries`] of the nodes of this datacenter, or of the servers of all (`wan`).

@@ -13,7 +13,7 @@ use causeway_util::duration;
 use serde_json::{Map, Value, json};
 
 use super::args::printable::printable;
-use super::args::{Command, Input, NAMESPACE, Rest, flag, print_out};
+use super::args::{Command, Input, NAMESPACE, Rest, fail, flag, print_out};
 use super::client::{self, escape, text};
 
 /// `services register`.
@@ -239,33 +239,28 @@ fn from_flags(input: &Input, name: &str) -> Result<Value, String> {
     Ok(Value::Object(service))
 }
 
-fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 fn register(input: &Input) -> ExitCode {
     if input.value("name").is_some() && !input.operands.is_empty() {
-        return misuse("Service registration requires arguments or -id, not both.");
+        return fail("Service registration requires arguments or -id, not both.");
     }
     let services = match input.value("name") {
         Some(name) => match from_flags(input, name) {
             Ok(service) => vec![service],
-            Err(e) => return misuse(&e),
+            Err(e) => return fail(&e),
         },
         None if input.operands.is_empty() => {
-            return misuse("Service registration requires at least one argument or flags.");
+            return fail("Service registration requires at least one argument or flags.");
         }
         None => match from_files(&input.operands) {
             Ok(services) => services.iter().map(service_json).collect(),
-            Err(e) => return misuse(&format!("Error: {e}")),
+            Err(e) => return fail(&format!("Error: {e}")),
         },
     };
     client::run(input, "Error connecting to Consul agent", |api| {
         for service in &services {
             let name = text(service, "Name");
             if let Err(e) = api.put("/v1/agent/service/register", service.to_string()) {
-                return Ok(misuse(&format!("Error registering service {name:?}: {e}")));
+                return Ok(fail(&format!("Error registering service {name:?}: {e}")));
             }
             print_out(&format!("Registered service: {name}\n"));
         }
@@ -277,7 +272,7 @@ fn deregister(input: &Input) -> ExitCode {
     let ids = match input.value("id") {
         Some(id) => Ok(vec![id.to_owned()]),
         None if input.operands.is_empty() => {
-            return misuse("Service deregistration requires at least one argument or -id.");
+            return fail("Service deregistration requires at least one argument or -id.");
         }
         None => from_files(&input.operands).map(|services| {
             services.into_iter().map(|service| if service.id.is_empty() { service.name } else { service.id }).collect()
@@ -285,12 +280,12 @@ fn deregister(input: &Input) -> ExitCode {
     };
     let ids: Vec<String> = match ids {
         Ok(ids) => ids,
-        Err(e) => return misuse(&format!("Error: {e}")),
+        Err(e) => return fail(&format!("Error: {e}")),
     };
     client::run(input, "Error connecting to Consul agent", |api| {
         for id in &ids {
             if let Err(e) = api.put(&format!("/v1/agent/service/deregister/{}", escape(id, false)), "") {
-                return Ok(misuse(&format!("Error deregistering service {id:?}: {e}")));
+                return Ok(fail(&format!("Error deregistering service {id:?}: {e}")));
             }
             print_out(&format!("Deregistered service: {id}\n"));
         }

@@ -14,7 +14,7 @@ use causeway_util::files;
 use prost::Message;
 use serde_json::json;
 
-use super::args::{Command, Input, Rest, columns, flag, print_out};
+use super::args::{Command, Input, Rest, columns, fail, flag, print_out};
 use super::client;
 
 /// `snapshot save`.
@@ -67,17 +67,12 @@ pub static DECODE: Command = Command {
     run: decode,
 };
 
-fn failed(text: &str) -> ExitCode {
-    eprintln!("{text}");
-    ExitCode::FAILURE
-}
-
 /// The file operand.
 fn file(input: &Input) -> Result<&Path, ExitCode> {
     match input.operands.as_slice() {
         [file] => Ok(Path::new(file)),
-        [] => Err(failed("Missing FILE argument")),
-        more => Err(failed(&format!("Too many arguments (expected 1, got {})", more.len()))),
+        [] => Err(fail("Missing FILE argument")),
+        more => Err(fail(&format!("Too many arguments (expected 1, got {})", more.len()))),
     }
 }
 
@@ -90,10 +85,10 @@ fn save(input: &Input) -> ExitCode {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
         let index = match archive::unpack(&body[..]) {
             Ok((Meta { index, .. }, _)) => index,
-            Err(error) => return Ok(failed(&format!("Error verifying snapshot file: {error}"))),
+            Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
         };
         if let Err(error) = files::replace(path, &body, files::PRIVATE) {
-            return Ok(failed(&format!("Error writing snapshot file {}: {error}", path.display())));
+            return Ok(fail(&format!("Error writing snapshot file {}: {error}", path.display())));
         }
         print_out(&format!("Saved and verified snapshot to index {index}\n"));
         Ok(ExitCode::SUCCESS)
@@ -107,7 +102,7 @@ fn restore(input: &Input) -> ExitCode {
     };
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) => return failed(&unopened(path, &error)),
+        Err(error) => return fail(&unopened(path, &error)),
     };
     client::run(input, "Error restoring snapshot", |api| {
         api.request("PUT", "/v1/snapshot", bytes)?.ok()?;
@@ -123,7 +118,7 @@ fn inspect(input: &Input) -> ExitCode {
     };
     let opened = match std::fs::File::open(path) {
         Ok(opened) => opened,
-        Err(error) => return failed(&unopened(path, &error)),
+        Err(error) => return fail(&unopened(path, &error)),
     };
     match archive::unpack(opened) {
         Ok((meta, state)) => {
@@ -140,17 +135,17 @@ fn inspect(input: &Input) -> ExitCode {
             }
             let depth = match input.integer("kvdepth", 2).map(usize::try_from) {
                 Ok(Ok(depth)) if depth > 0 => depth,
-                _ => return failed("-kvdepth must be a number from 1"),
+                _ => return fail("-kvdepth must be a number from 1"),
             };
             match prefixes(&state, depth, input.value("kvfilter").unwrap_or_default()) {
                 Ok(found) => {
                     print_out(&format!("\n{}", table(&found)));
                     ExitCode::SUCCESS
                 }
-                Err(text) => failed(&text),
+                Err(text) => fail(&text),
             }
         }
-        Err(error) => failed(&format!("Error verifying snapshot: {error}")),
+        Err(error) => fail(&format!("Error verifying snapshot: {error}")),
     }
 }
 
@@ -161,15 +156,15 @@ fn decode(input: &Input) -> ExitCode {
     };
     let opened = match std::fs::File::open(path) {
         Ok(opened) => opened,
-        Err(error) => return failed(&unopened(path, &error)),
+        Err(error) => return fail(&unopened(path, &error)),
     };
     let state = match archive::unpack(opened) {
         Ok((_, state)) => state,
-        Err(error) => return failed(&format!("Error verifying snapshot: {error}")),
+        Err(error) => return fail(&format!("Error verifying snapshot: {error}")),
     };
     match lines(&state, print_out) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(text) => failed(&text),
+        Err(text) => fail(&text),
     }
 }
 

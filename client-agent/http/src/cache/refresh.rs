@@ -3,12 +3,13 @@
 //! next change. While it fails, the cached response is still served, with its age.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_agent::views::view::backoff;
 use causeway_proto::meta::AnswerMeta;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
@@ -37,7 +38,7 @@ struct Entries<T>(Mutex<BTreeMap<String, CachedResponse<T>>>);
 
 impl<T> Entries<T> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedResponse<T>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
@@ -115,7 +116,7 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
         {
             task.abort();
         }
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
         entries.insert(key, CachedResponse { value, lost: None, asked: now, task: Some(task) });
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(kept.entries.lock().len(), MAX_RESPONSES);
         assert!(!kept.entries.lock().contains_key("000"), "the one asked for longest ago went");
         until("their tasks went", || async {
-            let mut tasks = kept.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tasks = kept.tasks.lock();
             while tasks.try_join_next().is_some() {}
             tasks.len() == MAX_RESPONSES
         })

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use causeway_proto::trace::Trace;
 use causeway_util::quota::Quotas;
 use http::request::Parts;
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 
 use super::coalesce::QueryKey;
 use super::coalesce::in_flight::{Coalescer, Next};
@@ -241,7 +242,7 @@ async fn read(
 /// whose gateways restart may be unknown for a moment: an empty list would make clients drop all its instances.
 fn is_known_peer(peers: &Mutex<BTreeSet<String>>, call: &Call<'_>, answers: bool) -> bool {
     let name = call.params.get("dc").to_ascii_lowercase();
-    let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut peers = peers.lock();
     if answers {
         peers.insert(name);
         return true;

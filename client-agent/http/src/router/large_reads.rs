@@ -4,10 +4,10 @@
 //!
 //! Predicts which reads are large, and runs them.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use causeway_agent::views::expiring_cache::ExpiringCache;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -35,13 +35,13 @@ impl LargeReads {
 
     /// Whether the last response of this path was large.
     pub(crate) fn expects(&self, path: &str) -> bool {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner).get(Instant::now(), path).is_some()
+        self.paths.lock().get(Instant::now(), path).is_some()
     }
 
     /// Remembers the path if its response was large.
     pub(crate) fn learn(&self, path: &str, answer: &Result<Reply, Failure>) {
         if answer.as_ref().is_ok_and(|reply| reply.body.len() >= LARGE) {
-            self.paths.lock().unwrap_or_else(PoisonError::into_inner).learn(Instant::now(), path, (), TTL);
+            self.paths.lock().learn(Instant::now(), path, (), TTL);
         }
     }
 

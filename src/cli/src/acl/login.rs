@@ -9,8 +9,8 @@ use causeway_util::files;
 use serde_json::{Map, Value, json};
 
 use super::format::AclObject;
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, misuse, shown};
-use crate::args::{Command, Flag, Input, NAMESPACE, Rest, flag, print_out};
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, shown};
+use crate::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, document, escape};
 
@@ -107,7 +107,7 @@ fn method_path(name: &str) -> String {
 }
 
 fn no_method(name: &str) -> ExitCode {
-    misuse(&format!("Auth method not found with name {name:?}"))
+    fail(&format!("Auth method not found with name {name:?}"))
 }
 
 /// Error for an unreadable file, worded like Go's if it does not exist.
@@ -177,24 +177,24 @@ const METHOD_FIELDS: &[(&str, &str)] = &[
 
 fn method_create(input: &Input) -> ExitCode {
     if said(input, "type").is_none() {
-        return misuse("Missing required '-type' flag");
+        return fail("Missing required '-type' flag");
     }
     if said(input, "name").is_none() {
-        return misuse("Missing required '-name' flag");
+        return fail("Missing required '-name' flag");
     }
     let config = match config(input) {
         Ok(config) => config,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     if config.is_none()
         && said(input, "type") == Some("kubernetes")
         && let Some((flag, _)) = CLUSTER.iter().find(|(flag, _)| said(input, flag).is_none())
     {
-        return misuse(&format!("Missing required '-{flag}' flag"));
+        return fail(&format!("Missing required '-{flag}' flag"));
     }
     let mut config = config.unwrap_or(Value::Object(Map::new()));
     if let Err(e) = set_cluster(&mut config, input) {
-        return misuse(&e);
+        return fail(&e);
     }
     let mut body = json!({ "Config": config });
     set(&mut body, input, &[("name", "Name"), ("type", "Type")]);
@@ -205,7 +205,7 @@ fn method_create(input: &Input) -> ExitCode {
 }
 
 fn method_read(input: &Input) -> ExitCode {
-    let Some(name) = said(input, "name") else { return misuse("Must specify the -name parameter") };
+    let Some(name) = said(input, "name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error reading auth method {name:?}"), |api| {
         let found = get(api, &method_path(name))?;
         Ok(match found {
@@ -217,11 +217,11 @@ fn method_read(input: &Input) -> ExitCode {
 
 fn method_update(input: &Input) -> ExitCode {
     let Some(name) = said(input, "name") else {
-        return misuse("Cannot update an auth method without specifying the -name parameter");
+        return fail("Cannot update an auth method without specifying the -name parameter");
     };
     let config = match config(input) {
         Ok(config) => config,
-        Err(e) => return misuse(&e),
+        Err(e) => return fail(&e),
     };
     client::run(input, &format!("Error updating auth method {name:?}"), |api| {
         let Some(mut it) = get(api, &method_path(name))? else { return Ok(no_method(name)) };
@@ -233,7 +233,7 @@ fn method_update(input: &Input) -> ExitCode {
             it["Config"] = config;
         }
         if let Err(e) = set_cluster(&mut it["Config"], input) {
-            return Ok(misuse(&e));
+            return Ok(fail(&e));
         }
         let path = method_path(&document::<AuthMethod>(&it)?.name);
         put::<AuthMethod>(input, api, &path, &it)
@@ -241,7 +241,7 @@ fn method_update(input: &Input) -> ExitCode {
 }
 
 fn method_delete(input: &Input) -> ExitCode {
-    let Some(name) = said(input, "name") else { return misuse("Must specify the -name parameter") };
+    let Some(name) = said(input, "name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error deleting auth method {name:?}"), |api| {
         api.request("DELETE", &method_path(name), "")?.ok()?;
         print_out(&format!("Auth method {name:?} deleted successfully\n"));
@@ -261,7 +261,7 @@ fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
         (None, _) => format!("No such rule ID with prefix: {id}"),
         _ => "Binding rule ID is not unique".to_owned(),
     };
-    Ok(Err(misuse(&format!("Error determining binding rule ID: {reason}"))))
+    Ok(Err(fail(&format!("Error determining binding rule ID: {reason}"))))
 }
 
 fn rule_path(id: &str) -> String {
@@ -269,7 +269,7 @@ fn rule_path(id: &str) -> String {
 }
 
 fn no_rule(id: &str) -> ExitCode {
-    misuse(&format!("Binding rule not found with ID {id:?}"))
+    fail(&format!("Binding rule not found with ID {id:?}"))
 }
 
 const RULE_FIELDS: &[(&str, &str)] =
@@ -291,13 +291,13 @@ fn set_rule(into: &mut Value, input: &Input) -> Result<(), String> {
 fn rule_create(input: &Input) -> ExitCode {
     for name in ["method", "bind-name"] {
         if said(input, name).is_none() {
-            return misuse(&format!("Missing required '-{name}' flag"));
+            return fail(&format!("Missing required '-{name}' flag"));
         }
     }
     let mut body = json!({ "BindType": "service" });
     set(&mut body, input, &[("method", "AuthMethod")]);
     if let Err(text) = set_rule(&mut body, input) {
-        return misuse(&text);
+        return fail(&text);
     }
     client::run(input, "Failed to create new binding rule", |api| {
         put::<BindingRule>(input, api, "/v1/acl/binding-rule", &body)
@@ -305,7 +305,7 @@ fn rule_create(input: &Input) -> ExitCode {
 }
 
 fn rule_read(input: &Input) -> ExitCode {
-    let Some(id) = said(input, "id") else { return misuse("Must specify the -id parameter.") };
+    let Some(id) = said(input, "id") else { return fail("Must specify the -id parameter.") };
     client::run(input, &format!("Error reading binding rule {id:?}"), |api| {
         let id = match rule_id(api, id)? {
             Ok(id) => id,
@@ -320,10 +320,10 @@ fn rule_read(input: &Input) -> ExitCode {
 
 fn rule_update(input: &Input) -> ExitCode {
     let Some(id) = said(input, "id") else {
-        return misuse("Cannot update a binding rule without specifying the -id parameter");
+        return fail("Cannot update a binding rule without specifying the -id parameter");
     };
     if input.bool("no-merge") && said(input, "bind-name").is_none() {
-        return misuse("Missing required '-bind-name' flag");
+        return fail("Missing required '-bind-name' flag");
     }
     client::run(input, &format!("Error updating binding rule {id:?}"), |api| {
         let id = match rule_id(api, id)? {
@@ -335,14 +335,14 @@ fn rule_update(input: &Input) -> ExitCode {
             it = json!({ "ID": it["ID"], "AuthMethod": it["AuthMethod"], "BindType": "service" });
         }
         if let Err(text) = set_rule(&mut it, input) {
-            return Ok(misuse(&text));
+            return Ok(fail(&text));
         }
         put::<BindingRule>(input, api, &rule_path(&id), &it)
     })
 }
 
 fn rule_delete(input: &Input) -> ExitCode {
-    let Some(id) = said(input, "id") else { return misuse("Must specify the -id parameter") };
+    let Some(id) = said(input, "id") else { return fail("Must specify the -id parameter") };
     client::run(input, &format!("Error deleting binding rule {id:?}"), |api| {
         let id = match rule_id(api, id)? {
             Ok(id) => id,
@@ -365,11 +365,11 @@ fn sink(path: &Path, secret: &str) -> std::io::Result<()> {
 
 fn login(input: &Input) -> ExitCode {
     if !input.operands.is_empty() {
-        return misuse("Should have no non-flag arguments.");
+        return fail("Should have no non-flag arguments.");
     }
     for name in ["method", "token-sink-file", "bearer-token-file"] {
         if said(input, name).is_none() {
-            return misuse(&format!("Missing required '-{name}' flag"));
+            return fail(&format!("Missing required '-{name}' flag"));
         }
     }
     let [method, into, from] =
@@ -377,16 +377,16 @@ fn login(input: &Input) -> ExitCode {
     let mut meta = Map::new();
     for pair in input.values("meta") {
         let Some((key, value)) = pair.split_once('=') else {
-            return misuse(&format!("invalid value {pair:?} for flag -meta: Missing \"=\" value in argument: {pair}"));
+            return fail(&format!("invalid value {pair:?} for flag -meta: Missing \"=\" value in argument: {pair}"));
         };
         meta.insert(key.to_owned(), json!(value));
     }
     let jwt = match std::fs::read_to_string(from) {
         Ok(text) => text.trim().to_owned(),
-        Err(e) => return misuse(&unread(from, &e)),
+        Err(e) => return fail(&unread(from, &e)),
     };
     if jwt.is_empty() {
-        return misuse(&format!("No bearer token found in {from}"));
+        return fail(&format!("No bearer token found in {from}"));
     }
     let mut body = json!({ "AuthMethod": method, "BearerToken": jwt });
     if !meta.is_empty() {
@@ -395,7 +395,7 @@ fn login(input: &Input) -> ExitCode {
     client::run(input, "Error logging in", |api| {
         let token: Token = api.request("POST", "/v1/acl/login", body.to_string())?.document()?;
         if let Err(e) = sink(Path::new(into), &token.secret_id) {
-            return Ok(misuse(&format!("Error writing token to file sink {into}: {e}")));
+            return Ok(fail(&format!("Error writing token to file sink {into}: {e}")));
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -403,7 +403,7 @@ fn login(input: &Input) -> ExitCode {
 
 fn logout(input: &Input) -> ExitCode {
     if !input.operands.is_empty() {
-        return misuse("Should have no non-flag arguments.");
+        return fail("Should have no non-flag arguments.");
     }
     client::run(input, "Error destroying token", |api| {
         api.request("POST", "/v1/acl/logout", "")?.ok()?;
@@ -444,7 +444,8 @@ mod tests {
 
     #[test]
     fn a_sink_is_its_owners_alone_even_where_a_file_of_everybody_was() {
-        let dir = std::env::temp_dir().join(format!("causeway-sink-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let path = dir.join("deep/sink");
         sink(&path, "one").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
@@ -452,7 +453,6 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "two");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(dir.join("deep")).unwrap().count(), 1, "nothing is left beside it");
-        std::fs::remove_dir_all(&dir).unwrap();
         sink(Path::new("/dev/null"), "gone").unwrap();
         assert!(!std::fs::metadata("/dev/null").unwrap().is_file());
     }

@@ -7,8 +7,8 @@ use causeway_api::documents::acl::{Policy, Template};
 use serde_json::{Value, json};
 
 use super::format::AclObject;
-use super::{misuse, shown};
-use crate::args::{Command, FORMAT, Flag, Input, Rest, flag};
+use super::shown;
+use crate::args::{Command, FORMAT, Flag, Input, Rest, fail, flag};
 use crate::client;
 use crate::client::escape;
 
@@ -94,7 +94,7 @@ fn list(input: &Input) -> ExitCode {
 }
 
 fn read(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else { return misuse("Must specify the -name parameter") };
+    let Some(name) = input.value("name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error reading templated policy {name:?}"), |api| {
         let found = api.get(&format!("/v1/acl/templated-policy/name/{}", escape(name, true)))?;
         Ok(shown(input, &found, show))
@@ -102,10 +102,10 @@ fn read(input: &Input) -> ExitCode {
 }
 
 fn preview(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else { return misuse("Must specify the -name parameter") };
+    let Some(name) = input.value("name") else { return fail("Must specify the -name parameter") };
     let value = match variable(input) {
         Ok(value) => value,
-        Err(text) => return misuse(&text),
+        Err(text) => return fail(&text),
     };
     client::run(input, "Failed to generate the templated policy preview", |api| {
         let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));

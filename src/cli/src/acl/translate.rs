@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use causeway_proto::access::{RuleError, Ruleset};
 use causeway_util::hcl;
 
-use super::{misuse, read_rules};
-use crate::args::{Command, Input, Rest, flag, print_out};
+use super::read_rules;
+use crate::args::{Command, Input, Rest, fail, flag, print_out};
 
 /// `acl translate-rules`.
 pub static COMMAND: Command = Command {
@@ -30,10 +30,10 @@ const KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "
 
 fn run(input: &Input) -> ExitCode {
     let [rules] = input.operands.as_slice() else {
-        return misuse("Error! Missing TRANSLATE argument");
+        return fail("Error! Missing TRANSLATE argument");
     };
     if input.bool("token-accessor") || input.bool("token-secret") {
-        return misuse(NO_RULES);
+        return fail(NO_RULES);
     }
     match read_rules(rules) {
         Ok(text) => match Ruleset::parse(&translated(&text)) {
@@ -41,9 +41,9 @@ fn run(input: &Input) -> ExitCode {
                 print_out(&translated(&text));
                 ExitCode::SUCCESS
             }
-            Err(e) => misuse(&format!("Error translating rules: {e}")),
+            Err(e) => fail(&format!("Error translating rules: {e}")),
         },
-        Err(e) => misuse(&format!("Error loading rules: {e}")),
+        Err(e) => fail(&format!("Error loading rules: {e}")),
     }
 }
 

@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn files_of_three_shells() {
-        let dir = std::env::temp_dir().join(format!("causeway-completion-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let (home, fish) = (dir.join("home"), dir.join("config/fish"));
         fs::create_dir_all(&home).unwrap();
         let us = Program { name: "consul".into(), path: "/usr/bin/causeway".into() };
@@ -270,6 +271,5 @@ mod tests {
         assert!(!fish.join("completions/consul.fish").exists());
         fs::write(fish.join("completions/consul.fish"), "# somebody's\n").unwrap();
         assert!(matches!(all(&us, &home, &dir.join("config"), true), Err(CompletionError::Foreign(_))));
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::io::{IsTerminal as _, Write as _};
+use std::process::ExitCode;
 
 use super::printable::{cell, printable};
 
@@ -56,6 +57,12 @@ pub fn print_out(text: &str) {
     if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
         std::process::exit(0);
     }
+}
+
+/// Prints an error to standard error, and returns the exit code of a failure.
+pub fn fail(text: &str) -> ExitCode {
+    eprintln!("{text}");
+    ExitCode::FAILURE
 }
 
 #[cfg(test)]

@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn keys_are_forgotten_and_files_of_others_are_not() {
-        let dir = std::env::temp_dir().join(format!("causeway-pending-{}", std::process::id()));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let pending = dir.join(PENDING);
         let keep = || pending_keys(&pending).for_each(|path| write(&path, "key").unwrap());
         keep();
@@ -241,6 +242,5 @@ mod tests {
         forget_keys(&pending);
         let left: Vec<_> = std::fs::read_dir(&pending).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, ["orders.csv"]);
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

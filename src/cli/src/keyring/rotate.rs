@@ -192,8 +192,8 @@ mod tests {
 
     #[test]
     fn new_keys_are_kept_before_they_are_used() {
-        let dir = std::env::temp_dir().join(format!("causeway-new-keys-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
         let file = dir.join("keys.json");
         let sites = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let first = keys(&file, &sites(&["dc1", "dc2"])).unwrap();
@@ -207,6 +207,5 @@ mod tests {
         // A path that cannot be created.
         let nowhere = std::path::Path::new("/proc/no/such/place");
         assert!(keys(nowhere, &sites(&["dc1"])).unwrap_err().contains("nothing was changed"));
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -2,12 +2,13 @@
 //! Coalesces equal reads in flight: a leader asks the servers, and the other waiters get its response.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use causeway_proto::meta::Meta;
 use causeway_util::backoff;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{QueryKey, SHARE_TIMEOUT};
@@ -76,7 +77,7 @@ pub(crate) struct Leader<'a> {
 
 impl Coalescer {
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<QueryKey>, Arc<InFlight>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Clients that have joined reads in flight.

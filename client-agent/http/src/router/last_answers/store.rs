@@ -1,11 +1,11 @@
 #![allow(clippy::disallowed_methods, reason = "the clock of last answers")]
 //! Stores responses, and serves them in place of refusals.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use causeway_agent::acl::{AclError, Permissions};
 use causeway_proto::rejection::Reason;
+use parking_lot::Mutex;
 
 use super::Answers;
 use crate::call::{Call, view};
@@ -25,7 +25,7 @@ impl LastAnswers {
         answer: Result<Reply, Failure>,
     ) -> Result<Reply, Failure> {
         let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else { return answer };
-        let answers = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let answers = || self.0.lock();
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
             Ok(reply) => {
