@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::decode::{DecodeError, Fields};
 
 const RESOLVER: &str = kinds::SERVICE_RESOLVER;
+/// Refuses fields whose names are not in `names`.
 fn known(f: &Fields<'_>, names: &[&str]) -> Result<(), DecodeError> {
     match f.unknown(names) {
         Some(key) => Err(DecodeError(format!("1 error occurred:\n\t* invalid config key {key:?}\n\n"))),
@@ -94,6 +95,7 @@ fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeErr
     Ok(Entry { kind, name, other: Value::Object(rest).to_string(), ..Entry::default() })
 }
 
+/// Parses a config entry from JSON, or from HCL that was converted to JSON. Keys may have any case.
 pub fn decoded(value: &Value) -> Result<Entry, DecodeError> {
     let f = Fields::of(value, true)?;
     let kind = f.text("Kind")?;
@@ -115,6 +117,7 @@ pub fn config_entry(value: &Value) -> Result<Entry, String> {
     decoded(value).map_err(|e| e.to_string())
 }
 
+/// A `service-resolver` that has only fields that Causeway interprets.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EntryJson<'a> {
@@ -141,13 +144,17 @@ struct FailoverJson<'a> {
     nearest: bool,
 }
 
+/// A config entry as the API writes it.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub enum ConfigEntryJson<'a> {
+    /// A resolver that has only fields that Causeway interprets.
     Resolver(EntryJson<'a>),
+    /// An entry with fields that are returned as they were written.
     Other(Value),
 }
 
+/// Converts a config entry to the JSON of the API.
 pub fn shown(entry: &Entry) -> ConfigEntryJson<'_> {
     if entry.kind == RESOLVER {
         let resolver = shown_resolver(entry);

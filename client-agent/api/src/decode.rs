@@ -148,6 +148,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// A string; empty if the field is absent.
     pub fn text(&self, name: &str) -> Result<String, DecodeError> {
         match self.get(name) {
             None => Ok(String::new()),
@@ -156,6 +157,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// A boolean; false if the field is absent.
     pub fn flag(&self, name: &str) -> Result<bool, DecodeError> {
         match self.get(name) {
             None => Ok(false),
@@ -164,6 +166,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// An integer; 0 if the field is absent.
     pub fn int(&self, name: &str) -> Result<i32, DecodeError> {
         match self.get(name) {
             None => Ok(0),
@@ -173,6 +176,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// An unsigned integer; 0 if the field is absent.
     pub fn unsigned(&self, name: &str) -> Result<u64, DecodeError> {
         match self.get(name) {
             None => Ok(0),
@@ -196,6 +200,7 @@ impl<'a> Fields<'a> {
         })
     }
 
+    /// The elements of a list; none if the field is absent.
     pub fn list(&self, name: &str) -> Result<&'a [Value], DecodeError> {
         match self.get(name) {
             None => Ok(&[]),
@@ -204,6 +209,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// A list of strings, in which `null` counts as an empty string.
     pub fn texts(&self, name: &str) -> Result<Vec<String>, DecodeError> {
         self.list(name)?
             .iter()
@@ -227,6 +233,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// An object of strings, in which `null` counts as an empty string.
     pub fn text_map(&self, name: &str) -> Result<BTreeMap<String, String>, DecodeError> {
         self.map(name, |value| match value {
             Value::String(s) => Ok(s.clone()),

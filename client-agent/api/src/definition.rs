@@ -1,4 +1,4 @@
-//! Definitions of services and checks, from the HTTP API and configuration files. [`causeway_agent::registry::validate`] checks them.
+//! Definitions of services and checks, from the HTTP API and configuration files. The agent's registry validates them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -287,6 +287,7 @@ impl CheckKind {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CheckTls {
     /// Whether to use TLS.
+    // rename-later: enabled
     pub on: bool,
     /// Whether to accept any certificate.
     pub skip_verify: bool,

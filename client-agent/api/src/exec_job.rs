@@ -5,14 +5,18 @@ use std::time::Duration;
 use causeway_util::base64;
 use serde::Deserialize;
 
-/// Shortest and longest interval between heartbeats of a job without output.
-const HEARTBEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
+/// Shortest interval between heartbeats of a job without output.
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// Longest interval between them.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Payload of the event that announces a job.
 #[derive(Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
 pub struct Call {
+    /// The KV prefix below which jobs are stored.
     pub prefix: String,
+    /// The session that holds the job, whose ID is also the name of its directory.
     pub session: String,
 }
 
@@ -33,16 +37,19 @@ pub fn join(pieces: &[&str]) -> String {
 }
 
 impl Call {
+    /// The key that describes the job.
+    // rename-later: job_key
     pub fn job(&self) -> String {
         join(&[&self.prefix, &self.session, "job"])
     }
 
+    /// A key in which a node reports on the job, such as `ack` or `exit`.
+    // rename-later: node_key
     pub fn of_node(&self, node: &str, what: &str) -> String {
         join(&[&self.prefix, &self.session, node, what])
     }
-}
 
-impl Call {
+    /// Parses the payload of an event. The session must be a UUID, since it becomes part of keys.
     pub fn read(payload: &[u8]) -> Result<Self, String> {
         let call: Self = serde_json::from_slice(payload).map_err(|e| e.to_string())?;
         if causeway_util::uuid::parse(&call.session).is_none() {
@@ -65,6 +72,7 @@ struct ExecJobJson {
 /// A job for remote execution.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Job {
+    /// What the job runs.
     pub run: Run,
     /// Interval between heartbeats.
     pub heartbeat: Duration,
@@ -82,6 +90,7 @@ pub enum Run {
 }
 
 impl Job {
+    /// Parses the value of the key that describes a job.
     pub fn read(value: &[u8]) -> Result<Self, String> {
         let written: ExecJobJson = serde_json::from_slice(value).map_err(|e| e.to_string())?;
         let mut args = written.args.unwrap_or_default().into_iter();
@@ -94,7 +103,7 @@ impl Job {
             _ => return Err("nothing to run".to_owned()),
         };
         let wait = Duration::from_nanos(u64::try_from(written.wait.unwrap_or(0)).unwrap_or(0));
-        Ok(Self { run, heartbeat: wait.clamp(HEARTBEAT.0, HEARTBEAT.1) })
+        Ok(Self { run, heartbeat: wait.clamp(MIN_HEARTBEAT_INTERVAL, MAX_HEARTBEAT_INTERVAL) })
     }
 }
 
@@ -118,7 +127,7 @@ mod tests {
         let job = read(r#"{"Command":"uptime","Args":null,"Script":null,"Wait":2000000000}"#).unwrap();
         assert_eq!(job, Job { run: Run::Line("uptime".into()), heartbeat: Duration::from_secs(2) });
         let job = read(r#"{"Command":"","Args":["ls","-l"],"Script":null,"Wait":1}"#).unwrap();
-        assert_eq!(job, Job { run: Run::Program("ls".into(), vec!["-l".into()]), heartbeat: HEARTBEAT.0 });
+        assert_eq!(job, Job { run: Run::Program("ls".into(), vec!["-l".into()]), heartbeat: MIN_HEARTBEAT_INTERVAL });
         let job = read(r#"{"Command":"","Args":null,"Script":"aGk=","Wait":-1}"#).unwrap();
         assert_eq!(job.run, Run::Script(b"hi".to_vec()));
         for bad in ["", "{}", r#"{"Command":""}"#, r#"{"Script":"%"}"#] {

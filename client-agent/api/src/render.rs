@@ -1,4 +1,7 @@
 //! Serializes messages as Consul's JSON, without building JSON values. `null` and `[]` are used as in Consul 1.8.7.
+//!
+//! These renderers borrow their data, since they write the largest and most frequent responses.
+//! Clients read the same JSON with the owned types of [`crate::documents`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,6 +25,7 @@ use crate::wan_address::{node_address, service_address};
 /// How nodes and services are shown: their datacenter, and which addresses.
 #[derive(Debug, Clone, Copy)]
 pub struct Site<'a> {
+    /// The name of the datacenter that the nodes and services are in.
     pub datacenter: &'a str,
     /// Whether `wan` addresses replace the local ones.
     pub translate: bool,
@@ -114,6 +118,7 @@ pub fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Res
     if ms == 0 { Ok(()) } else { out.serialize_field(name, TimeText::of(ms.saturating_mul(1_000_000)).as_str()) }
 }
 
+/// A node in the catalog.
 pub struct NodeJson<'a>(pub &'a Node, pub Site<'a>);
 
 impl Serialize for NodeJson<'_> {
@@ -199,10 +204,13 @@ impl Serialize for WeightsJson {
     }
 }
 
-/// An instance in the catalog. `tags_null`: as in transactions, an empty list of tags is `null`.
+/// An instance in the catalog.
 pub struct ServiceJson<'a> {
+    /// The instance.
     pub service: &'a Service,
+    /// How its addresses are shown.
     pub site: Site<'a>,
+    /// Whether an empty list of tags is `null`, as it is in transactions.
     pub tags_null: bool,
 }
 
@@ -301,13 +309,16 @@ impl Serialize for ServiceNodeJson<'_> {
     }
 }
 
-/// A check in the catalog. `tags_null`: as in transactions, an empty list of tags is `null`.
+/// A check in the catalog.
 pub struct CheckJson<'a> {
+    /// The check.
     pub check: &'a Check,
+    /// Whether an empty list of tags is `null`, as it is in transactions.
     pub tags_null: bool,
 }
 
 impl<'a> CheckJson<'a> {
+    /// A check as it is shown outside transactions.
     pub fn new(check: &'a Check) -> Self {
         Self { check, tags_null: false }
     }
@@ -414,9 +425,11 @@ impl Serialize for ServiceHealthJson<'_> {
 
 /// A service of this agent, with its content hash if requested.
 pub struct AgentServiceJson<'a> {
+    /// The service.
     pub service: &'a Service,
+    /// Its content hash; `None` leaves the field out.
     pub hash: Option<&'a str>,
-    /// Empty: left out.
+    /// The datacenter; an empty name leaves the field out.
     pub datacenter: &'a str,
 }
 
@@ -555,10 +568,15 @@ impl Serialize for ServiceChecks<'_> {
 
 /// A member with Serf's fields. In the WAN pool, its name is `node.dc`.
 pub struct MemberJson<'a> {
+    /// The name of the node.
     pub name: &'a str,
+    /// The IP address for gossip.
     pub addr: &'a str,
+    /// The port for gossip.
     pub port: u16,
+    /// The tags; see [`member_tags`].
     pub tags: Map<&'a str>,
+    /// The status in gossip.
     pub status: MemberStatus,
 }
 

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use causeway_proto::catalog::{Service, ServicePort};
 
 /// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
+// rename-later: port_for_tag
 pub fn of_tag(service: &Service, tag: &str) -> Option<i32> {
     let name = tag.strip_suffix(".port")?;
     service.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
 }
 
 /// Whether a tag in a DNS name (in lower case) matches a service: as one of its tags, or as the name of a port.
+// rename-later: matches_tag
 pub fn answers_to(service: &Service, tag: &str) -> bool {
     service.tags.iter().any(|own| own.to_lowercase() == tag) || of_tag(service, tag).is_some()
 }

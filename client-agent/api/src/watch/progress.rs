@@ -28,6 +28,7 @@ impl Progress {
     }
 
     /// Processes a response and returns the result for the handler if it changed. The first result always counts as changed.
+    // rename-later: on_response
     pub fn answered(&mut self, watch: &Watch, index: u64, mut data: Value) -> Option<Value> {
         self.failures = 0;
         if self.index == Some(index) {
@@ -57,6 +58,7 @@ impl Progress {
     }
 
     /// Processes a failure and returns the backoff. The next request does not block.
+    // rename-later: on_failure
     pub fn failed(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
         self.index = self.index.map(|_| 0);
