@@ -9,9 +9,9 @@ use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of the state in an archive, in bytes. A larger one is refused before it is in memory.
-pub const MAX_STATE: u64 = 1 << 30;
+pub const MAX_STATE_BYTES: u64 = 1 << 30;
 /// Maximum size of each other file.
-const MAX_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 const META: &str = "meta.json";
 const STATE: &str = "state.bin";
 const SUMS: &str = "SHA256SUMS";
@@ -101,15 +101,15 @@ struct ArchiveFile {
 }
 
 impl ArchiveFile {
-    /// Reads at most `most` bytes and one more piece; without `keep`, only their checksum. Memory grows with the data, regardless of the
+    /// Reads at most `max_bytes` bytes and one more piece; without `keep`, only their checksum. Memory grows with the data, regardless of the
     /// size in the header.
-    fn read(mut from: impl Read, most: u64, keep: bool) -> std::io::Result<Self> {
+    fn read(mut from: impl Read, max_bytes: u64, keep: bool) -> std::io::Result<Self> {
         let (mut context, mut bytes, mut length) = (Context::new(&SHA256), Vec::new(), 0);
-        let mut piece = vec![0; 64 << 10];
-        while length <= most {
-            let read = match from.read(&mut piece) {
+        let mut buffer = vec![0; 64 << 10];
+        while length <= max_bytes {
+            let read = match from.read(&mut buffer) {
                 Ok(0) => break,
-                Ok(read) => piece.get(..read).unwrap_or_default(),
+                Ok(read) => buffer.get(..read).unwrap_or_default(),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(e),
             };
@@ -152,32 +152,33 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
     for entry in tar.entries().map_err(unreadable)?.raw(true) {
         let entry = entry.map_err(unreadable)?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let (place, most) = match name.as_str() {
-            META => (&mut meta, MAX_FILE),
-            STATE => (&mut state, MAX_STATE),
-            SUMS => (&mut sums, MAX_FILE),
+        let (slot, max_bytes) = match name.as_str() {
+            META => (&mut meta, MAX_FILE_BYTES),
+            STATE => (&mut state, MAX_STATE_BYTES),
+            SUMS => (&mut sums, MAX_FILE_BYTES),
             _ => return Err(ArchiveError::Unexpected(name)),
         };
-        let said = entry.size();
-        let found = ArchiveFile::read(entry, most, keep || name != STATE).map_err(unreadable)?;
-        if found.length > most {
+        let declared_size = entry.size();
+        let found = ArchiveFile::read(entry, max_bytes, keep || name != STATE).map_err(unreadable)?;
+        if found.length > max_bytes {
             return Err(ArchiveError::TooLarge(name));
         }
-        if found.length < said {
+        if found.length < declared_size {
             return Err(ArchiveError::Unreadable(format!("{name} is cut short")));
         }
-        if place.replace(found).is_some() {
+        if slot.replace(found).is_some() {
             return Err(ArchiveError::Unexpected(format!("{name} (twice)")));
         }
     }
     // Reads to the end, since the checksum of the compression comes last.
-    std::io::copy(&mut tar.into_inner().take(MAX_FILE), &mut std::io::sink()).map_err(unreadable)?;
+    std::io::copy(&mut tar.into_inner().take(MAX_FILE_BYTES), &mut std::io::sink()).map_err(unreadable)?;
     let meta = meta.ok_or(ArchiveError::Missing(META))?;
     let state = state.ok_or(ArchiveError::Missing(STATE))?;
     let sums = sums.ok_or(ArchiveError::Missing(SUMS))?;
     let sums = String::from_utf8_lossy(&sums.bytes);
     for (name, found) in [(META, &meta), (STATE, &state)] {
-        let told = sums.lines().find_map(|line| line.split_once("  ").filter(|(_, n)| *n == name)).map(|(sum, _)| sum);
+        let recorded_sum =
+            sums.lines().find_map(|line| line.split_once("  ").filter(|(_, n)| *n == name)).map(|(sum, _)| sum);
         if told != Some(found.sum.as_str()) {
             return Err(ArchiveError::Altered(name));
         }

@@ -68,8 +68,8 @@ fn resolver_rest(value: &Value) -> String {
     };
     let name = |key: &str, value: &Value| {
         let plain = key.replace('_', "");
-        let kept = UNCHANGED_FIELDS.iter().find(|name| name.eq_ignore_ascii_case(&plain)).copied();
-        kept.or_else(|| Some("Failover").filter(|name| name.eq_ignore_ascii_case(&plain) && of_later(value)))
+        let unchanged = UNCHANGED_FIELDS.iter().find(|name| name.eq_ignore_ascii_case(&plain)).copied();
+        unchanged.or_else(|| Some("Failover").filter(|name| name.eq_ignore_ascii_case(&plain) && of_later(value)))
     };
     let fields = value.as_object().into_iter().flatten();
     let rest: serde_json::Map<_, _> =
@@ -78,12 +78,12 @@ fn resolver_rest(value: &Value) -> String {
 }
 
 /// Fields that are stored separately.
-const HEAD: &[&str] = &["Kind", "Name", "CreateIndex", "ModifyIndex"];
+const SEPARATE_FIELDS: &[&str] = &["Kind", "Name", "CreateIndex", "ModifyIndex"];
 
 /// An entry that is stored unchanged.
 fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeError> {
     let Value::Object(all) = value else { return Err(DecodeError("a config entry is an object".to_owned())) };
-    let head = |key: &str| HEAD.iter().any(|name| key.replace('_', "").eq_ignore_ascii_case(name));
+    let head = |key: &str| SEPARATE_FIELDS.iter().any(|name| key.replace('_', "").eq_ignore_ascii_case(name));
     let rest: serde_json::Map<_, _> =
         all.iter().filter(|(key, _)| !head(key)).map(|(k, v)| (k.clone(), v.clone())).collect();
     let name = match kind.as_str() {
@@ -96,7 +96,7 @@ fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeErr
 }
 
 /// Parses a config entry from JSON, or from HCL that was converted to JSON. Keys may have any case.
-pub fn decoded(value: &Value) -> Result<Entry, DecodeError> {
+pub fn decode_entry(value: &Value) -> Result<Entry, DecodeError> {
     let f = Fields::of(value, true)?;
     let kind = f.text("Kind")?;
     if kind.is_empty() {
@@ -114,7 +114,7 @@ pub fn decoded(value: &Value) -> Result<Entry, DecodeError> {
 
 /// Parses a config entry from JSON, or HCL converted to JSON. Keys may have any case. The error is for the user.
 pub fn config_entry(value: &Value) -> Result<Entry, String> {
-    decoded(value).map_err(|e| e.to_string())
+    decode_entry(value).map_err(|e| e.to_string())
 }
 
 /// A `service-resolver` that has only fields that Causeway interprets.
@@ -155,9 +155,9 @@ pub enum ConfigEntryJson<'a> {
 }
 
 /// Converts a config entry to the JSON of the API.
-pub fn shown(entry: &Entry) -> ConfigEntryJson<'_> {
+pub fn render(entry: &Entry) -> ConfigEntryJson<'_> {
     if entry.kind == RESOLVER {
-        let resolver = shown_resolver(entry);
+        let resolver = render_resolver(entry);
         let Ok(rest) = serde_json::from_str::<serde_json::Map<_, _>>(&entry.other) else {
             return ConfigEntryJson::Resolver(resolver);
         };
@@ -176,7 +176,7 @@ pub fn shown(entry: &Entry) -> ConfigEntryJson<'_> {
     ConfigEntryJson::Other(Value::Object(all))
 }
 
-fn shown_resolver(entry: &Entry) -> EntryJson<'_> {
+fn render_resolver(entry: &Entry) -> EntryJson<'_> {
     let resolver = entry.resolver.as_ref();
     let failover = resolver.and_then(|r| r.failover.as_ref());
     EntryJson {
@@ -202,14 +202,14 @@ mod tests {
     fn there_and_back() {
         let value = json!({"Kind": RESOLVER, "Name": "web", "Failover": {"*": {"Datacenters": ["dc2", "dc3"]}},
             "Hysteresis": "5s", "OnlyPassing": true, "ConnectTimeout": "5s", "CreateIndex": 0, "ModifyIndex": 0});
-        assert_eq!(serde_json::to_value(shown(&config_entry(&value).unwrap())).unwrap(), value);
+        assert_eq!(serde_json::to_value(render(&config_entry(&value).unwrap())).unwrap(), value);
         let snake =
             json!({"kind": RESOLVER, "name": "web", "failover": {"*": [{"nearest": true}]}, "only_passing": true});
         let entry = config_entry(&snake).unwrap();
         let resolver = entry.resolver.unwrap();
         assert!(resolver.only_passing && resolver.failover.unwrap().nearest);
         let bare = json!({"Kind": RESOLVER, "Name": "web", "CreateIndex": 0, "ModifyIndex": 0});
-        assert_eq!(serde_json::to_value(shown(&config_entry(&bare).unwrap())).unwrap(), bare);
+        assert_eq!(serde_json::to_value(render(&config_entry(&bare).unwrap())).unwrap(), bare);
     }
 
     /// Current clients name datacenters or peers as targets, which are the same here.
@@ -219,7 +219,7 @@ mod tests {
             "Failover": {"*": {"Targets": [{"Datacenter": "dc2"}, {"Peer": "dc3"}], "Policy": {"Mode": "sequential"}}},
             "Meta": {"owner": "tills"}, "CreateIndex": 0, "ModifyIndex": 0});
         let entry = config_entry(&value).unwrap();
-        assert_eq!(serde_json::to_value(shown(&entry)).unwrap(), value);
+        assert_eq!(serde_json::to_value(render(&entry)).unwrap(), value);
         assert_eq!(entry.resolver.unwrap().failover.unwrap().datacenters, ["dc2", "dc3"]);
         let service = json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Targets": [{"Service": "x"}]}}});
         assert!(config_entry(&service).unwrap_err().contains("\"Service\""));
@@ -248,12 +248,12 @@ mod tests {
     #[test]
     fn kinds_without_effect_are_kept_as_they_came() {
         let value = json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http", "Expose": {"Paths": [1]}});
-        let kept = serde_json::to_value(shown(&config_entry(&value).unwrap())).unwrap();
-        let mut wanted = value;
-        (wanted["CreateIndex"], wanted["ModifyIndex"]) = (0.into(), 0.into());
-        assert_eq!(kept, wanted);
-        let again = config_entry(&kept).unwrap();
-        assert_eq!(serde_json::to_value(shown(&again)).unwrap(), wanted, "what was read is written back the same");
+        let unchanged = serde_json::to_value(render(&config_entry(&value).unwrap())).unwrap();
+        let mut expected = value;
+        (expected["CreateIndex"], expected["ModifyIndex"]) = (0.into(), 0.into());
+        assert_eq!(unchanged, expected);
+        let again = config_entry(&unchanged).unwrap();
+        assert_eq!(serde_json::to_value(render(&again)).unwrap(), expected, "what was read is written back the same");
         assert_eq!(config_entry(&json!({"kind": "proxy-defaults", "config": {}})).unwrap().name, "global");
     }
 }

@@ -12,7 +12,7 @@ use causeway_proto::catalog::{Locality, ServiceAddress, ServicePort};
 use causeway_util::{base64, duration, text};
 use serde_json::{Map, Value};
 
-use self::registration::BESIDES;
+use self::registration::IGNORED_FIELDS;
 pub use self::registration::{
     BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
     catalog_check, catalog_node, catalog_service, check, service,
@@ -81,8 +81,8 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn mismatch(value: &Value, field: &str, wanted: &str) -> DecodeError {
-    DecodeError(format!("json: cannot unmarshal {} into Go struct field .{field} of type {wanted}", kind(value)))
+fn mismatch(value: &Value, field: &str, go_type: &str) -> DecodeError {
+    DecodeError(format!("json: cannot unmarshal {} into Go struct field .{field} of type {go_type}", kind(value)))
 }
 
 /// A floating-point number.
@@ -136,10 +136,11 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// [`Self::only`], but accepts the fields and values in [`BESIDES`].
+    /// [`Self::only`], but accepts the fields and values in [`IGNORED_FIELDS`].
     pub fn understood(&self, known: &[&str]) -> Result<(), DecodeError> {
         let fits = |key: &str, value: &Value| {
-            let besides = || BESIDES.iter().find(|(name, _)| self.is(key, name)).map(|(_, may)| may.admits(value));
+            let besides =
+                || IGNORED_FIELDS.iter().find(|(name, _)| self.is(key, name)).map(|(_, may)| may.admits(value));
             known.iter().any(|name| self.is(key, name)) || besides().unwrap_or(false)
         };
         match self.fields.iter().find(|(key, value)| !fits(key, value)) {

@@ -21,18 +21,18 @@ pub struct Call {
 }
 
 /// Joins parts of a key as Go's `path.Join`: empty and `.` parts are left out, `..` removes the previous one.
-pub fn join(pieces: &[&str]) -> String {
+pub fn join(parts: &[&str]) -> String {
     let mut out: Vec<&str> = Vec::new();
-    for piece in pieces.iter().flat_map(|p| p.split('/')) {
-        match piece {
+    for part in parts.iter().flat_map(|p| p.split('/')) {
+        match part {
             "" | "." => {}
             ".." if out.last().is_some_and(|last| *last != "..") => {
                 out.pop();
             }
-            piece => out.push(piece),
+            part => out.push(part),
         }
     }
-    let rooted = pieces.iter().find(|p| !p.is_empty()).is_some_and(|p| p.starts_with('/'));
+    let rooted = parts.iter().find(|p| !p.is_empty()).is_some_and(|p| p.starts_with('/'));
     format!("{}{}", if rooted { "/" } else { "" }, out.join("/"))
 }
 

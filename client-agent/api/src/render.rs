@@ -24,7 +24,7 @@ use crate::wan_address::{node_address, service_address};
 
 /// How nodes and services are shown: their datacenter, and which addresses.
 #[derive(Debug, Clone, Copy)]
-pub struct Site<'a> {
+pub struct Rendering<'a> {
     /// The name of the datacenter that the nodes and services are in.
     pub datacenter: &'a str,
     /// Whether `wan` addresses replace the local ones.
@@ -34,8 +34,8 @@ pub struct Site<'a> {
 }
 
 /// Tagged addresses of a service, with its virtual address if it has one.
-fn tagged_addresses<'a>(service: &'a Service, site: Site<'_>) -> Cow<'a, Map<ServiceAddress>> {
-    let Some(address) = site.virtual_address else { return Cow::Borrowed(&service.tagged_addresses) };
+fn tagged_addresses<'a>(service: &'a Service, rendering: Rendering<'_>) -> Cow<'a, Map<ServiceAddress>> {
+    let Some(address) = rendering.virtual_address else { return Cow::Borrowed(&service.tagged_addresses) };
     let mut all = service.tagged_addresses.clone();
     all.insert("virtual".to_owned(), ServiceAddress { address: address.to_string(), port: service.port });
     Cow::Owned(all)
@@ -119,16 +119,16 @@ pub fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Res
 }
 
 /// A node in the catalog.
-pub struct NodeJson<'a>(pub &'a Node, pub Site<'a>);
+pub struct NodeJson<'a>(pub &'a Node, pub Rendering<'a>);
 
 impl Serialize for NodeJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        let Self(node, site) = self;
+        let Self(node, rendering) = self;
         let mut out = s.serialize_struct("Node", 8)?;
         out.serialize_field("ID", &node.id)?;
         out.serialize_field("Node", &node.name)?;
-        out.serialize_field("Address", node_address(node, site.translate))?;
-        out.serialize_field("Datacenter", site.datacenter)?;
+        out.serialize_field("Address", node_address(node, rendering.translate))?;
+        out.serialize_field("Datacenter", rendering.datacenter)?;
         out.serialize_field("TaggedAddresses", &nullable(&node.tagged_addresses))?;
         out.serialize_field("Meta", &nullable(&node.meta))?;
         locality(&mut out, "Locality", node.locality.as_deref())?;
@@ -209,7 +209,7 @@ pub struct ServiceJson<'a> {
     /// The instance.
     pub service: &'a Service,
     /// How its addresses are shown.
-    pub site: Site<'a>,
+    pub rendering: Rendering<'a>,
     /// Whether an empty list of tags is `null`, as it is in transactions.
     pub tags_null: bool,
 }
@@ -226,7 +226,7 @@ impl Serialize for Tags<'_> {
 impl Serialize for ServiceJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let service = self.service;
-        let (address, port) = service_address(service, self.site.translate);
+        let (address, port) = service_address(service, self.rendering.translate);
         let mut out = s.serialize_struct("Service", 14)?;
         if !service.kind.is_empty() {
             out.serialize_field("Kind", &service.kind)?;
@@ -235,7 +235,7 @@ impl Serialize for ServiceJson<'_> {
         out.serialize_field("Service", &service.name)?;
         out.serialize_field("Tags", &Tags(&service.tags, self.tags_null))?;
         out.serialize_field("Address", address)?;
-        let tagged = tagged_addresses(service, self.site);
+        let tagged = tagged_addresses(service, self.rendering);
         if !tagged.is_empty() {
             out.serialize_field("TaggedAddresses", &AddressesJson(&tagged))?;
         }
@@ -260,24 +260,24 @@ impl Serialize for ServiceJson<'_> {
 }
 
 /// An entry of `catalog/service`.
-pub struct ServiceNodeJson<'a>(pub &'a Node, pub &'a Service, pub Site<'a>);
+pub struct ServiceNodeJson<'a>(pub &'a Node, pub &'a Service, pub Rendering<'a>);
 
 impl<'a> ServiceNodeJson<'a> {
     /// `None`: the message lacks the node or the service.
-    pub fn new(entry: &'a ServiceNode, site: Site<'a>) -> Option<Self> {
-        Some(Self(entry.node.as_ref()?, entry.service.as_ref()?, site))
+    pub fn new(entry: &'a ServiceNode, rendering: Rendering<'a>) -> Option<Self> {
+        Some(Self(entry.node.as_ref()?, entry.service.as_ref()?, rendering))
     }
 }
 
 impl Serialize for ServiceNodeJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        let Self(node, service, site) = self;
-        let (address, port) = service_address(service, site.translate);
+        let Self(node, service, rendering) = self;
+        let (address, port) = service_address(service, rendering.translate);
         let mut out = s.serialize_struct("ServiceNode", 19)?;
         out.serialize_field("ID", &node.id)?;
         out.serialize_field("Node", &node.name)?;
-        out.serialize_field("Address", node_address(node, site.translate))?;
-        out.serialize_field("Datacenter", site.datacenter)?;
+        out.serialize_field("Address", node_address(node, rendering.translate))?;
+        out.serialize_field("Datacenter", rendering.datacenter)?;
         out.serialize_field("TaggedAddresses", &nullable(&node.tagged_addresses))?;
         out.serialize_field("NodeMeta", &nullable(&node.meta))?;
         out.serialize_field("ServiceKind", &service.kind)?;
@@ -285,7 +285,7 @@ impl Serialize for ServiceNodeJson<'_> {
         out.serialize_field("ServiceName", &service.name)?;
         out.serialize_field("ServiceTags", &service.tags)?;
         out.serialize_field("ServiceAddress", address)?;
-        let tagged = tagged_addresses(service, *site);
+        let tagged = tagged_addresses(service, *rendering);
         if !tagged.is_empty() {
             out.serialize_field("ServiceTaggedAddresses", &AddressesJson(&tagged))?;
         }
@@ -403,21 +403,24 @@ pub struct ServiceHealthJson<'a> {
     node: &'a Node,
     service: &'a Service,
     checks: &'a [Check],
-    site: Site<'a>,
+    rendering: Rendering<'a>,
 }
 
 impl<'a> ServiceHealthJson<'a> {
     /// `None`: the message lacks the node or the service.
-    pub fn new(entry: &'a ServiceHealth, site: Site<'a>) -> Option<Self> {
-        Some(Self { node: entry.node.as_ref()?, service: entry.service.as_ref()?, checks: &entry.checks, site })
+    pub fn new(entry: &'a ServiceHealth, rendering: Rendering<'a>) -> Option<Self> {
+        Some(Self { node: entry.node.as_ref()?, service: entry.service.as_ref()?, checks: &entry.checks, rendering })
     }
 }
 
 impl Serialize for ServiceHealthJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let mut out = s.serialize_struct("ServiceHealth", 3)?;
-        out.serialize_field("Node", &NodeJson(self.node, self.site))?;
-        out.serialize_field("Service", &ServiceJson { service: self.service, site: self.site, tags_null: false })?;
+        out.serialize_field("Node", &NodeJson(self.node, self.rendering))?;
+        out.serialize_field(
+            "Service",
+            &ServiceJson { service: self.service, rendering: self.rendering, tags_null: false },
+        )?;
         out.serialize_field("Checks", &Seq(self.checks.iter().map(CheckJson::new)))?;
         out.end()
     }

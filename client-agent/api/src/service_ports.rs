@@ -59,7 +59,7 @@ mod tests {
     fn names_of_ports_are_tags_of_a_kind() {
         let ports = vec![port("HTTP", 8080, true), port("grpc", 9090, false)];
         let service = Service { tags: vec!["V1".into(), "old.port".into()], ports, ..Service::default() };
-        for (tag, wanted) in [
+        for (tag, expected) in [
             ("http.port", (true, Some(8080))),
             ("grpc.port", (true, Some(9090))),
             ("v1", (true, None)),
@@ -68,7 +68,7 @@ mod tests {
             ("port", (false, None)),
             ("udp.port", (false, None)),
         ] {
-            assert_eq!((answers_to(&service, tag), of_tag(&service, tag)), wanted, "{tag}");
+            assert_eq!((answers_to(&service, tag), of_tag(&service, tag)), expected, "{tag}");
         }
     }
 
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn one_port_is_the_default() {
         let (http, grpc) = (port("http", 80, true), port("grpc", 81, false));
-        for (own, ports, wanted) in [
+        for (own, ports, expected) in [
             (7, vec![], Ok(7)),
             (0, vec![http.clone(), grpc.clone()], Ok(80)),
             (80, vec![grpc.clone(), http.clone()], Ok(80)),
@@ -94,7 +94,7 @@ mod tests {
             (0, vec![port(" ", 1, true)], Err("Ports.Name cannot be empty")),
             (0, vec![port("a", 0, true)], Err("Ports.Port must be non-zero")),
         ] {
-            assert_eq!(default_port(own, &ports), wanted.map_err(str::to_owned), "{own} {ports:?}");
+            assert_eq!(default_port(own, &ports), expected.map_err(str::to_owned), "{own} {ports:?}");
         }
     }
 }

@@ -13,9 +13,9 @@ pub use serde_json::Value;
 use crate::definition::{HttpCheck, Secret};
 
 /// Default timeout of an HTTP handler.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keys that all watches may have.
-const COMMON: &[&str] = &["type", "datacenter", "token", "handler_type", "http_handler_config", "handler", "args"];
+const COMMON_KEYS: &[&str] = &["type", "datacenter", "token", "handler_type", "http_handler_config", "handler", "args"];
 
 /// Type of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl Watch {
             other => return invalid(format!("Unsupported watch type: {other}")),
         };
         let left: Vec<&str> =
-            object.keys().map(String::as_str).filter(|k| !COMMON.contains(k) && !own.contains(k)).collect();
+            object.keys().map(String::as_str).filter(|k| !COMMON_KEYS.contains(k) && !own.contains(k)).collect();
         if !left.is_empty() {
             return invalid(format!("Invalid parameters: [{}]", left.join(" ")));
         }
@@ -323,7 +323,7 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         return invalid("Requires 'path' to be set");
     }
     let timeout = match keys.text("timeout")? {
-        text if text.is_empty() => HTTP_TIMEOUT,
+        text if text.is_empty() => DEFAULT_HTTP_TIMEOUT,
         text => match duration::parse(&text) {
             Ok(timeout) if !timeout.is_zero() => timeout,
             _ => return invalid(format!("Failed to parse 'http_handler_config': time: invalid duration {text:?}")),
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn what_is_asked() {
-        for (value, wanted) in [
+        for (value, expected) in [
             (json!({"type":"key","key":"a/b c","stale":true}), "/v1/kv/a/b%20c?stale&"),
             (json!({"type":"keyprefix","prefix":"a/","datacenter":"dc2"}), "/v1/kv/a/?recurse&dc=dc2&"),
             (json!({"type":"services"}), "/v1/catalog/services?"),
@@ -380,7 +380,7 @@ mod tests {
             (json!({"type":"checks","service":"web"}), "/v1/health/checks/web?"),
             (json!({"type":"event","name":"deploy"}), "/v1/event/list?name=deploy&"),
         ] {
-            assert_eq!(path(value), format!("{wanted}index=7&wait=300s"));
+            assert_eq!(path(value), format!("{expected}index=7&wait=300s"));
         }
     }
 
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn refusals() {
         let http = json!({"path": "http://a/", "method": "PUT", "timeout": "3s"});
-        for (value, wanted) in [
+        for (value, expected) in [
             (json!({}), "Watch type must be specified"),
             (json!({"type":"bogus"}), "Unsupported watch type: bogus"),
             (json!({"type":"key"}), "Must specify a single key to watch"),
@@ -412,7 +412,7 @@ mod tests {
             ),
             (json!({"type":"connect_roots","args":["x"]}), "Watch type connect_roots is not allowed in agent config"),
         ] {
-            assert_eq!(plan(value.clone()).unwrap_err(), wanted, "{value}");
+            assert_eq!(plan(value.clone()).unwrap_err(), expected, "{value}");
         }
     }
 
@@ -421,7 +421,7 @@ mod tests {
         let config = json!({"path":"http://a/","header":{"X-A":["1","2"]},"tls_skip_verify":true});
         let read = plan(json!({"type":"nodes","handler_type":"http","http_handler_config":[config]})).unwrap();
         let Handler::Http { request, timeout } = read.handler else { panic!("{read:?}") };
-        assert_eq!((request.method.as_str(), request.tls_skip_verify, timeout), ("POST", true, HTTP_TIMEOUT));
+        assert_eq!((request.method.as_str(), request.tls_skip_verify, timeout), ("POST", true, DEFAULT_HTTP_TIMEOUT));
         assert_eq!(request.header["X-A"], ["1", "2"]);
     }
 

@@ -17,7 +17,7 @@ use super::message::failure::Failure;
 use super::message::reply::Reply;
 
 /// How long a cached response is valid.
-const TTL: Duration = Duration::from_secs(3);
+const RESPONSE_TTL: Duration = Duration::from_secs(3);
 /// Maximum number of cached responses for each endpoint.
 const MAX_RESPONSES: usize = 64;
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
@@ -36,19 +36,19 @@ impl<T> Entries<T> {
         self.0.lock()
     }
 
-    /// The cached response and its age, if it is younger than `most`.
-    fn get(&self, key: &str, now: Instant, most: Duration) -> Option<(Arc<T>, Duration)> {
+    /// The cached response and its age, if it is younger than `max_age`.
+    fn get(&self, key: &str, now: Instant, max_age: Duration) -> Option<(Arc<T>, Duration)> {
         let entries = self.lock();
         let (at, value) = entries.get(key)?;
         let age = now.saturating_duration_since(*at);
-        (age < most).then(|| (Arc::clone(value), age))
+        (age < max_age).then(|| (Arc::clone(value), age))
     }
 
     fn put(&self, key: String, now: Instant, value: T) -> Arc<T> {
         let value = Arc::new(value);
         let mut entries = self.lock();
         if entries.len() >= MAX_RESPONSES {
-            entries.retain(|_, (at, _)| now.saturating_duration_since(*at) < TTL);
+            entries.retain(|_, (at, _)| now.saturating_duration_since(*at) < RESPONSE_TTL);
         }
         if entries.len() < MAX_RESPONSES {
             entries.insert(key, (now, Arc::clone(&value)));
@@ -62,15 +62,17 @@ impl<T> Entries<T> {
         key: String,
         now: Instant,
         headers: &HeaderMap,
-        ask: F,
+        fetch: F,
     ) -> Result<(Arc<T>, Option<Duration>), Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        if let Some((value, age)) = self.get(&key, now, max_age(headers).map_or(TTL, |most| TTL.min(most))) {
+        if let Some((value, age)) =
+            self.get(&key, now, max_age(headers).map_or(RESPONSE_TTL, |limit| RESPONSE_TTL.min(limit)))
+        {
             return Ok((value, Some(age)));
         }
-        Ok((self.put(key, now, ask.await?), None))
+        Ok((self.put(key, now, fetch.await?), None))
     }
 }
 
@@ -102,17 +104,17 @@ impl ResponseCache {
         self.0.services.get(key, max_age(headers), fetch).await
     }
 
-    /// Known datacenters, at most [`TTL`] old.
+    /// Known datacenters, at most [`RESPONSE_TTL`] old.
     pub(super) async fn datacenters<F>(
         &self,
         now: Instant,
         headers: &HeaderMap,
-        ask: F,
+        fetch: F,
     ) -> Result<(Arc<Vec<String>>, Option<Duration>), Failure>
     where
         F: Future<Output = Result<Vec<String>, Failure>>,
     {
-        self.0.datacenters.get_or_ask(String::new(), now, headers, ask).await
+        self.0.datacenters.get_or_ask(String::new(), now, headers, fetch).await
     }
 }
 
@@ -134,14 +136,14 @@ mod tests {
         let (entries, now) = (Entries::default(), Instant::now());
         entries.put("a".into(), now, 1);
         let later = now + Duration::from_secs(2);
-        assert_eq!(entries.get("a", later, TTL).map(|(v, age)| (*v, age)), Some((1, Duration::from_secs(2))));
+        assert_eq!(entries.get("a", later, RESPONSE_TTL).map(|(v, age)| (*v, age)), Some((1, Duration::from_secs(2))));
         assert_eq!(entries.get("a", later, Duration::from_secs(1)), None);
-        assert_eq!(entries.get("a", now + TTL, TTL), None);
+        assert_eq!(entries.get("a", now + RESPONSE_TTL, RESPONSE_TTL), None);
         for n in 0..2 * MAX_RESPONSES {
             entries.put(n.to_string(), now, 1);
         }
         assert_eq!(entries.lock().len(), MAX_RESPONSES);
-        entries.put("b".into(), now + TTL, 2);
+        entries.put("b".into(), now + RESPONSE_TTL, 2);
         assert_eq!(entries.lock().len(), 1);
         let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, http::HeaderValue::from_static("x, max-age=1"))]);
         assert_eq!((max_age(&headers), max_age(&HeaderMap::new())), (Some(Duration::from_secs(1)), None));

@@ -12,7 +12,7 @@ use causeway_agent::acl::{AclError, TokenIdentity};
 use causeway_agent::tunnel::host::{Host, Kind};
 use causeway_agent::tunnel::{Addressing, Reach};
 use causeway_api::filter_fields::Shape;
-use causeway_api::render::{Seq, Site};
+use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::{AnswerMeta, Consistency, MAX_WAIT, Meta};
@@ -30,7 +30,7 @@ use super::message::params::{self, CALL_TIMEOUT, Options, Params};
 use super::message::reply::{EndSignal, FILTERED, Reply};
 
 /// Maximum size of a server's response.
-pub(crate) const MAX_RESPONSE: usize = 256 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// The handler of an endpoint.
 #[derive(Clone, Copy)]
@@ -70,7 +70,7 @@ pub(crate) struct Call<'a> {
     /// Address of the client; `None`: a process of this machine, by a UNIX socket.
     pub(crate) from: Option<IpAddr>,
     /// The client's identity; `None`: access control is off, or the servers check the token.
-    pub(crate) who: Option<Arc<TokenIdentity>>,
+    pub(crate) identity: Option<Arc<TokenIdentity>>,
     /// Whether it reads the catalog or health, to which `discovery_max_stale` applies.
     pub(crate) discovery: bool,
     /// Time left of a blocking read that is retried; `None`: as its parameters say.
@@ -155,12 +155,12 @@ impl Call<'_> {
 
     /// Whether the client's token allows this, for data of this agent.
     pub(crate) fn may(&self, rule: impl FnOnce(&Authorizer) -> bool) -> bool {
-        self.who.as_ref().is_none_or(|who| rule(&who.authorizer))
+        self.identity.as_ref().is_none_or(|identity| rule(&identity.authorizer))
     }
 
     /// Refuses a client whose token lacks this permission.
     pub(crate) fn must(&self, needed: Permission<'_>) -> Result<(), Failure> {
-        self.who.as_ref().map_or(Ok(()), |who| allowed(&who.authorizer, needed))
+        self.identity.as_ref().map_or(Ok(()), |identity| allowed(&identity.authorizer, needed))
     }
 
     /// [`Self::must`] for reading a service.
@@ -185,31 +185,31 @@ impl Call<'_> {
         wait: impl Future<Output = T>,
         still: impl Fn(&Authorizer) -> Result<(), Failure>,
     ) -> Result<(T, Option<Arc<TokenIdentity>>), Failure> {
-        let (Some(acls), Some(who)) = (&self.ctx.acls, &self.who) else { return Ok((wait.await, None)) };
+        let (Some(acls), Some(identity)) = (&self.ctx.acls, &self.identity) else { return Ok((wait.await, None)) };
         let secret = self.meta()?.token;
-        let mut who = who.clone();
+        let mut identity = identity.clone();
         let mut wait = std::pin::pin!(wait);
         tracing::trace!("blocking query started");
         loop {
             let done = tokio::select! {
                 biased;
                 done = &mut wait => Some(done),
-                () = acls.revoked(secret.as_deref(), &who) => None,
+                () = acls.revoked(secret.as_deref(), &identity) => None,
             };
-            who = acls.resolve(secret.as_deref()).await.map_err(acl_failure)?;
-            still(&who.authorizer)?;
+            identity = acls.resolve(secret.as_deref()).await.map_err(acl_failure)?;
+            still(&identity.authorizer)?;
             if let Some(done) = done {
-                return Ok((done, Some(who)));
+                return Ok((done, Some(identity)));
             }
         }
     }
 
     /// Completes when the client's token is revoked or changed; `None`: access control is off.
     pub(crate) fn revoked(&self) -> Result<Option<EndSignal>, Failure> {
-        let (Some(acls), Some(who)) = (self.ctx.acls.clone(), self.who.clone()) else { return Ok(None) };
+        let (Some(acls), Some(identity)) = (self.ctx.acls.clone(), self.identity.clone()) else { return Ok(None) };
         let secret = self.meta()?.token;
         tracing::trace!("blocking query started");
-        Ok(Some(EndSignal(Box::pin(async move { acls.revoked(secret.as_deref(), &who).await }))))
+        Ok(Some(EndSignal(Box::pin(async move { acls.revoked(secret.as_deref(), &identity).await }))))
     }
 
     /// Address of the client: the one that a proxy forwarded, else that of the connection.
@@ -236,11 +236,12 @@ impl Call<'_> {
         handler: Handler,
     ) -> impl Future<Output = Result<Reply, Failure>> + Send + use<> {
         let (method, headers) = (self.method.clone(), self.headers.clone());
-        let (params, rest, body, who) = (self.params.clone(), self.rest.clone(), self.body.clone(), self.who.clone());
+        let (params, rest, body, identity) =
+            (self.params.clone(), self.rest.clone(), self.body.clone(), self.identity.clone());
         let Call { now, trace, from, discovery, left, .. } = *self;
         async move {
             let (ctx, method, headers) = (&*ctx, &method, &headers);
-            let call = Call { ctx, method, headers, params, rest, body, now, trace, from, who, discovery, left };
+            let call = Call { ctx, method, headers, params, rest, body, now, trace, from, identity, discovery, left };
             handler.run(&call).await
         }
     }
@@ -269,8 +270,8 @@ impl Call<'_> {
     }
 
     /// How to show nodes and services of the requested datacenter.
-    pub(crate) fn site<'b>(&'b self, meta: &'b Meta) -> Site<'b> {
-        Site {
+    pub(crate) fn rendering<'b>(&'b self, meta: &'b Meta) -> Rendering<'b> {
+        Rendering {
             datacenter: meta.datacenter.as_deref().unwrap_or(&self.ctx.info.datacenter),
             translate: meta.datacenter.is_some() && self.ctx.translate_wan_addrs,
             virtual_address: None,
@@ -279,25 +280,25 @@ impl Call<'_> {
 
     /// Connections to services of other datacenters; `None`: there are none, or the client runs on another machine, where virtual addresses
     /// lead nowhere.
-    pub(crate) fn reach(&self) -> Option<&Reach> {
+    pub(crate) fn tunnel(&self) -> Option<&Reach> {
         let is_here = self.from.is_none_or(|from| from.to_canonical().is_loopback());
         self.ctx.reach.as_ref().filter(|_| is_here)
     }
 
-    /// [`Self::site`] for the instances of one service, with its virtual address if it has one. `any`: whether it has instances.
-    pub(crate) async fn site_of<'b>(&'b self, meta: &'b Meta, service: &str, any: bool) -> Site<'b> {
-        let virtual_address = match (self.reach().filter(|_| any), meta.datacenter.as_deref()) {
-            (Some(reach), Some(datacenter)) if datacenter != self.ctx.info.datacenter => {
+    /// [`Self::rendering`] for the instances of one service, with its virtual address if it has one. `any`: whether it has instances.
+    pub(crate) async fn rendering_of_service<'b>(&'b self, meta: &'b Meta, service: &str, any: bool) -> Rendering<'b> {
+        let virtual_address = match (self.tunnel().filter(|_| any), meta.datacenter.as_deref()) {
+            (Some(tunnel), Some(datacenter)) if datacenter != self.ctx.info.datacenter => {
                 let host = Host::new(datacenter, Kind::Service, service);
                 // Has timeouts of its own.
-                match reach.decide(&host, self.now + MAX_WAIT * 2).await {
+                match tunnel.decide(&host, self.now + MAX_WAIT * 2).await {
                     Addressing::Virtual(address) => Some(address),
                     Addressing::Direct => None,
                 }
             }
             _ => None,
         };
-        Site { virtual_address, ..self.site(meta) }
+        Rendering { virtual_address, ..self.rendering(meta) }
     }
 
     /// Renders the entries that pass the filter. Without a filter, no JSON value is built.
@@ -389,8 +390,12 @@ where
 }
 
 /// Refuses a token that lacks this permission.
-pub(crate) fn allowed(who: &Authorizer, needed: Permission<'_>) -> Result<(), Failure> {
-    if who.allows(needed) { Ok(()) } else { Err(Failure::new(StatusCode::FORBIDDEN, who.refusal(needed))) }
+pub(crate) fn allowed(authorizer: &Authorizer, needed: Permission<'_>) -> Result<(), Failure> {
+    if authorizer.allows(needed) {
+        Ok(())
+    } else {
+        Err(Failure::new(StatusCode::FORBIDDEN, authorizer.refusal(needed)))
+    }
 }
 
 /// The failure for a token that cannot be resolved.
@@ -413,7 +418,8 @@ macro_rules! read {
     ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
         let request = $request;
         $crate::call::current($options, |meta| {
-            let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE);
+            let mut client =
+                <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
             let request = meta.request(request.clone());
             // Boxed, since each layer of timeouts above it would hold a copy of its size.
             Box::pin(async move { client.$method(request).await })
@@ -422,12 +428,12 @@ macro_rules! read {
     }};
 }
 /// Calls a method of a generated client once, with [`once`].
-macro_rules! ask {
+macro_rules! call_once {
     ($call:expr, $meta:expr, $client:ty, $method:ident, $request:expr) => {{
-        let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE);
+        let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
         let request = $meta.request($request);
         $crate::call::once(&$meta, client.$method(request)).await
     }};
 }
-pub(crate) use ask;
+pub(crate) use call_once;
 pub(crate) use read;

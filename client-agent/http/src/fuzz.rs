@@ -21,14 +21,14 @@ use super::v1::operator::autopilot;
 use super::v1::{catalog, coordinate, query, session, txn};
 
 /// A refusal has a client error's code or Consul's 500, and a text that grows no faster than the input.
-fn refused(failure: &Failure, given: usize) {
+fn refused(failure: &Failure, input_size: usize) {
     assert!(failure.code.is_client_error() || failure.code == http::StatusCode::INTERNAL_SERVER_ERROR);
-    short(&failure.text, given);
+    short(&failure.text, input_size);
 }
 
-fn short(text: &str, given: usize) {
+fn short(text: &str, input_size: usize) {
     // A byte may be shown as `\u{10ffff}`, and twice.
-    assert!(text.len() <= 500 + 24 * given, "{} bytes of error for {given} bytes", text.len());
+    assert!(text.len() <= 500 + 24 * input_size, "{} bytes of error for {input_size} bytes", text.len());
 }
 
 fn text_of(shown: &impl Serialize) -> Vec<u8> {
@@ -38,38 +38,43 @@ fn text_of(shown: &impl Serialize) -> Vec<u8> {
 /// A request's body or query. The first byte selects the endpoint.
 pub fn body(data: &[u8]) {
     let Some((kind, rest)) = data.split_first() else { return };
-    let given = rest.len();
+    let input_size = rest.len();
     if kind % 12 == 0 {
         return url_query(&String::from_utf8_lossy(rest));
     }
     let value = match decode::parse(rest) {
         Ok(value) => value,
-        Err(error) => return short(&error.0, given),
+        Err(error) => return short(&error.0, input_size),
     };
     let failed = match kind % 12 {
-        1 => txn::decoded(rest, 512 << 10).map(|(request, _)| assert!(request.ops.len() <= 128)).err(),
-        2 => session::decoded(rest, "node").err(),
-        3 => match query::decoded(rest) {
+        1 => txn::decode_body(rest, 512 << 10).map(|(request, _)| assert!(request.ops.len() <= 128)).err(),
+        2 => session::decode_body(rest, "node").err(),
+        3 => match query::decode_body(rest) {
             Ok(query) => {
-                let again = query::decoded(&text_of(&query::shown(&query))).expect("a query that is shown can be sent");
+                let again =
+                    query::decode_body(&text_of(&query::shown(&query))).expect("a query that is shown can be sent");
                 assert_eq!(text_of(&query::shown(&again)), text_of(&query::shown(&query)));
                 None
             }
             Err(error) => Some(Failure::bad(error.0)),
         },
-        4 => match config_entry::decoded(&value) {
+        4 => match config_entry::decode_entry(&value) {
             Ok(entry) => {
-                let shown = serde_json::to_value(config_entry::shown(&entry)).expect("an entry can be shown");
-                assert_eq!(config_entry::decoded(&shown), Ok(entry), "an entry that is shown can be sent: {shown}");
+                let shown = serde_json::to_value(config_entry::render(&entry)).expect("an entry can be shown");
+                assert_eq!(
+                    config_entry::decode_entry(&shown),
+                    Ok(entry),
+                    "an entry that is shown can be sent: {shown}"
+                );
                 None
             }
             Err(error) => Some(Failure::bad(error.0)),
         },
-        5 => autopilot::decoded(rest).map_err(|e| Failure::bad(e.0)).err(),
+        5 => autopilot::decode_body(rest).map_err(|e| Failure::bad(e.0)).err(),
         kind => objects(kind, &value).err().map(|e| Failure::bad(e.0)),
     };
     if let Some(failure) = failed {
-        refused(&failure, given);
+        refused(&failure, input_size);
     }
 }
 
@@ -81,7 +86,7 @@ fn objects(kind: u8, value: &Value) -> Result<(), decode::DecodeError> {
             let request = catalog::registration(&Fields::of(value, false)?)?;
             assert!(request.node.is_some() && request.checks.iter().all(|c| !c.status.is_empty()));
         }
-        9 => drop(coordinate::decoded(&Fields::of(value, false)?)?),
+        9 => drop(coordinate::decode_body(&Fields::of(value, false)?)?),
         10 => {
             if let Value::Object(object) = value
                 && let Ok(plan) = watch::Plan::parse(object)
@@ -187,13 +192,13 @@ fn gzipped(bytes: &[u8]) -> Vec<u8> {
     out.write_all(bytes).and_then(|()| out.finish()).unwrap_or_default()
 }
 
-fn unpacked(archive: &[u8], given: &[u8]) {
+fn unpacked(archive: &[u8], input: &[u8]) {
     match archive::unpack(archive) {
         Ok((meta, state)) => {
             let again = archive::pack(&meta, &state).expect("what was unpacked can be packed");
             assert_eq!(archive::unpack(again.as_slice()), Ok((meta, state)));
         }
-        Err(error) => short(&error.to_string(), given.len() + 512),
+        Err(error) => short(&error.to_string(), input.len() + 512),
     }
     // Reading in small pieces gives the same result.
     struct Slow<'a>(&'a [u8]);

@@ -11,7 +11,7 @@
 //! records    records of a snapshot as such documents
 //! ```
 //!
-//! Each folder imports only what stands below it.
+//! Each module imports only what stands below it.
 
 pub mod cache;
 pub mod call;
@@ -39,4 +39,4 @@ pub use self::server::connections::{Limits, Listener, Tls, serve};
 
 /// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
 #[cfg(test)]
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

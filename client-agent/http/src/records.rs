@@ -2,7 +2,7 @@
 
 use causeway_api::config_entry;
 use causeway_api::documents::coordinate::Coordinate;
-use causeway_api::render::{CheckJson, EntryJson, NodeJson, ServiceJson, SessionJson, Site};
+use causeway_api::render::{CheckJson, EntryJson, NodeJson, Rendering, ServiceJson, SessionJson};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::command::snapshot_record::Record;
 use serde::Serialize;
@@ -13,12 +13,12 @@ use super::v1::{acl, query};
 /// Type and document of a record; `None`: it describes the snapshot itself.
 pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Value)>> {
     // Records do not name their datacenter.
-    let site = Site { datacenter: "", translate: false, virtual_address: None };
+    let rendering = Rendering { datacenter: "", translate: false, virtual_address: None };
     let (kind, document) = match record {
-        Record::Node(node) => ("Node", value(&NodeJson(node, site))?),
+        Record::Node(node) => ("Node", value(&NodeJson(node, rendering))?),
         Record::Service(on) => {
             let service = on.service.clone().unwrap_or_default();
-            let shown = value(&ServiceJson { service: &service, site, tags_null: false })?;
+            let shown = value(&ServiceJson { service: &service, rendering, tags_null: false })?;
             ("Service", json!({ "Node": on.node, "Service": shown }))
         }
         Record::Check(check) => ("Check", value(&CheckJson::new(check))?),
@@ -28,7 +28,7 @@ pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Val
         Record::Tombstone(gone) => ("Tombstone", json!({ "Key": gone.key, "Index": gone.index, "Tree": gone.tree })),
         Record::Index(index) => ("Index", json!({ "Key": index.name, "Value": index.index })),
         Record::Query(found) => ("PreparedQuery", value(&query::shown(found))?),
-        Record::Config(entry) => ("ConfigEntry", value(&config_entry::shown(entry))?),
+        Record::Config(entry) => ("ConfigEntry", value(&config_entry::render(entry))?),
         Record::Coordinate(found) => {
             let coordinate = value(&found.coord.as_ref().map(Coordinate::from))?;
             ("Coordinate", json!({ "Node": found.node, "Coord": coordinate }))

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::Api;
 use super::testing::{Servers, context};
 
-const SOON: Duration = Duration::from_secs(300);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Answer {
     code: u16,
@@ -31,7 +31,7 @@ impl Answer {
     }
 }
 
-async fn ask(api: &Api, method: &str, path: &str) -> Answer {
+async fn send_request(api: &Api, method: &str, path: &str) -> Answer {
     let request = Request::builder().method(method).uri(path).body(Full::new(Bytes::from_static(b"x"))).unwrap();
     let (parts, body) = api.answer(request).await.into_parts();
     let body = body.collect().await.unwrap().to_bytes().to_vec();
@@ -62,35 +62,35 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
     let (mut context, _) = context(&servers);
     context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
-    ask(&api, "PUT", "/v1/kv/k").await;
-    let known = ask(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
+    send_request(&api, "PUT", "/v1/kv/k").await;
+    let known = send_request(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
     assert_eq!((known.code, known.text.as_str()), (200, "x"));
     let index = known.header("x-consul-index").to_owned();
 
     cut.store(true, Ordering::SeqCst);
-    let current = ask(&api, "GET", "/v1/kv/k?dc=dc2&raw").await;
+    let current = send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw").await;
     assert_eq!((current.code, current.header("x-causeway-reason")), (500, "unreachable"), "it must be current");
-    assert_eq!(ask(&api, "GET", "/v1/kv/never-read?dc=dc2&stale").await.code, 500);
-    assert_eq!(ask(&api, "GET", "/v1/kv/k?dc=dc2&max_stale=1ns&raw").await.code, 500, "that is too old");
-    let old = ask(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
+    assert_eq!(send_request(&api, "GET", "/v1/kv/never-read?dc=dc2&stale").await.code, 500);
+    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&max_stale=1ns&raw").await.code, 500, "that is too old");
+    let old = send_request(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
     assert_eq!((old.code, old.text.as_str(), old.header("x-consul-index")), (200, "x", index.as_str()));
     assert_eq!((old.header("x-causeway-reason"), old.header("x-consul-knownleader")), ("unreachable", "false"));
 
     // A blocking query waits as if nothing had changed.
     let waits = |wait| format!("/v1/kv/k?dc=dc2&stale&raw&index={index}&wait={wait}");
     let began = Instant::now();
-    let same = ask(&api, "GET", &waits("1500ms")).await;
+    let same = send_request(&api, "GET", &waits("1500ms")).await;
     assert_eq!((same.code, same.header("x-consul-index")), (200, index.as_str()));
     assert!(began.elapsed() >= Duration::from_millis(400), "it did not wait: {:?}", began.elapsed());
 
     // It returns with the change once the datacenter is reachable again.
     let (reader, path) = (api.clone(), waits("60s"));
-    let reader = tokio::spawn(async move { ask(&reader, "GET", &path).await });
-    ask(&api, "PUT", "/v1/kv/k").await;
+    let reader = tokio::spawn(async move { send_request(&reader, "GET", &path).await });
+    send_request(&api, "PUT", "/v1/kv/k").await;
     cut.store(false, Ordering::SeqCst);
-    let news = tokio::time::timeout(SOON, reader).await.expect("the change in time").unwrap();
-    assert_eq!((news.code, news.header("x-causeway-reason")), (200, ""));
-    assert_ne!(news.header("x-consul-index"), index);
+    let changed = tokio::time::timeout(CHANGE_TIMEOUT, reader).await.expect("the change in time").unwrap();
+    assert_eq!((changed.code, changed.header("x-causeway-reason")), (200, ""));
+    assert_ne!(changed.header("x-consul-index"), index);
 }
 
 /// Regardless of the reader and of its consistency.
@@ -100,15 +100,15 @@ async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_tha
     let (mut context, _) = context(&servers);
     context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
-    ask(&api, "PUT", "/v1/kv/k").await;
-    assert_eq!(ask(&api, "GET", "/v1/kv/k?dc=dc2&raw&consistent").await.text, "x");
-    let nodes = ask(&api, "GET", "/v1/catalog/nodes?dc=dc2").await;
+    send_request(&api, "PUT", "/v1/kv/k").await;
+    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&consistent").await.text, "x");
+    let nodes = send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2").await;
     assert_eq!((nodes.code, nodes.header("x-consul-effective-consistency")), (200, "leader"));
 
     cut.store(true, Ordering::SeqCst);
-    assert_eq!(ask(&api, "GET", "/v1/catalog/nodes?dc=dc2").await.code, 500, "it must be current");
-    assert_eq!(ask(&api, "GET", "/v1/kv/k?dc=dc2&raw&stale").await.text, "x");
-    let old = ask(&api, "GET", "/v1/catalog/nodes?dc=dc2&stale").await;
+    assert_eq!(send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2").await.code, 500, "it must be current");
+    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&stale").await.text, "x");
+    let old = send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2&stale").await;
     assert_eq!((old.code, &old.text), (200, &nodes.text));
     assert_eq!(
         (old.header("x-causeway-reason"), old.header("x-consul-effective-consistency")),
@@ -120,11 +120,11 @@ async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_tha
 async fn equal_large_reads_at_once_are_made_once() {
     let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
     let (mut context, _) = context(&servers);
-    let (channel, held) = (servers.channel(), go.clone());
+    let (channel, release) = (servers.channel(), go.clone());
     context.channel = Channel::from_fn(move |request| {
-        let (channel, held) = (channel.clone(), held.clone());
+        let (channel, release) = (channel.clone(), release.clone());
         async move {
-            held.notified().await;
+            release.notified().await;
             channel.call(request).await
         }
     });
@@ -132,9 +132,9 @@ async fn equal_large_reads_at_once_are_made_once() {
     let mut clients = JoinSet::new();
     for _ in 0..50 {
         let api = api.clone();
-        clients.spawn(async move { ask(&api, "GET", "/v1/catalog/nodes").await });
+        clients.spawn(async move { send_request(&api, "GET", "/v1/catalog/nodes").await });
     }
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + CHANGE_TIMEOUT;
     while api.waiting() < 50 {
         assert!(Instant::now() < end, "{} came", api.waiting());
         tokio::task::yield_now().await;
@@ -160,11 +160,11 @@ fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
     Arc::get_mut(&mut context.info).unwrap().server = false;
     let (channel, first) = (servers.channel(), Arc::new(AtomicBool::new(true)));
     context.channel = Channel::from_fn(move |request| {
-        let held = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
+        let is_delayed = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
         let (channel, go) = (channel.clone(), go.clone());
         async move {
             let response = channel.call(request).await;
-            if held {
+            if is_delayed {
                 go.notified().await;
             }
             response
@@ -177,10 +177,10 @@ fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
 async fn equal_small_reads_share_a_call_that_is_made_after_they_arrived() {
     let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
     let api = with_first_read_held(&servers, go.clone());
-    let mut first = Box::pin(ask(&api, "GET", "/v1/kv/k?raw"));
+    let mut first = Box::pin(send_request(&api, "GET", "/v1/kv/k?raw"));
     assert!(futures::poll!(&mut first).is_pending());
-    ask(&api, "PUT", "/v1/kv/k").await;
-    let mut later = futures::future::join_all((0..20).map(|_| ask(&api, "GET", "/v1/kv/k?raw")));
+    send_request(&api, "PUT", "/v1/kv/k").await;
+    let mut later = futures::future::join_all((0..20).map(|_| send_request(&api, "GET", "/v1/kv/k?raw")));
     assert!(futures::poll!(&mut later).is_pending());
     go.notify_one();
     assert_eq!(first.await.code, 404);
@@ -192,7 +192,7 @@ async fn equal_small_reads_share_a_call_that_is_made_after_they_arrived() {
 async fn a_small_read_does_not_hang_with_an_equal_one() {
     let servers = Servers::new();
     let api = with_first_read_held(&servers, Arc::default());
-    let mut first = Box::pin(ask(&api, "GET", "/v1/kv/k"));
+    let mut first = Box::pin(send_request(&api, "GET", "/v1/kv/k"));
     assert!(futures::poll!(&mut first).is_pending());
-    assert_eq!(ask(&api, "GET", "/v1/kv/k").await.code, 404);
+    assert_eq!(send_request(&api, "GET", "/v1/kv/k").await.code, 404);
 }

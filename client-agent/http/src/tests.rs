@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use causeway_api::render::{NodeJson, ServiceJson, ServiceNodeJson, Site};
+use causeway_api::render::{NodeJson, Rendering, ServiceJson, ServiceNodeJson};
 use causeway_proto::access::{TokenKind, Tokens};
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::Consistency;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::testing::{FakeMembers, FakeRegistry, SESSION, Servers, context, ext_service};
-use crate::PATIENCE;
+use crate::TEST_TIMEOUT;
 
 type Body = Full<Bytes>;
 
@@ -104,14 +104,14 @@ impl Agent {
         Self { router: Api::new(context), servers, registry }
     }
 
-    async fn ask(&self, method: &str, path: &str, body: &str) -> Answer {
+    async fn request(&self, method: &str, path: &str, body: &str) -> Answer {
         self.send(Request::builder().method(method).uri(path).body(Body::from(body.to_owned())).unwrap()).await
     }
 
     /// Checks requests (method, path, body) against their status codes and texts.
     async fn answers(&self, table: &[(&str, &str, &str, u16, &str)]) {
         for (method, path, body, code, text) in table {
-            let answer = self.ask(method, path, body).await;
+            let answer = self.request(method, path, body).await;
             assert_eq!((answer.code.as_u16(), answer.text()), (*code, *text), "{method} {path} {body}");
         }
     }
@@ -130,7 +130,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 const EXT_NODE: &str = r#"{"ID":"","Node":"ext","Address":"192.0.2.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":{"a":"b"},"CreateIndex":60,"ModifyIndex":60}"#;
@@ -142,9 +142,9 @@ const SESSION_JSON: &str = r#"[{"ID":"a108edd5-0ebc-9ae5-40ef-28bbb287887c","Nam
 async fn calls_have_the_configured_timeout() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
-    let (told, timeouts) = std::sync::mpsc::channel();
+    let (sender, timeouts) = std::sync::mpsc::channel();
     context.channel = Channel::from_fn(move |request: causeway_proto::channel::Request| {
-        told.send(causeway_proto::meta::grpc_timeout(request.headers())).unwrap();
+        sender.send(causeway_proto::meta::grpc_timeout(request.headers())).unwrap();
         std::future::pending()
     });
     context.reads.call_timeout = Duration::from_millis(50);
@@ -159,7 +159,7 @@ async fn calls_have_the_configured_timeout() {
 async fn recorded_replies() {
     let agent = Agent::new();
     let health = format!("[{{\"Node\":{EXT_NODE},\"Service\":{EXT_SERVICE},\"Checks\":[{EXT_CHECK}]}}]");
-    for (method, path, body, wanted) in [
+    for (method, path, body, expected) in [
         ("GET", "/v1/status/leader", "", r#""127.0.0.1:18300""#),
         ("GET", "/v1/status/peers", "", r#"["127.0.0.1:18300"]"#),
         ("GET", "/v1/catalog/datacenters", "", r#"["dc1","dc3","dc2"]"#),
@@ -224,8 +224,8 @@ async fn recorded_replies() {
         ("PUT", "/v1/catalog/deregister", r#"{"Node":"ext"}"#, "true"),
         ("GET", "/", "", "Consul Agent"),
     ] {
-        let answer = agent.ask(method, path, body).await;
-        assert_eq!(answer.text(), wanted, "{method} {path}");
+        let answer = agent.request(method, path, body).await;
+        assert_eq!(answer.text(), expected, "{method} {path}");
     }
 }
 
@@ -276,34 +276,34 @@ async fn key_value_entries() {
             ("GET", "/v1/kv/%ff", "", 400, "Invalid path: not UTF-8, or a damaged %-escape"),
         ])
         .await;
-    let absent = agent.ask("GET", "/v1/kv/nosuch", "").await;
+    let absent = agent.request("GET", "/v1/kv/nosuch", "").await;
     assert_eq!(absent.header("x-consul-index"), "64");
-    let big = agent.ask("PUT", "/v1/kv/big", &"x".repeat(524_289)).await;
+    let big = agent.request("PUT", "/v1/kv/big", &"x".repeat(524_289)).await;
     assert_eq!(big.code, StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test]
 async fn headers_of_reads() {
     let agent = Agent::new();
-    let answer = agent.ask("GET", "/v1/catalog/nodes?stale", "").await;
+    let answer = agent.request("GET", "/v1/catalog/nodes?stale", "").await;
     assert_eq!(answer.header("x-consul-index"), "60");
     assert_eq!(answer.header("x-consul-knownleader"), "true");
     assert_eq!(answer.header("x-consul-lastcontact"), "0");
     assert_eq!(answer.header("x-consul-effective-consistency"), "stale");
     assert_eq!(answer.header("content-type"), "application/json");
     assert_eq!(answer.header("x-consul-translate-addresses"), "");
-    let answer = agent.ask("GET", "/v1/session/list", "").await;
+    let answer = agent.request("GET", "/v1/session/list", "").await;
     assert_eq!((answer.header("x-consul-index"), answer.header("x-consul-effective-consistency")), ("60", ""));
-    let answer = agent.ask("GET", "/v1/catalog/datacenters", "").await;
+    let answer = agent.request("GET", "/v1/catalog/datacenters", "").await;
     assert_eq!(answer.header("x-consul-index"), "");
-    let answer = agent.ask("GET", "/v1/catalog/services?pretty", "").await;
+    let answer = agent.request("GET", "/v1/catalog/services?pretty", "").await;
     assert_eq!(answer.text(), "{\n    \"consul\": [],\n    \"exts\": [\n        \"t\"\n    ]\n}\n");
-    let answer = agent.ask("OPTIONS", "/v1/kv/a", "").await;
+    let answer = agent.request("OPTIONS", "/v1/kv/a", "").await;
     assert_eq!((answer.code.as_u16(), answer.header("allow")), (200, "OPTIONS,GET,PUT,DELETE"));
-    let answer = agent.ask("GET", "/v1/health/service/old?cached", "").await;
+    let answer = agent.request("GET", "/v1/health/service/old?cached", "").await;
     assert_eq!((answer.header("x-cache"), answer.header("age")), ("HIT", "7"));
     assert_eq!(answer.json()[0]["Node"]["Node"], "ext");
-    let answer = agent.ask("GET", "/v1/health/service/exts?cached&tag=zz", "").await;
+    let answer = agent.request("GET", "/v1/health/service/exts?cached&tag=zz", "").await;
     assert_eq!(answer.text(), "[]");
 }
 
@@ -399,7 +399,7 @@ async fn refusals() {
             ("PUT", "/v1/agent/self", "", 405, "method PUT not allowed"),
         ])
         .await;
-    let answer = agent.ask("GET", "/v1/catalog/nodes?dc=nosuch", "").await;
+    let answer = agent.request("GET", "/v1/catalog/nodes?dc=nosuch", "").await;
     assert_eq!(answer.header("x-causeway-reason"), "no-path");
 }
 
@@ -407,14 +407,14 @@ async fn refusals() {
 async fn registrations_with_the_catalog() {
     let agent = Agent::new();
     let body = r#"{"Datacenter":"dc1","Node":"ext","Address":"192.0.2.1","NodeMeta":{"a":"b"},"Service":{"ID":"e1","Service":"exts","Tags":["t"]},"Check":{"CheckID":"service:e1","Name":"chk","ServiceID":"e1","Definition":{"TCP":"a:1","Interval":"5s"}},"SkipNodeUpdate":false}"#;
-    assert_eq!(agent.ask("PUT", "/v1/catalog/register", body).await.text(), "true");
+    assert_eq!(agent.request("PUT", "/v1/catalog/register", body).await.text(), "true");
     let request = agent.servers.registered.lock().unwrap().pop().unwrap();
     let check = &request.checks[0];
     assert_eq!((check.node.as_str(), check.status.as_str(), check.r#type.as_str()), ("ext", "critical", "tcp"));
     assert_eq!((check.service_name.as_str(), check.service_tags.len()), ("exts", 1));
     assert_eq!(request.node.unwrap().meta["a"], "b");
     let elsewhere =
-        agent.ask("PUT", "/v1/catalog/register", r#"{"Datacenter":"dc9","Node":"x","Address":"1.1.1.1"}"#).await;
+        agent.request("PUT", "/v1/catalog/register", r#"{"Datacenter":"dc9","Node":"x","Address":"1.1.1.1"}"#).await;
     assert_eq!(elsewhere.text(), "No path to datacenter");
 }
 
@@ -422,57 +422,57 @@ async fn registrations_with_the_catalog() {
 async fn services_and_checks_of_the_agent() {
     let agent = Agent::new();
     let body = r#"{"ID":"w","Name":"web","Port":90,"Address":"10.1.0.1","Check":{"TTL":"30s"}}"#;
-    assert_eq!(agent.ask("PUT", "/v1/agent/service/register", body).await.code, StatusCode::OK);
+    assert_eq!(agent.request("PUT", "/v1/agent/service/register", body).await.code, StatusCode::OK);
     let w = r#"{"ID":"w","Service":"web","Tags":[],"Meta":{},"Port":90,"Address":"10.1.0.1","TaggedAddresses":{"lan_ipv4":{"Address":"10.1.0.1","Port":90},"wan_ipv4":{"Address":"10.1.0.1","Port":90}},"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false}"#;
     let listed = format!("{{\"w\":{},\"Datacenter\":\"dc1\"}}}}", w.strip_suffix('}').unwrap());
-    assert_eq!(agent.ask("GET", "/v1/agent/services", "").await.text(), listed);
-    assert_eq!(agent.ask("GET", "/v1/agent/services?filter=Service==web", "").await.text(), listed);
-    assert_eq!(agent.ask("GET", "/v1/agent/services?filter=Service==x", "").await.text(), "{}");
+    assert_eq!(agent.request("GET", "/v1/agent/services", "").await.text(), listed);
+    assert_eq!(agent.request("GET", "/v1/agent/services?filter=Service==web", "").await.text(), listed);
+    assert_eq!(agent.request("GET", "/v1/agent/services?filter=Service==x", "").await.text(), "{}");
     assert_eq!(
-        agent.ask("GET", "/v1/agent/checks", "").await.text(),
+        agent.request("GET", "/v1/agent/checks", "").await.text(),
         r#"{"service:w":{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"critical","Notes":"","Output":"","ServiceID":"w","ServiceName":"web","ServiceTags":[],"Type":"ttl","Definition":{},"CreateIndex":0,"ModifyIndex":0}}"#
     );
-    let answer = agent.ask("GET", "/v1/agent/health/service/id/w", "").await;
+    let answer = agent.request("GET", "/v1/agent/health/service/id/w", "").await;
     assert_eq!((answer.code.as_u16(), answer.header("x-consul-reason")), (503, "critical"));
-    assert_eq!(agent.ask("PUT", "/v1/agent/check/pass/service:w?note=ok", "").await.code, StatusCode::OK);
-    let run = agent.ask("PUT", "/v1/agent/check/run/service:w", "").await;
+    assert_eq!(agent.request("PUT", "/v1/agent/check/pass/service:w?note=ok", "").await.code, StatusCode::OK);
+    let run = agent.request("PUT", "/v1/agent/check/run/service:w", "").await;
     assert_eq!(run.text(), r#"{"Status":"warning","Output":"hm"}"#);
-    let answer = agent.ask("GET", "/v1/agent/health/service/id/w", "").await;
+    let answer = agent.request("GET", "/v1/agent/health/service/id/w", "").await;
     let check = r#"{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"passing","Notes":"","Output":"ok","ServiceID":"w","ServiceName":"web","ServiceTags":null,"Type":"","Definition":{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSSkipVerify":false,"TCP":""},"CreateIndex":0,"ModifyIndex":0}"#;
     assert_eq!(answer.text(), format!("{{\"AggregatedStatus\":\"passing\",\"Service\":{w},\"Checks\":[{check}]}}"));
-    assert_eq!(agent.ask("GET", "/v1/agent/health/service/name/web?format=text", "").await.text(), "passing");
-    agent.ask("PUT", "/v1/agent/maintenance?enable=true&reason=x", "").await;
-    assert_eq!(agent.ask("GET", "/v1/agent/health/service/id/w?format=text", "").await.text(), "maintenance");
-    agent.ask("PUT", "/v1/agent/maintenance?enable=false", "").await;
-    let answer = agent.ask("PUT", "/v1/agent/check/update/service:w", r#"{"Status":"warning","Output":"o"}"#).await;
+    assert_eq!(agent.request("GET", "/v1/agent/health/service/name/web?format=text", "").await.text(), "passing");
+    agent.request("PUT", "/v1/agent/maintenance?enable=true&reason=x", "").await;
+    assert_eq!(agent.request("GET", "/v1/agent/health/service/id/w?format=text", "").await.text(), "maintenance");
+    agent.request("PUT", "/v1/agent/maintenance?enable=false", "").await;
+    let answer = agent.request("PUT", "/v1/agent/check/update/service:w", r#"{"Status":"warning","Output":"o"}"#).await;
     assert_eq!(answer.code, StatusCode::OK);
-    assert_eq!(agent.ask("GET", "/v1/agent/health/service/id/w", "").await.code.as_u16(), 429);
-    assert_eq!(agent.ask("PUT", "/v1/agent/service/deregister/w", "").await.code, StatusCode::OK);
-    assert_eq!(agent.ask("GET", "/v1/agent/services", "").await.text(), "{}");
+    assert_eq!(agent.request("GET", "/v1/agent/health/service/id/w", "").await.code.as_u16(), 429);
+    assert_eq!(agent.request("PUT", "/v1/agent/service/deregister/w", "").await.code, StatusCode::OK);
+    assert_eq!(agent.request("GET", "/v1/agent/services", "").await.text(), "{}");
     // Go's clients read this field of a proxy without checking that it exists.
-    agent.ask("PUT", "/v1/agent/service/register", r#"{"Name":"p","Kind":"connect-proxy"}"#).await;
-    assert!(agent.ask("GET", "/v1/agent/services", "").await.json()["p"]["Proxy"].is_object());
+    agent.request("PUT", "/v1/agent/service/register", r#"{"Name":"p","Kind":"connect-proxy"}"#).await;
+    assert!(agent.request("GET", "/v1/agent/services", "").await.json()["p"]["Proxy"].is_object());
 }
 
 #[tokio::test]
 async fn a_service_is_watched_by_its_hash() {
     let agent = Agent::new();
-    agent.ask("PUT", "/v1/agent/service/register", r#"{"Name":"web","Port":1}"#).await;
-    let first = agent.ask("GET", "/v1/agent/service/web", "").await;
+    agent.request("PUT", "/v1/agent/service/register", r#"{"Name":"web","Port":1}"#).await;
+    let first = agent.request("GET", "/v1/agent/service/web", "").await;
     let hash = first.header("x-consul-contenthash").to_owned();
     assert!(!hash.is_empty() && first.json()["ContentHash"].as_str() == Some(hash.as_str()), "{hash}");
     let path = format!("/v1/agent/service/web?hash={hash}&wait=600s");
-    let watch = agent.ask("GET", &path, "");
+    let watch = agent.request("GET", &path, "");
     let change = async {
         agent.registry.change(|local| {
             let service = local.services.get_mut("web").map(Arc::make_mut).unwrap();
             service.service.port = 2;
         });
     };
-    let (second, ()) = tokio::time::timeout(PATIENCE, futures::future::join(watch, change)).await.unwrap();
+    let (second, ()) = tokio::time::timeout(TEST_TIMEOUT, futures::future::join(watch, change)).await.unwrap();
     assert_eq!(second.json()["Port"], 2);
     let unchanged = agent
-        .ask("GET", &format!("/v1/agent/service/web?hash={}&wait=10ms", second.header("x-consul-contenthash")), "")
+        .request("GET", &format!("/v1/agent/service/web?hash={}&wait=10ms", second.header("x-consul-contenthash")), "")
         .await;
     assert_eq!(unchanged.json()["Port"], 2);
 }
@@ -480,7 +480,7 @@ async fn a_service_is_watched_by_its_hash() {
 #[tokio::test]
 async fn what_the_agent_says_of_itself() {
     let agent = Agent::new();
-    let this = agent.ask("GET", "/v1/agent/self", "").await.json();
+    let this = agent.request("GET", "/v1/agent/self", "").await.json();
     assert_eq!(
         this["Config"].to_string(),
         r#"{"BuildDate":"","Datacenter":"dc1","NodeName":"s1","NodeID":"88133ad3-f8d9-e86f-d3f8-ea3a36ae09aa","Revision":"","Server":true,"Version":"1.8.7"}"#
@@ -490,24 +490,24 @@ async fn what_the_agent_says_of_itself() {
         (this["Member"]["Addr"].as_str(), this["Stats"]["consul"]["leader"].as_str()),
         (Some("127.0.0.1"), Some("true"))
     );
-    let members = agent.ask("GET", "/v1/agent/members", "").await.json();
+    let members = agent.request("GET", "/v1/agent/members", "").await.json();
     assert_eq!(members[0]["Tags"]["role"], "consul");
     assert_eq!((&members[0]["Status"], &members[0]["DelegateCur"]), (&Value::from(1), &Value::from(4)));
-    let wan = agent.ask("GET", "/v1/agent/members?wan=1", "").await.json();
+    let wan = agent.request("GET", "/v1/agent/members?wan=1", "").await.json();
     assert_eq!((wan[0]["Name"].as_str(), wan[0]["Status"].as_u64()), (Some("s1.dc1"), Some(1)));
-    let metrics = agent.ask("GET", "/v1/agent/metrics", "").await.json();
+    let metrics = agent.request("GET", "/v1/agent/metrics", "").await.json();
     assert_eq!(metrics["Gauges"][0]["Name"], "a");
-    let metrics = agent.ask("GET", "/v1/agent/metrics?format=prometheus", "").await;
+    let metrics = agent.request("GET", "/v1/agent/metrics?format=prometheus", "").await;
     assert_eq!(metrics.text(), "# HELP a a\n# TYPE a gauge\na 1\n");
     for path in ["/v1/agent/reload", "/v1/agent/leave"] {
-        assert_eq!(agent.ask("PUT", path, "").await.code, StatusCode::OK);
+        assert_eq!(agent.request("PUT", path, "").await.code, StatusCode::OK);
     }
 }
 
 #[tokio::test]
 async fn large_answers_are_compressed() {
     let agent = Agent::new();
-    let plain = agent.ask("GET", "/v1/health/service/many", "").await;
+    let plain = agent.request("GET", "/v1/health/service/many", "").await;
     let request = |path: &str| Request::get(path).header("accept-encoding", "gzip").body(Body::default()).unwrap();
     let packed = agent.send(request("/v1/health/service/many")).await;
     assert_eq!(packed.header("content-encoding"), "gzip");
@@ -522,10 +522,10 @@ async fn large_answers_are_compressed() {
 #[tokio::test]
 async fn user_events() {
     let agent = Agent::new();
-    let none = agent.ask("GET", "/v1/event/list", "").await;
+    let none = agent.request("GET", "/v1/event/list", "").await;
     assert_eq!((none.code, none.text(), none.header("x-consul-index")), (StatusCode::OK, "[]", "1"));
     assert_eq!(none.header("x-consul-knownleader"), "", "no server was asked");
-    let fired = agent.ask("PUT", "/v1/event/fire/deploy?service=web&tag=v1&node=s", "payload").await;
+    let fired = agent.request("PUT", "/v1/event/fire/deploy?service=web&tag=v1&node=s", "payload").await;
     let id = fired.json()["ID"].as_str().unwrap().to_owned();
     let shape = |ltime| {
         format!(
@@ -533,14 +533,14 @@ async fn user_events() {
         )
     };
     assert_eq!(fired.text(), shape(0));
-    let first = agent.ask("GET", "/v1/event/list?index=1&wait=10s", "").await;
+    let first = agent.request("GET", "/v1/event/list?index=1&wait=10s", "").await;
     assert_eq!(first.text(), format!("[{}]", shape(1)));
-    let empty = agent.ask("POST", "/v1/event/fire/a/b%20c", "").await.json();
+    let empty = agent.request("POST", "/v1/event/fire/a/b%20c", "").await.json();
     assert_eq!((&empty["Name"], &empty["Payload"]), (&Value::from("a/b c"), &Value::Null));
     let second =
-        agent.ask("GET", &format!("/v1/event/list?index={}&wait=10s", first.header("x-consul-index")), "").await;
+        agent.request("GET", &format!("/v1/event/list?index={}&wait=10s", first.header("x-consul-index")), "").await;
     assert_eq!(second.json().as_array().unwrap().len(), 2);
-    let named = agent.ask("GET", "/v1/event/list?name=deploy&node=zzz&dc=dc9&stale&consistent&filter=(", "").await;
+    let named = agent.request("GET", "/v1/event/list?name=deploy&node=zzz&dc=dc9&stale&consistent&filter=(", "").await;
     assert_eq!(named.text(), first.text(), "Consul knows no other filter");
     agent
         .answers(&[
@@ -572,7 +572,7 @@ async fn the_table_is_true_of_modes_and_namespaces() {
             "/v1/acl/" => (&guarded, "tokens"),
             pattern => (&agent, if pattern.ends_with('/') { "x" } else { "" }),
         };
-        let answer = agent.ask("GET", &format!("{}{name}?stale&consistent", row.path), "").await;
+        let answer = agent.request("GET", &format!("{}{name}?stale&consistent", row.path), "").await;
         let reads = row.methods.contains(&"GET");
         let text = "Cannot specify ?stale with ?consistent, conflicting semantics.";
         assert!(
@@ -588,11 +588,11 @@ async fn the_table_is_true_of_modes_and_namespaces() {
         if matches!(row.path, "/v1/agent/leave" | "/v1/agent/metrics/stream" | "/v1/agent/monitor") {
             continue;
         }
-        let answer = agent.ask(method, &format!("{}{name}?ns=a", row.path), "").await;
+        let answer = agent.request(method, &format!("{}{name}?ns=a", row.path), "").await;
         let refused = answer.text().contains("Namespaces are a Consul Enterprise feature");
         assert_eq!(refused, row.spaced, "{}: {}", row.path, answer.text());
     }
-    let answer = guarded.ask("GET", "/v1/acl/tokens?ns=a", "").await;
+    let answer = guarded.request("GET", "/v1/acl/tokens?ns=a", "").await;
     assert!(answer.text().contains("Namespaces are a Consul Enterprise feature"), "{}", answer.text());
 }
 
@@ -602,9 +602,9 @@ async fn the_table_is_true_of_modes_and_namespaces() {
 async fn who_follows_links_waits_for_a_gateway() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
-    let (members, asked) = (Arc::new(FakeMembers::new(true)), Arc::new(AtomicUsize::new(0)));
+    let (members, requests) = (Arc::new(FakeMembers::new(true)), Arc::new(AtomicUsize::new(0)));
     context.members = members.clone();
-    let count = asked.clone();
+    let count = requests.clone();
     context.channel = Channel::from_fn(move |_| {
         count.fetch_add(1, Ordering::SeqCst);
         async { Ok(Reason::NoPath.status("No path to datacenter").into_http()) }
@@ -612,12 +612,12 @@ async fn who_follows_links_waits_for_a_gateway() {
     let agent = Agent { router: Api::new(context), servers, registry };
     let comes = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(asked.load(Ordering::SeqCst), 1, "the question is held, and not asked again and again");
+        assert_eq!(requests.load(Ordering::SeqCst), 1, "the question is held, and not asked again and again");
         members.becomes_a_gateway();
     };
-    let (answer, ()) = tokio::join!(agent.ask("GET", "/v1/changes?kind=link&index=1&wait=2s", ""), comes);
+    let (answer, ()) = tokio::join!(agent.request("GET", "/v1/changes?kind=link&index=1&wait=2s", ""), comes);
     assert_eq!((answer.code, answer.json()["Changes"].as_array().map(Vec::len)), (StatusCode::OK, Some(0)));
-    assert!(asked.load(Ordering::SeqCst) > 1, "the gateway is asked once it is there");
+    assert!(requests.load(Ordering::SeqCst) > 1, "the gateway is asked once it is there");
 }
 
 /// Consul's text, by which its clients go on without a mesh.
@@ -642,13 +642,13 @@ async fn a_mesh_that_is_switched_off_is_told_to_whoever_asks() {
 #[tokio::test]
 async fn an_empty_mesh_is_read_and_not_changed() {
     let agent = Agent::new();
-    let roots = agent.ask("GET", "/v1/agent/connect/ca/roots", "").await.json();
+    let roots = agent.request("GET", "/v1/agent/connect/ca/roots", "").await.json();
     assert_eq!((roots["Roots"].as_array().unwrap().len(), &roots["Roots"][0]["ID"]), (1, &roots["ActiveRootID"]));
     for path in ["catalog/connect/web", "health/connect/web", "connect/intentions"] {
-        let answer = agent.ask("GET", &format!("/v1/{path}"), "").await;
+        let answer = agent.request("GET", &format!("/v1/{path}"), "").await;
         assert_eq!((answer.code.as_u16(), answer.text(), answer.header("x-consul-index")), (200, "[]", "1"), "{path}");
     }
-    let chain = agent.ask("GET", "/v1/discovery-chain/web", "").await.json();
+    let chain = agent.request("GET", "/v1/discovery-chain/web", "").await.json();
     assert_eq!(chain["Chain"]["StartNode"], "resolver:web.default.dc1");
     for (path, code, text) in [
         ("match?by=source&name=web", 200, r#"{"web":null}"#),
@@ -657,10 +657,10 @@ async fn an_empty_mesh_is_read_and_not_changed() {
         ("hello", 400, "Bad request: failed intention lookup: index error: UUID must be 36 characters"),
         ("11111111-2222-3333-4444-555555555555", 404, "Intention not found"),
     ] {
-        let answer = agent.ask("GET", &format!("/v1/connect/intentions/{path}"), "").await;
+        let answer = agent.request("GET", &format!("/v1/connect/intentions/{path}"), "").await;
         assert_eq!((answer.code.as_u16(), answer.text()), (code, text), "{path}");
     }
-    let refused = agent.ask("POST", "/v1/connect/intentions", "{}").await;
+    let refused = agent.request("POST", "/v1/connect/intentions", "{}").await;
     assert_eq!((refused.code.as_u16(), refused.text()), (500, "Causeway has no service mesh: nothing was changed"));
 }
 
@@ -670,16 +670,16 @@ async fn places_of_nodes_and_services() {
     let agent = Agent::upgraded();
     let body = r#"{"Node":"n","Address":"192.0.2.1","Locality":{"Region":"eu","Zone":""},
         "Service":{"Service":"web","Locality":{"Region":"us","Zone":"us-1"}}}"#;
-    assert_eq!(agent.ask("PUT", "/v1/catalog/register", body).await.code, StatusCode::OK);
+    assert_eq!(agent.request("PUT", "/v1/catalog/register", body).await.code, StatusCode::OK);
     let request = agent.servers.registered.lock().unwrap().pop().unwrap();
     let (node, service) = (request.node.unwrap(), request.service.unwrap());
-    let site = Site { datacenter: "dc1", translate: false, virtual_address: None };
+    let rendering = Rendering { datacenter: "dc1", translate: false, virtual_address: None };
     let there = json!({ "Region": "us", "Zone": "us-1" });
-    let shown = serde_json::to_value(NodeJson(&node, site)).unwrap();
+    let shown = serde_json::to_value(NodeJson(&node, rendering)).unwrap();
     assert_eq!(shown["Locality"], json!({ "Region": "eu" }));
-    let shown = serde_json::to_value(ServiceNodeJson(&node, &service, site)).unwrap();
+    let shown = serde_json::to_value(ServiceNodeJson(&node, &service, rendering)).unwrap();
     assert_eq!(shown["ServiceLocality"], there);
-    let show = |service| serde_json::to_value(ServiceJson { service, site, tags_null: false }).unwrap();
+    let show = |service| serde_json::to_value(ServiceJson { service, rendering, tags_null: false }).unwrap();
     assert_eq!(show(&service)["Locality"], there);
     assert!(show(&ext_service()).get("Locality").is_none());
 }
@@ -688,37 +688,37 @@ async fn places_of_nodes_and_services() {
 #[tokio::test]
 async fn a_peer_is_a_datacenter() {
     let agent = Agent::new();
-    agent.ask("GET", "/v1/health/service/web?peer=dc2", "").await;
-    let asked = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
-    assert_eq!(asked.as_deref(), Some("dc2"));
+    agent.request("GET", "/v1/health/service/web?peer=dc2", "").await;
+    let requests = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
+    assert_eq!(requests.as_deref(), Some("dc2"));
     // An unknown peer exports nothing; an unknown datacenter is an error.
     for (path, text) in [("health/service/web", "[]"), ("catalog/nodes", "[]"), ("catalog/services", "{}")] {
-        let empty = agent.ask("GET", &format!("/v1/{path}?peer=dc2"), "").await;
+        let empty = agent.request("GET", &format!("/v1/{path}?peer=dc2"), "").await;
         assert_eq!((empty.code.as_u16(), empty.text(), empty.header("x-consul-index")), (200, text, "1"), "{path}");
-        assert_eq!(agent.ask("GET", &format!("/v1/{path}?dc=dc2"), "").await.code.as_u16(), 500, "{path}");
+        assert_eq!(agent.request("GET", &format!("/v1/{path}?dc=dc2"), "").await.code.as_u16(), 500, "{path}");
     }
     // A blocking query retries until the peer is linked.
-    let asked = || agent.servers.seen.lock().unwrap().len();
-    let enough = asked() + 3;
+    let requests = || agent.servers.seen.lock().unwrap().len();
+    let enough = requests() + 3;
     let several = async {
-        while asked() < enough {
+        while requests() < enough {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::select! {
-        early = agent.ask("GET", "/v1/health/service/web?peer=dc2&index=1&wait=300s", "") => panic!("{}", early.text()),
-        done = tokio::time::timeout(PATIENCE, several) => done.unwrap(),
+        early = agent.request("GET", "/v1/health/service/web?peer=dc2&index=1&wait=300s", "") => panic!("{}", early.text()),
+        done = tokio::time::timeout(TEST_TIMEOUT, several) => done.unwrap(),
     }
     // A datacenter without gateways has no peers.
-    assert_eq!(agent.ask("GET", "/v1/peerings", "").await.text(), "[]");
-    assert_eq!(agent.ask("GET", "/v1/peering/dc2", "").await.code.as_u16(), 404);
+    assert_eq!(agent.request("GET", "/v1/peerings", "").await.text(), "[]");
+    assert_eq!(agent.request("GET", "/v1/peering/dc2", "").await.code.as_u16(), 404);
 }
 
 /// The peer's gateway may be restarting. Clients that took an empty list for a change would drop all its instances.
 #[tokio::test]
 async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
     let agent = Agent::new();
-    let ask = async |query: &str| agent.ask("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
+    let ask = async |query: &str| agent.request("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
     assert_eq!(ask("&index=57").await.code.as_u16(), 500, "whoever asks has seen it");
     assert_eq!(ask("").await.text(), "[]");
     agent.servers.linked.store(true, Ordering::SeqCst);
@@ -731,11 +731,11 @@ async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
 #[tokio::test]
 async fn services_that_are_read_across_datacenters_are_told() {
     let agent = Agent::new();
-    let readers = agent.ask("GET", "/v1/internal/readers/web", "").await;
+    let readers = agent.request("GET", "/v1/internal/readers/web", "").await;
     assert_eq!(readers.text(), r#"[{"Datacenter":"dc2","Follows":true,"AgoMs":7}]"#);
-    assert_eq!(agent.ask("GET", "/v1/internal/readers/db", "").await.text(), "[]");
-    assert_eq!(agent.ask("GET", "/v1/internal/readers/", "").await.code.as_u16(), 400);
-    assert_eq!(agent.ask("GET", "/v1/internal/elsewhere", "").await.text(), "[]");
+    assert_eq!(agent.request("GET", "/v1/internal/readers/db", "").await.text(), "[]");
+    assert_eq!(agent.request("GET", "/v1/internal/readers/", "").await.code.as_u16(), 400);
+    assert_eq!(agent.request("GET", "/v1/internal/elsewhere", "").await.text(), "[]");
 }
 
 /// A registration succeeds during an upgrade. The response names the fields that were left out.
@@ -744,21 +744,21 @@ async fn registrations_are_reduced_beside_servers_of_an_earlier_release() {
     let at = r#""Node":"n","Address":"192.0.2.1""#;
     let service = r#"{"Service":"web","Port":80,"Locality":{"Region":"eu"}}"#;
     let tls = r#"{"Name":"c","Node":"n","Definition":{"TCP":"a:1","TCPUseTLS":true,"Interval":"5s"}}"#;
-    for (agent, wanted) in [(Agent::new(), true), (Agent::upgraded(), false)] {
+    for (agent, expected) in [(Agent::new(), true), (Agent::upgraded(), false)] {
         for (path, body, more) in [
             ("/v1/catalog/register", format!("{{{at},\"Service\":{service}}}"), true),
             ("/v1/catalog/register", format!("{{{at},\"Check\":{tls}}}"), true),
             ("/v1/catalog/register", format!("{{{at},\"Service\":{{\"Service\":\"web\",\"Port\":80}}}}"), false),
             ("/v1/txn", format!(r#"[{{"Service":{{"Verb":"set","Node":"n","Service":{service}}}}}]"#), true),
         ] {
-            let answer = agent.ask("PUT", path, &body).await;
+            let answer = agent.request("PUT", path, &body).await;
             assert_eq!(answer.code, StatusCode::OK, "{body}: {}", answer.text());
-            let told = answer.header("x-causeway-notice").contains("s1 runs an earlier release");
-            assert_eq!(told, wanted && more, "{body}");
+            let has_notice = answer.header("x-causeway-notice").contains("s1 runs an earlier release");
+            assert_eq!(has_notice, expected && more, "{body}");
         }
         let sent = agent.servers.registered.lock().unwrap();
         let more: Vec<bool> = sent.iter().map(causeway_proto::registration::says_more).collect();
-        assert_eq!(more, [!wanted, !wanted, false]);
+        assert_eq!(more, [!expected, !expected, false]);
     }
 }
 
@@ -778,7 +778,7 @@ async fn registrations_are_reduced_where_the_leader_refuses_them() {
         ("/v1/txn", &txn),
         ("/v1/txn?dc=dc2", &txn),
     ] {
-        let answer = agent.ask("PUT", path, body).await;
+        let answer = agent.request("PUT", path, body).await;
         assert_eq!(answer.code, StatusCode::OK, "{path}: {}", answer.text());
         assert!(answer.header("x-causeway-notice").contains("s9 knows 1: upgrade it, then register again"), "{path}");
     }
@@ -796,22 +796,22 @@ async fn who_waits_for_the_same_waits_together() {
             let agent = agent.clone();
             // Their timeouts do not matter.
             let path = format!("/v1/kv/x?index=60&wait={}s", 200 + n);
-            tokio::spawn(async move { agent.ask("GET", &path, "").await })
+            tokio::spawn(async move { agent.request("GET", &path, "").await })
         })
         .collect();
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + TEST_TIMEOUT;
     while agent.router.waiting() < 300 || agent.servers.blocked.load(Ordering::SeqCst) == 0 {
         assert!(tokio::time::Instant::now() < end, "{} wait", agent.router.waiting());
         tokio::task::yield_now().await;
     }
-    let asked = || agent.servers.seen.lock().unwrap().len();
-    assert_eq!((agent.servers.blocked.load(Ordering::SeqCst), asked()), (1, 1));
-    assert_eq!(agent.ask("PUT", "/v1/kv/x", "new").await.text(), "true");
+    let requests = || agent.servers.seen.lock().unwrap().len();
+    assert_eq!((agent.servers.blocked.load(Ordering::SeqCst), requests()), (1, 1));
+    assert_eq!(agent.request("PUT", "/v1/kv/x", "new").await.text(), "true");
     for reader in readers {
-        let answer = tokio::time::timeout(PATIENCE, reader).await.unwrap().unwrap();
+        let answer = tokio::time::timeout(TEST_TIMEOUT, reader).await.unwrap().unwrap();
         assert_eq!((answer.header("x-consul-index"), answer.json()[0]["Value"].as_str()), ("61", Some("bmV3")));
     }
-    assert_eq!(asked(), 3, "the first, the write, and one for all the others");
+    assert_eq!(requests(), 3, "the first, the write, and one for all the others");
     assert_eq!(agent.router.waiting(), 0);
 }
 
@@ -821,7 +821,7 @@ async fn an_agent_without_servers_says_so() {
     for (policy, code) in [("deny", 500), ("allow", 200)] {
         let agent = Agent::alone(policy);
         agent.answers(&[("GET", "/v1/agent/members", "", 500, "No known Consul servers")]).await;
-        let found = agent.ask("GET", "/v1/federation/doctor/", "").await;
+        let found = agent.request("GET", "/v1/federation/doctor/", "").await;
         assert_eq!(found.code.as_u16(), code, "{policy}: {}", found.text());
         assert!(found.text().contains("No known Consul servers"), "{}", found.text());
         if code == 200 {

@@ -1,6 +1,6 @@
 //! The web interface: files embedded in the executable, or those of a directory (`ui_config.dir`).
 //!
-//! The page is served at any URL below `content_path`, which its script interprets. The files are in a folder named by a digest of all of
+//! The page is served at any URL below `content_path`, which its script interprets. The files are in a directory named by a digest of all of
 //! them, so that browsers cache them forever and never mix two versions.
 
 pub(super) mod directory;
@@ -70,7 +70,7 @@ enum Source {
     BuiltIn {
         page: File,
         /// `~`, a digest and a slash.
-        folder: String,
+        directory_name: String,
         files: Vec<(&'static str, File)>,
     },
     Directory(PathBuf),
@@ -100,8 +100,8 @@ impl File {
         }
     }
 
-    fn reply(&self, asked: &HeaderMap, keep: HeaderValue) -> Reply {
-        let known = asked.get_all(header::IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
+    fn reply(&self, request_headers: &HeaderMap, keep: HeaderValue) -> Reply {
+        let known = request_headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
         // Proxies that compress responses mark the tag as weak.
         let known = known.flat_map(|tags| tags.split(',')).any(|tag| tag.trim().trim_start_matches("W/") == self.tag);
         let mut reply = Reply::empty();
@@ -197,9 +197,9 @@ impl WebUi {
             PageRequest::Below(rest) => rest,
         };
         Some(match &self.source {
-            Source::BuiltIn { page, folder, files } => {
+            Source::BuiltIn { page, directory_name, files } => {
                 let reply = if is_file(rest) {
-                    let name = rest.strip_prefix(folder.as_str());
+                    let name = rest.strip_prefix(directory_name.as_str());
                     let found = name.and_then(|name| files.iter().find(|(known, _)| *known == name));
                     if let Some((_, file)) = found {
                         file.compress().await;
@@ -222,8 +222,8 @@ impl WebUi {
     fn fill_in(&self, page: &str) -> String {
         let mut page = page.replace("{{.ContentPath}}", &self.root);
         for (name, on) in [("ACLsEnabled", self.acls), ("NamespacesEnabled", false), ("SSOEnabled", false)] {
-            let asked = format!("{{{{ if .{name} }}}}{{{{.{name}}}}}{{{{ else }}}}false{{{{ end }}}}");
-            page = page.replace(&asked, if on { "true" } else { "false" });
+            let placeholder = format!("{{{{ if .{name} }}}}{{{{.{name}}}}}{{{{ else }}}}false{{{{ end }}}}");
+            page = page.replace(&placeholder, if on { "true" } else { "false" });
         }
         page.replace("{{files}}", &self.root).replace("{{config}}", &self.config)
     }
@@ -235,8 +235,8 @@ impl WebUi {
         }
         if path == "/" {
             let takes = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
-            let asked = if self.root == "/" { PageRequest::Below("") } else { PageRequest::Moved(&self.root) };
-            return takes.contains("text/html").then_some(asked);
+            let request = if self.root == "/" { PageRequest::Below("") } else { PageRequest::Moved(&self.root) };
+            return takes.contains("text/html").then_some(request);
         }
         match path.strip_prefix(self.root.as_str()) {
             None if self.root.strip_suffix('/') == Some(path) => Some(PageRequest::Moved(&self.root)),
@@ -245,10 +245,10 @@ impl WebUi {
     }
 }
 
-/// Whether the path is in a folder of files: `~` and 16 digits. Other paths with `~` are pages.
+/// Whether the path is in a directory of files: `~` and 16 digits. Other paths with `~` are pages.
 fn is_file(rest: &str) -> bool {
-    let folder = rest.split('/').next().and_then(|folder| folder.strip_prefix('~'));
-    folder.is_some_and(|digits| digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    let directory_name = rest.split('/').next().and_then(|directory_name| directory_name.strip_prefix('~'));
+    directory_name.is_some_and(|digits| digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// Adds security headers.
@@ -266,11 +266,11 @@ fn with_security_headers(mut reply: Reply) -> Reply {
 
 fn built_in(root: &str, config: &str) -> Source {
     let bodies: Vec<&[u8]> = files::FILES.iter().flat_map(|(name, body)| [name.as_bytes(), body]).collect();
-    let folder = format!("~{}/", digest(&bodies));
-    let page = files::PAGE.replace("{{files}}", &format!("{root}{folder}")).replace("{{config}}", config);
+    let directory_name = format!("~{}/", digest(&bodies));
+    let page = files::PAGE.replace("{{files}}", &format!("{root}{directory_name}")).replace("{{config}}", config);
     Source::BuiltIn {
         page: File::new("index.html", page),
-        folder,
+        directory_name,
         files: files::FILES.iter().map(|(name, body)| (*name, File::new(name, Bytes::from_static(body)))).collect(),
     }
 }
@@ -281,8 +281,8 @@ fn attribute(text: &str) -> String {
 }
 
 /// The path of a file in a directory; `None`: the name is empty or leads out of the directory.
-fn below(dir: &Path, asked: &str) -> Option<PathBuf> {
-    let name = params::unescape(asked, false)?;
+fn below(dir: &Path, url_path: &str) -> Option<PathBuf> {
+    let name = params::unescape(url_path, false)?;
     let path = Path::new(&name);
     let inside =
         !name.is_empty() && !name.contains('\0') && path.components().all(|part| matches!(part, Component::Normal(_)));
@@ -345,7 +345,7 @@ mod tests {
     #[tokio::test]
     async fn browsers_are_led_to_the_page_and_programs_to_the_api() {
         let html = [(header::ACCEPT, "text/html,*/*;q=0.8")];
-        for (path, at, headers, wanted) in [
+        for (path, at, headers, expected) in [
             ("/ui/", "/", &html[..], Some(Some("/ui/"))),
             ("/ui/", "/", &[], None),
             ("/ui/", "/ui", &[], Some(Some("/ui/"))),
@@ -360,7 +360,7 @@ mod tests {
         ] {
             let reply = get(&ui(path), at, headers).await.map(Result::unwrap);
             let found = reply.map(|r| r.headers.get(header::LOCATION).map(|to| to.to_str().unwrap().to_owned()));
-            assert_eq!(found, wanted.map(|to| to.map(str::to_owned)), "{at} below {path}");
+            assert_eq!(found, expected.map(|to| to.map(str::to_owned)), "{at} below {path}");
         }
         let refused = ui("/ui/").answer(&Method::PUT, "/ui/", &HeaderMap::new()).await.unwrap().unwrap_err();
         assert_eq!((refused.code.as_u16(), refused.allow.as_deref()), (405, Some(METHODS)));
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn a_directory_gives_what_is_below_it() {
         let dir = Path::new("/srv/ui");
-        for (asked, found) in [
+        for (url_path, found) in [
             ("a/b%20c.js", Some("/srv/ui/a/b c.js")),
             ("", None),
             ("../etc/passwd", None),
@@ -377,7 +377,7 @@ mod tests {
             ("%2Fetc/passwd", None),
             ("a%00", None),
         ] {
-            assert_eq!(below(dir, asked), found.map(PathBuf::from), "{asked}");
+            assert_eq!(below(dir, url_path), found.map(PathBuf::from), "{url_path}");
         }
     }
 

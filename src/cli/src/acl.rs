@@ -86,7 +86,11 @@ rows! {
 }
 
 /// Formats a response as requested: by `format`, or as JSON with all its fields.
-fn formatted<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> Result<String, String> {
+fn format_response<T: Document>(
+    input: &Input,
+    response: &Value,
+    format: impl Fn(&T) -> String,
+) -> Result<String, String> {
     match input.value("format").unwrap_or("pretty") {
         "pretty" => {
             let object = document(response).map_err(|error| error.to_string())?;
@@ -98,8 +102,8 @@ fn formatted<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -
 }
 
 /// Prints a response in the requested format.
-fn shown<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> ExitCode {
-    match formatted(input, response, format) {
+fn print_response<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> ExitCode {
+    match format_response(input, response, format) {
         Ok(text) => print_out(&text),
         Err(text) => return fail(&text),
     }
@@ -128,7 +132,7 @@ fn bootstrap(input: &Input) -> ExitCode {
     };
     client::run(input, "Failed ACL bootstrapping", |api| {
         let made = api.request("PUT", "/v1/acl/bootstrap", body)?.json()?;
-        Ok(shown(input, &made, |token: &Token| token.format(false, false)))
+        Ok(print_response(input, &made, |token: &Token| token.format(false, false)))
     })
 }
 
@@ -186,7 +190,7 @@ pub(super) fn read_rules(text: &str) -> Result<String, String> {
 fn list<T: AclObject>(input: &Input) -> ExitCode {
     client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
         let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
-        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
+        Ok(print_response(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
     })
 }
 
@@ -222,16 +226,16 @@ fn find<T: AclObject>(api: &Api, input: &Input) -> Result<String, LookupError> {
 }
 
 /// Resolves the object in the flags, and runs `body` with its ID.
-fn with<T: AclObject>(
+fn with_object<T: AclObject>(
     input: &Input,
     words: &str,
     body: impl FnOnce(&Api, &str) -> Result<ExitCode, ApiError>,
 ) -> ExitCode {
-    let said = |name: &str| input.value(name).is_some_and(|v| !v.is_empty());
-    if T::SINGULAR == "token" && !said("id") {
+    let is_set = |name: &str| input.value(name).is_some_and(|v| !v.is_empty());
+    if T::SINGULAR == "token" && !is_set("id") {
         return fail("Must specify the -id parameter");
     }
-    if !said("id") && !said("name") {
+    if !is_set("id") && !is_set("name") {
         return fail("Must specify either the -id or -name parameters");
     }
     client::run(input, words, |api| match find::<T>(api, input) {
@@ -242,14 +246,14 @@ fn with<T: AclObject>(
 }
 
 fn read<T: AclObject>(input: &Input) -> ExitCode {
-    with::<T>(input, &format!("Error reading {}", T::SINGULAR), |api, id| {
+    with_object::<T>(input, &format!("Error reading {}", T::SINGULAR), |api, id| {
         let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
-        Ok(shown(input, &it, |object: &T| object.format(false, input.bool("meta"))))
+        Ok(print_response(input, &it, |object: &T| object.format(false, input.bool("meta"))))
     })
 }
 
 fn delete<T: AclObject>(input: &Input) -> ExitCode {
-    with::<T>(input, &format!("Error deleting {}", T::SINGULAR), |api, id| {
+    with_object::<T>(input, &format!("Error deleting {}", T::SINGULAR), |api, id| {
         api.request("DELETE", &format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)), "")?.ok()?;
         let mut what = T::SINGULAR.to_owned();
         what[..1].make_ascii_uppercase();
@@ -261,7 +265,7 @@ fn delete<T: AclObject>(input: &Input) -> ExitCode {
 fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let path = if id.is_empty() { String::new() } else { format!("/{}", escape(id, false)) };
     let made = api.request("PUT", &format!("/v1/acl/{}{path}", T::SINGULAR), body.to_string())?.json()?;
-    Ok(shown(input, &made, |object: &T| object.format(false, input.bool("meta"))))
+    Ok(print_response(input, &made, |object: &T| object.format(false, input.bool("meta"))))
 }
 
 fn token_create(input: &Input) -> ExitCode {
@@ -274,7 +278,7 @@ fn token_create(input: &Input) -> ExitCode {
         Err(e) => return fail(&e),
     };
     let (policies, roles, services) = (links(input, "policy"), links(input, "role"), services(input));
-    if [&policies, &roles, &services, &nodes, &templated].iter().all(|given| given.is_empty()) {
+    if [&policies, &roles, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
         return fail(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
         );
@@ -309,18 +313,18 @@ fn token_read(input: &Input) -> ExitCode {
 
     if input.bool("self") {
         return client::run(input, "Error reading token", |api| {
-            Ok(shown(input, &api.get(&format!("/v1/acl/token/self{expanded}"))?, show))
+            Ok(print_response(input, &api.get(&format!("/v1/acl/token/self{expanded}"))?, show))
         });
     }
-    with::<Token>(input, "Error reading token", |api, id| {
-        Ok(shown(input, &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?, show))
+    with_object::<Token>(input, "Error reading token", |api, id| {
+        Ok(print_response(input, &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?, show))
     })
 }
 
 /// Replaces a list in an object, or appends to it (`merge`).
-fn changed(value: &mut Value, key: &str, said: Vec<Value>, merge: bool) {
+fn update_list(value: &mut Value, key: &str, items: Vec<Value>, merge: bool) {
     let mut all = if merge { value[key].as_array().cloned().unwrap_or_default() } else { Vec::new() };
-    all.extend(said);
+    all.extend(items);
     value[key] = Value::Array(all);
 }
 
@@ -336,28 +340,28 @@ fn token_update(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return fail(&e),
     };
-    with::<Token>(input, "Failed to update token", |api, id| {
+    with_object::<Token>(input, "Failed to update token", |api, id| {
         let mut it = api.get(&format!("/v1/acl/token/{}", escape(id, false)))?;
         if let Some(text) = input.value("description") {
             it["Description"] = json!(text);
         }
-        changed(&mut it, "Policies", links(input, "policy"), input.bool("merge-policies"));
-        changed(&mut it, "Roles", links(input, "role"), input.bool("merge-roles"));
-        changed(&mut it, "ServiceIdentities", services(input), input.bool("merge-service-identities"));
-        changed(&mut it, "NodeIdentities", nodes, input.bool("merge-node-identities"));
+        update_list(&mut it, "Policies", links(input, "policy"), input.bool("merge-policies"));
+        update_list(&mut it, "Roles", links(input, "role"), input.bool("merge-roles"));
+        update_list(&mut it, "ServiceIdentities", services(input), input.bool("merge-service-identities"));
+        update_list(&mut it, "NodeIdentities", nodes, input.bool("merge-node-identities"));
         if !templated.is_empty() {
-            changed(&mut it, "TemplatedPolicies", templated, false);
+            update_list(&mut it, "TemplatedPolicies", templated, false);
         }
         put::<Token>(input, api, id, &it)
     })
 }
 
 fn token_clone(input: &Input) -> ExitCode {
-    with::<Token>(input, "Error cloning token", |api, id| {
+    with_object::<Token>(input, "Error cloning token", |api, id| {
         let body = json!({ "Description": input.value("description").unwrap_or_default() });
         let path = format!("/v1/acl/token/{}/clone", escape(id, false));
         let made = api.request("PUT", &path, body.to_string())?.json()?;
-        Ok(shown(input, &made, |token: &Token| token.format(false, input.bool("meta"))))
+        Ok(print_response(input, &made, |token: &Token| token.format(false, input.bool("meta"))))
     })
 }
 
@@ -380,7 +384,7 @@ fn policy_create(input: &Input) -> ExitCode {
 }
 
 /// The current object, or with `-no-merge` an empty one, with the name and description from the flags.
-fn begun<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiError> {
+fn read_for_update<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiError> {
     let mut it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
     if input.bool("no-merge") {
         it = json!({ "Name": it["Name"] });
@@ -398,8 +402,8 @@ fn policy_update(input: &Input) -> ExitCode {
         Ok(rules) => rules,
         Err(e) => return fail(&e),
     };
-    with::<Policy>(input, "Error updating policy", |api, id| {
-        let mut it = begun::<Policy>(input, api, id)?;
+    with_object::<Policy>(input, "Error updating policy", |api, id| {
+        let mut it = read_for_update::<Policy>(input, api, id)?;
         if let Some(rules) = rules {
             it["Rules"] = json!(rules);
         }
@@ -423,7 +427,7 @@ fn role_create(input: &Input) -> ExitCode {
         Err(e) => return fail(&e),
     };
     let (policies, services) = (links(input, "policy"), services(input));
-    if [&policies, &services, &nodes, &templated].iter().all(|given| given.is_empty()) {
+    if [&policies, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
         return fail(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
         );
@@ -447,13 +451,13 @@ fn role_update(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return fail(&e),
     };
-    with::<Role>(input, "Error updating role", |api, id| {
-        let mut it = begun::<Role>(input, api, id)?;
+    with_object::<Role>(input, "Error updating role", |api, id| {
+        let mut it = read_for_update::<Role>(input, api, id)?;
         let merge = !input.bool("no-merge");
-        changed(&mut it, "Policies", links(input, "policy"), merge);
-        changed(&mut it, "ServiceIdentities", services(input), merge);
-        changed(&mut it, "NodeIdentities", nodes, merge);
-        changed(&mut it, "TemplatedPolicies", templated, merge);
+        update_list(&mut it, "Policies", links(input, "policy"), merge);
+        update_list(&mut it, "ServiceIdentities", services(input), merge);
+        update_list(&mut it, "NodeIdentities", nodes, merge);
+        update_list(&mut it, "TemplatedPolicies", templated, merge);
         put::<Role>(input, api, id, &it)
     })
 }
@@ -472,7 +476,7 @@ mod tests {
     #[test]
     fn rules_steer_no_terminal() {
         let policy = json!({ "Name": "web", "Rules": "operator = \"write\"\rkey \"\" {}\r\n" });
-        let text = formatted(&Input::default(), &policy, |policy: &Policy| policy.format(false, false)).unwrap();
+        let text = format_response(&Input::default(), &policy, |policy: &Policy| policy.format(false, false)).unwrap();
         assert!(text.ends_with("operator = \"write\"\\x0dkey \"\" {}\r\n\n"), "{text}");
     }
 

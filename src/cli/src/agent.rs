@@ -37,13 +37,13 @@ pub(super) const CONFIG_FORMAT: Flag = flag(
 fn sources(input: &Input) -> Result<Sources, ConfigError> {
     let paths = input.in_order(&["config-file", "config-dir"]).into_iter().map(PathBuf::from).collect();
     let mut flags = Vec::new();
-    for (name, values) in input.given() {
+    for (name, values) in input.all_flags() {
         if find_flag(name).is_some() {
             flags.extend(values.iter().map(|v| (name, v.clone())));
         }
     }
-    let (format, pieces) = (config_format(input)?, input.values("hcl").to_vec());
-    Ok(Sources { paths, format, pieces, flags, partial: false })
+    let (format, fragments) = (config_format(input)?, input.values("hcl").to_vec());
+    Ok(Sources { paths, format, pieces: fragments, flags, partial: false })
 }
 
 /// Parses the value of [`CONFIG_FORMAT`].
@@ -78,18 +78,18 @@ mod tests {
     #[test]
     fn later_files_and_directories_win() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, folder) = (dir.path().join("own.json"), dir.path().join("common"));
-        std::fs::create_dir(&folder).unwrap();
+        let (file, directory) = (dir.path().join("own.json"), dir.path().join("common"));
+        std::fs::create_dir(&directory).unwrap();
         std::fs::write(&file, r#"{"datacenter":"of-file"}"#).unwrap();
-        std::fs::write(folder.join("a.json"), r#"{"datacenter":"of-folder"}"#).unwrap();
-        let (file, folder) = (file.display().to_string(), folder.display().to_string());
-        for (flags, wanted) in [
-            ([("config-dir", folder.as_str()), ("config-file", file.as_str())], "of-file"),
-            ([("config-file", file.as_str()), ("config-dir", folder.as_str())], "of-folder"),
+        std::fs::write(directory.join("a.json"), r#"{"datacenter":"of-folder"}"#).unwrap();
+        let (file, directory) = (file.display().to_string(), directory.display().to_string());
+        for (flags, expected) in [
+            ([("config-dir", directory.as_str()), ("config-file", file.as_str())], "of-file"),
+            ([("config-file", file.as_str()), ("config-dir", directory.as_str())], "of-folder"),
         ] {
             let sources = sources(&Input::of(&flags, &[])).unwrap();
             let plan = Sources { partial: true, ..sources }.read().unwrap();
-            assert_eq!(plan.datacenter, wanted, "{flags:?}");
+            assert_eq!(plan.datacenter, expected, "{flags:?}");
         }
     }
 

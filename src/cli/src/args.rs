@@ -202,7 +202,7 @@ impl Input {
     }
 
     /// All given flags, with their values.
-    pub fn given(&self) -> impl Iterator<Item = (&'static str, &[String])> {
+    pub fn all_flags(&self) -> impl Iterator<Item = (&'static str, &[String])> {
         self.flags.iter().map(|(k, v)| (*k, v.as_slice()))
     }
 }

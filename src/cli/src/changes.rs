@@ -28,9 +28,9 @@ pub static COMMAND: Command = Command {
 };
 
 /// Maximum wait of a blocking query.
-const WAIT: &str = "45s";
-/// Backoff after failures: first and longest pause.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+const MAX_QUERY_WAIT: &str = "45s";
+/// Backoff after failures: first and longest delay.
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
 fn run(input: &Input) -> ExitCode {
     if !input.operands.is_empty() {
@@ -46,18 +46,18 @@ fn run(input: &Input) -> ExitCode {
     };
     let kinds = input.values("kind");
     let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
-    let mut wanted = Vec::new();
+    let mut queries = Vec::new();
     if kinds.is_empty() || !others.is_empty() {
-        wanted.push(others.iter().map(|kind| format!("&kind={}", client::escape(kind, false))).collect::<String>());
+        queries.push(others.iter().map(|kind| format!("&kind={}", client::escape(kind, false))).collect::<String>());
     }
     // Gateways keep the history of links, with its own index.
     if kinds.is_empty() || !links.is_empty() {
-        wanted.push("&kind=link".to_owned());
+        queries.push("&kind=link".to_owned());
     }
     client::run(input, "Error reading changes", |api| {
         api.block_on(async {
             let (mut followed, mut changes) = (Vec::new(), Vec::new());
-            for query in wanted {
+            for query in queries {
                 match read(api, &format!("limit={limit}{query}"), 0).await {
                     Ok((index, found)) => {
                         followed.push((query, index));
@@ -74,10 +74,10 @@ fn run(input: &Input) -> ExitCode {
                     Err(error) => return Err(error),
                 }
             }
-            let changes = together(changes);
+            let changes = merge_by_time(changes);
             // 0: unlimited.
-            let most = usize::try_from(limit).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
-            let older = changes.len().saturating_sub(most);
+            let max_changes = usize::try_from(limit).ok().filter(|max_changes| *max_changes > 0).unwrap_or(usize::MAX);
+            let older = changes.len().saturating_sub(max_changes);
             print_out(&columns(&changes.iter().skip(older).map(row).collect::<Vec<_>>()));
             if !input.bool("follow") {
                 return Ok(ExitCode::SUCCESS);
@@ -89,7 +89,7 @@ fn run(input: &Input) -> ExitCode {
 }
 
 /// Merges several histories by time; changes without a time stay after their predecessor.
-fn together(changes: Vec<Change>) -> Vec<Change> {
+fn merge_by_time(changes: Vec<Change>) -> Vec<Change> {
     let mut last = String::new();
     let dated = changes.into_iter().map(|change| {
         // Without the Z, times with a fraction sort after the full second.
@@ -104,10 +104,14 @@ fn together(changes: Vec<Change>) -> Vec<Change> {
     dated.into_iter().map(|(_, change)| change).collect()
 }
 
-/// Pause after a response that took this long. `none`: number of responses in a row without an index, since no gateway keeps a history.
-fn pause(index: u64, next: u64, none: u32, took: Duration) -> Duration {
+/// Delay after a response that took this long. `none`: number of responses in a row without an index, since no gateway keeps a history.
+fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
     // An agent that cannot reach the datacenter may repeat its last response at once.
-    let least = if next == index { backoff::pause(PAUSES.0, PAUSES.1, none, 1.0) } else { Duration::ZERO };
+    let least = if next == index {
+        backoff::pause(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, none, 1.0)
+    } else {
+        Duration::ZERO
+    };
     least.saturating_sub(took)
 }
 
@@ -118,22 +122,22 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
     loop {
         // Without an index, waits for a gateway that keeps a history.
         let from = match index {
-            0 => format!("wait={WAIT}&index=1&limit={limit}"),
-            _ => format!("wait={WAIT}&index={index}"),
+            0 => format!("wait={MAX_QUERY_WAIT}&index=1&limit={limit}"),
+            _ => format!("wait={MAX_QUERY_WAIT}&index={index}"),
         };
-        let asked = Instant::now();
+        let started = Instant::now();
         match read(api, &format!("{from}{kinds}"), index).await {
             Ok((next, changes)) => {
                 print_out(&columns(&changes.iter().map(row).collect::<Vec<_>>()));
                 none = if next == 0 { none.saturating_add(1) } else { 0 };
-                tokio::time::sleep(pause(index, next, none, asked.elapsed())).await;
+                tokio::time::sleep(poll_delay(index, next, none, started.elapsed())).await;
                 (index, failures) = (next, 0);
             }
             Err(error @ (ApiError::Unreachable { .. } | ApiError::Refused { code: 500.., .. })) => {
                 failures = failures.saturating_add(1);
-                let pause = backoff::pause(PAUSES.0, PAUSES.1, failures, 1.0);
-                eprintln!("{error}; retry in {} s", pause.as_secs());
-                tokio::time::sleep(pause).await;
+                let delay = backoff::pause(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1, failures, 1.0);
+                eprintln!("{error}; retry in {} s", delay.as_secs());
+                tokio::time::sleep(delay).await;
             }
             Err(error) => return error,
         }
@@ -142,7 +146,7 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
 
 /// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is kept yet), and the changes since.
 async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), ApiError> {
-    let answer = api.ask("GET", &format!("/v1/changes?{query}"), "").await?;
+    let answer = api.request_async("GET", &format!("/v1/changes?{query}"), "").await?;
     let index = answer.index;
     let Journal { complete_after, mut changes }: Journal = answer.document()?;
     if after > 0 && complete_after > after {
@@ -199,10 +203,10 @@ mod tests {
     /// A datacenter without a gateway has no history of links, and no index.
     #[test]
     fn who_keeps_no_changes_is_asked_ever_less_often() {
-        let seconds = |index, next, none, took| pause(index, next, none, Duration::from_secs(took)).as_secs();
+        let seconds = |index, next, none, took| poll_delay(index, next, none, Duration::from_secs(took)).as_secs();
         assert_eq!([1, 2, 3, 9].map(|none| seconds(0, 0, none, 0)), [1, 2, 4, 15]);
         assert_eq!([seconds(7, 7, 0, 0), seconds(7, 8, 0, 0), seconds(0, 8, 0, 0)], [1, 0, 0]);
-        // No pause after a response that was held.
+        // No delay after a response that was held.
         assert_eq!(seconds(0, 0, 9, 45), 0);
     }
 
@@ -227,7 +231,7 @@ mod tests {
         });
         assert_eq!(
             columns(
-                &together(client::document(&json!([web, off, on, node, key, link])).unwrap())
+                &merge_by_time(client::document(&json!([web, off, on, node, key, link])).unwrap())
                     .iter()
                     .map(row)
                     .collect::<Vec<_>>()

@@ -260,12 +260,12 @@ impl Api {
 
     /// Sends a request; `path` starts with `/v1/` and may have a query.
     pub fn request(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
-        self.block_on(self.ask(method, path, body))
+        self.block_on(self.request_async(method, path, body))
     }
 
     /// As [`Api::request`], asynchronous.
-    pub async fn ask(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
-        self.send_whole(self.build(method, path, body.into())?).await
+    pub async fn request_async(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
+        self.send_buffered(self.build(method, path, body.into())?).await
     }
 
     /// Reloads certificate files, after a command replaced them.
@@ -290,11 +290,11 @@ impl Api {
         let token = http::HeaderValue::try_from(token)
             .map_err(|_| ApiError::Settings("a token has characters that cannot be sent".to_owned()))?;
         request.headers_mut().insert("x-consul-token", token);
-        self.block_on(self.send_whole(request))
+        self.block_on(self.send_buffered(request))
     }
 
-    async fn send_whole(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
-        let answer = async { whole(self.exchange(request).await?).await.map_err(|e| self.unreachable(e)) };
+    async fn send_buffered(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
+        let answer = async { buffer_response(self.exchange(request).await?).await.map_err(|e| self.unreachable(e)) };
         match tokio::time::timeout(Duration::from_secs(60), answer).await {
             Ok(answer) => answer,
             Err(_) => Err(self.unreachable("no answer within 60 s")),
@@ -315,24 +315,24 @@ impl Api {
         request.body(Full::new(body)).map_err(|e| ApiError::Settings(format!("{uri:?} cannot be asked for: {e}")))
     }
 
-    /// `GET` of a streamed response; calls `piece` for each chunk.
-    pub fn follow(&self, path: &str, piece: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
-        self.block_on(self.stream(path, piece))
+    /// `GET` of a streamed response; calls `chunk` for each chunk.
+    pub fn follow(&self, path: &str, chunk: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
+        self.block_on(self.stream(path, chunk))
     }
 
     /// As [`Api::follow`], asynchronous.
-    pub async fn stream(&self, path: &str, piece: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
+    pub async fn stream(&self, path: &str, chunk: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
         let request = self.build("GET", path, Bytes::new())?;
         let answer = tokio::time::timeout(Duration::from_secs(60), self.exchange(request));
         let answer = answer.await.map_err(|_| self.unreachable("no answer within 60 s"))??;
         if answer.status() != http::StatusCode::OK {
-            let refused = whole(answer).await.map_err(|e| self.unreachable(e))?;
+            let refused = buffer_response(answer).await.map_err(|e| self.unreachable(e))?;
             return Err(refused.ok().err().unwrap_or(ApiError::Unreadable("no log".into())));
         }
         let mut body = answer.into_body();
         while let Some(Ok(frame)) = body.frame().await {
             if let Some(data) = frame.data_ref() {
-                piece(data);
+                chunk(data);
             }
         }
         Ok(())
@@ -469,7 +469,7 @@ fn speaks_no_tls(error: &std::io::Error) -> bool {
 /// A response with a streamed body.
 type StreamedResponse = http::Response<http1::ResponseBody>;
 
-async fn whole(begun: StreamedResponse) -> Result<Answer, hyper::Error> {
+async fn buffer_response(begun: StreamedResponse) -> Result<Answer, hyper::Error> {
     let (head, body) = begun.into_parts();
     let index = head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
     let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|value| value == "true");
@@ -522,7 +522,7 @@ mod tests {
         let file = |path: &str| Some(TokenSource::File(path.to_owned()));
         let value = |token: &str| Some(TokenSource::Value(token.to_owned()));
         let both = &["CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN"][..];
-        for (flags, set, wanted) in [
+        for (flags, set, expected) in [
             (&[("token", "typed")][..], both, value("typed")),
             (&[("token-file", "typed")], both, file("typed")),
             (&[("token", "typed"), ("token-file", "typed too")], both, file("typed too")),
@@ -531,13 +531,13 @@ mod tests {
             (&[], &[], None),
         ] {
             let env = |name: &str| set.contains(&name).then(|| name.to_owned());
-            assert_eq!(TokenSource::of(&Input::of(flags, &[]), env), wanted, "{flags:?} {set:?}");
+            assert_eq!(TokenSource::of(&Input::of(flags, &[]), env), expected, "{flags:?} {set:?}");
         }
     }
 
     #[test]
     fn addresses_of_agents() {
-        for (addr, ssl, wanted) in [
+        for (addr, ssl, expected) in [
             (":8500", false, Some(("127.0.0.1:8500", false))),
             ("agent:8500", true, Some(("agent:8500", true))),
             ("http://agent:8500/", true, Some(("agent:8500", false))),
@@ -546,8 +546,8 @@ mod tests {
             ("[::1]:8500", false, Some(("[::1]:8500", false))),
             ("ftp://agent", false, None),
         ] {
-            let wanted = wanted.map(|(host, tls)| Target::Tcp { host: host.to_owned(), tls });
-            assert_eq!(Target::parse(addr, ssl).ok(), wanted, "{addr}");
+            let expected = expected.map(|(host, tls)| Target::Tcp { host: host.to_owned(), tls });
+            assert_eq!(Target::parse(addr, ssl).ok(), expected, "{addr}");
         }
         assert_eq!(Target::parse("unix:///run/agent", false).ok(), Some(Target::Unix("/run/agent".into())));
     }

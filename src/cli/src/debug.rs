@@ -46,11 +46,11 @@ pub static COMMAND: Command = Command {
 
 const SECOND: i64 = 1_000_000_000;
 /// All targets, in Consul's order.
-const ALL: [&str; 6] = ["metrics", "logs", "pprof", "host", "agent", "cluster"];
+const ALL_TARGETS: [&str; 6] = ["metrics", "logs", "pprof", "host", "agent", "cluster"];
 /// Version of the layout; Consul's.
-const LAYOUT: u32 = 1;
+const LAYOUT_VERSION: u32 = 1;
 /// Maximum duration of a CPU profile.
-const PROFILE: Duration = Duration::from_secs(30);
+const MAX_PROFILE_DURATION: Duration = Duration::from_secs(30);
 
 /// Fatal error.
 #[derive(Debug, thiserror::Error)]
@@ -93,10 +93,10 @@ impl DebugOptions {
             return Err(invalid(text));
         }
         let capture = match input.values("capture") {
-            [] => ALL.map(str::to_owned).to_vec(),
+            [] => ALL_TARGETS.map(str::to_owned).to_vec(),
             some => some.to_vec(),
         };
-        if let Some(other) = capture.iter().find(|c| !ALL.contains(&c.as_str())) {
+        if let Some(other) = capture.iter().find(|c| !ALL_TARGETS.contains(&c.as_str())) {
             return Err(invalid(format!("target not found: {other}")));
         }
         let output = input.value("output").map_or_else(|| format!("consul-debug-{now}"), str::to_owned);
@@ -109,7 +109,7 @@ impl DebugOptions {
         })
     }
 
-    fn takes(&self, what: &str) -> bool {
+    fn captures(&self, what: &str) -> bool {
         self.capture.iter().any(|c| c == what)
     }
 
@@ -146,54 +146,54 @@ fn run(input: &Input) -> ExitCode {
 }
 
 fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
-    let mut given = DebugOptions::read(input, unix_now())?;
+    let mut options = DebugOptions::read(input, unix_now())?;
     let response = api.get("/v1/agent/self").and_then(|own| Ok((document::<AgentSelf>(&own)?, own)));
     let (agent, own) = response.map_err(|e| {
         DebugError::Invalid(format!("error querying target agent: {e}. verify connectivity and agent address"))
     })?;
-    let profiles = given.takes("pprof").then(|| profiled(api, &agent));
+    let profiles = options.captures("pprof").then(|| profiled(api, &agent));
     if let Some(Err(reason)) = profiles {
-        given.capture.retain(|c| c != "pprof");
+        options.capture.retain(|c| c != "pprof");
         eprintln!("[WARN] Unable to capture pprof. {reason}");
     }
     // The directory must be new, so that no other files are overwritten or archived.
-    if given.output.exists() {
-        let text = format!("output directory already exists: {}", given.output.display());
+    if options.output.exists() {
+        let text = format!("output directory already exists: {}", options.output.display());
         return Err(DebugError::Invalid(text));
     }
     // Even without secrets, the data is only for those whom the operator gives it to.
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(&given.output)
+        .create(&options.output)
         .map_err(|e| DebugError::Invalid(format!("could not create output directory: {e}")))?;
     let version = agent.config.version;
     print_out(&format!(
         "==> Starting debugger and capturing static information...\n     Agent Version: '{version}'\n          Interval: '{}'\n          Duration: '{}'\n            Output: '{}'\n           Capture: '{}'\n",
-        go(given.interval),
-        go(given.duration),
-        given.target(),
-        given.capture.join(", "),
+        go(options.interval),
+        go(options.duration),
+        options.target(),
+        options.capture.join(", "),
     ));
-    let recorder = Recorder { api, given: &given, scrub: Scrub::new(api.secrets()) };
-    recorder.fixed(own);
-    if ["metrics", "logs", "pprof"].iter().any(|w| given.takes(w)) {
+    let recorder = Recorder { api, options: &options, scrub: Scrub::new(api.secrets()) };
+    recorder.record_static(own);
+    if ["metrics", "logs", "pprof"].iter().any(|w| options.captures(w)) {
         api.block_on(async {
             match Signals::listen() {
-                Ok(mut signals) => Box::pin(recorder.passing(&mut signals)).await,
+                Ok(mut signals) => Box::pin(recorder.record_intervals(&mut signals)).await,
                 Err(e) => eprintln!("==> Error encountered during collection: {e}"),
             }
         });
     }
     let index = json!({
-        "Version": LAYOUT, "AgentVersion": version, "Interval": go(given.interval), "Duration": go(given.duration),
-        "Targets": given.capture,
+        "Version": LAYOUT_VERSION, "AgentVersion": version, "Interval": go(options.interval), "Duration": go(options.duration),
+        "Targets": options.capture,
     });
-    recorder.json(&given.output.join("index.json"), index).map_err(DebugError::Index)?;
-    if given.archive {
-        pack(&given.output).map_err(|e| DebugError::Archive(e, given.output.display().to_string()))?;
+    recorder.json(&options.output.join("index.json"), index).map_err(DebugError::Index)?;
+    if options.archive {
+        pack(&options.output).map_err(|e| DebugError::Archive(e, options.output.display().to_string()))?;
     }
-    Ok(given.target())
+    Ok(options.target())
 }
 
 /// Checks that the agent offers profiles; `Err`: the reason.
@@ -210,7 +210,7 @@ fn profiled(api: &Api, agent: &AgentSelf) -> Result<(), String> {
 
 struct Recorder<'a> {
     api: &'a Api,
-    given: &'a DebugOptions,
+    options: &'a DebugOptions,
     scrub: Scrub,
 }
 
@@ -221,13 +221,15 @@ impl Recorder<'_> {
     }
 
     /// Records data that does not change.
-    fn fixed(&self, own: Value) {
-        let of = |what: &str, path: &str| self.given.takes(what).then(|| (format!("{what}.json"), self.api.get(path)));
-        let own = self.given.takes("agent").then(|| ("agent.json".to_owned(), Ok(own)));
+    fn record_static(&self, own: Value) {
+        let of =
+            |what: &str, path: &str| self.options.captures(what).then(|| (format!("{what}.json"), self.api.get(path)));
+        let own = self.options.captures("agent").then(|| ("agent.json".to_owned(), Ok(own)));
         let all = [of("host", "/v1/agent/host"), own, of("cluster", "/v1/agent/members?wan=1")];
         for (name, value) in all.into_iter().flatten() {
             let written = value.map_err(|e| e.to_string());
-            let written = written.and_then(|v| self.json(&self.given.output.join(name), v).map_err(|e| e.to_string()));
+            let written =
+                written.and_then(|v| self.json(&self.options.output.join(name), v).map_err(|e| e.to_string()));
             if let Err(e) = written {
                 eprintln!("Static capture failed: {e}");
             }
@@ -235,14 +237,14 @@ impl Recorder<'_> {
     }
 
     /// Records changing data, once each interval.
-    async fn passing(&self, signals: &mut Signals) {
+    async fn record_intervals(&self, signals: &mut Signals) {
         let began = Instant::now();
         let utc = || causeway_agent::metrics::utc(unix_now());
         print_out(&format!("==> Beginning capture interval {} (0)\n", utc()));
         let mut count = 0_u32;
-        while began.elapsed() < self.given.duration {
+        while began.elapsed() < self.options.duration {
             count += 1;
-            let next = (began + self.given.interval * count).min(began + self.given.duration);
+            let next = (began + self.options.interval * count).min(began + self.options.duration);
             let taken = tokio::select! {
                 taken = self.interval(next) => taken,
                 _ = signals.next() => {
@@ -258,18 +260,19 @@ impl Recorder<'_> {
     }
 
     async fn interval(&self, until: Instant) -> Result<(), DebugFault> {
-        let dir = self.given.output.join(unix_now().to_string());
+        let dir = self.options.output.join(unix_now().to_string());
         fs::create_dir_all(&dir)?;
         let metrics = async {
-            if !self.given.takes("metrics") {
+            if !self.options.captures("metrics") {
                 return Ok(());
             }
-            let metrics = self.api.ask("GET", "/v1/agent/metrics", "").await?.json()?;
+            let metrics = self.api.request_async("GET", "/v1/agent/metrics", "").await?.json()?;
             Ok::<_, DebugFault>(self.json(&dir.join("metrics.json"), metrics)?)
         };
-        let profiles = async { if self.given.takes("pprof") { self.profiles(&dir, until).await } else { Ok(()) } };
-        let logs =
-            async { if self.given.takes("logs") { self.log(&dir.join("consul.log"), until).await } else { Ok(()) } };
+        let profiles = async { if self.options.captures("pprof") { self.profiles(&dir, until).await } else { Ok(()) } };
+        let logs = async {
+            if self.options.captures("logs") { self.log(&dir.join("consul.log"), until).await } else { Ok(()) }
+        };
         let (metrics, profiles, logs, ()) = tokio::join!(metrics, profiles, logs, sleep_until(until));
         metrics.and(profiles).and(logs)
     }
@@ -277,7 +280,7 @@ impl Recorder<'_> {
     async fn log(&self, path: &Path, until: Instant) -> Result<(), DebugFault> {
         let mut lines = Vec::new();
         let left = until.saturating_duration_since(Instant::now());
-        let mut keep = |piece: &[u8]| lines.extend_from_slice(piece);
+        let mut keep = |chunk: &[u8]| lines.extend_from_slice(chunk);
         let followed = timeout(left, self.api.stream("/v1/agent/monitor?loglevel=debug", &mut keep)).await;
         // The log is streamed until the timeout.
         followed.unwrap_or(Ok(()))?;
@@ -285,9 +288,9 @@ impl Recorder<'_> {
     }
 
     async fn profiles(&self, dir: &Path, until: Instant) -> Result<(), DebugFault> {
-        let seconds = until.saturating_duration_since(Instant::now()).min(PROFILE).as_secs().max(1);
+        let seconds = until.saturating_duration_since(Instant::now()).min(MAX_PROFILE_DURATION).as_secs().max(1);
         let take = async |name: &str, path: String| {
-            let profile = self.api.ask("GET", &path, "").await?.ok()?;
+            let profile = self.api.request_async("GET", &path, "").await?.ok()?;
             Ok::<_, DebugFault>(fs::write(dir.join(name), profile)?)
         };
         take("heap.prof", "/debug/pprof/heap".to_owned()).await?;
@@ -346,8 +349,8 @@ mod tests {
         ] {
             assert_eq!(read(flags).unwrap_err().to_string(), format!("Capture validation failed: {text}"));
         }
-        let given = read(&[]).unwrap();
-        assert_eq!((given.target().as_str(), given.capture.len()), ("consul-debug-7.tar.gz", 6));
+        let options = read(&[]).unwrap();
+        assert_eq!((options.target().as_str(), options.capture.len()), ("consul-debug-7.tar.gz", 6));
         assert_eq!(read(&[("archive", "false")]).unwrap().target(), "consul-debug-7");
     }
 }

@@ -29,8 +29,8 @@ fn fire(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|v| !v.is_empty()) else {
         return fail(&format!("Event name must be specified\n\n{}", help(&COMMAND)));
     };
-    let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
-    if given("tag").is_some() && given("service").is_none() {
+    let flag_value = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
+    if flag_value("tag").is_some() && flag_value("service").is_none() {
         return fail("Cannot provide tag filter without service filter.");
     }
     let payload = match input.operands.as_slice() {
@@ -40,7 +40,7 @@ fn fire(input: &Input) -> ExitCode {
     };
     let filters = ["node", "service", "tag"]
         .into_iter()
-        .filter_map(|flag| Some(format!("{flag}={}", escape(given(flag)?, false))))
+        .filter_map(|flag| Some(format!("{flag}={}", escape(flag_value(flag)?, false))))
         .collect::<Vec<_>>()
         .join("&");
     client::run(input, "Error firing event", |api| {

@@ -45,7 +45,7 @@ pub static COMMAND: Command = Command {
 /// The event that agents listen for.
 const EVENT: &str = "_rexec";
 /// Timeout for each step of the cleanup.
-const END: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command to run, and the selected nodes.
 #[derive(Debug)]
@@ -106,11 +106,11 @@ impl Job {
 
 /// Validates the flags that select nodes.
 fn filters(input: &Input) -> Result<String, String> {
-    let given = |flag| input.value(flag).unwrap_or_default().to_owned();
+    let flag_value = |flag| input.value(flag).unwrap_or_default().to_owned();
     let event = Event {
-        node_filter: given("node"),
-        service_filter: given("service"),
-        tag_filter: given("tag"),
+        node_filter: flag_value("node"),
+        service_filter: flag_value("service"),
+        tag_filter: flag_value("tag"),
         ..Event::default()
     };
     match Filters::of(&event) {
@@ -131,7 +131,7 @@ fn filters(input: &Input) -> Result<String, String> {
 #[derive(Debug, PartialEq, Eq)]
 enum JobEvent<'a> {
     Job,
-    Taken(&'a str),
+    Acknowledged(&'a str),
     Ended(&'a str),
     /// A chunk of output; empty: a heartbeat.
     Output(&'a str),
@@ -139,12 +139,12 @@ enum JobEvent<'a> {
 }
 
 /// Parses a key, relative to the job's directory.
-fn told(key: &str) -> JobEvent<'_> {
+fn parse_key(key: &str) -> JobEvent<'_> {
     if key == "job" {
         return JobEvent::Job;
     }
     if let Some(node) = key.strip_suffix("/ack") {
-        return JobEvent::Taken(node);
+        return JobEvent::Acknowledged(node);
     }
     if let Some(node) = key.strip_suffix("/exit") {
         return JobEvent::Ended(node);
@@ -190,13 +190,13 @@ fn run(input: &Input) -> ExitCode {
         }
         let renewed = store::keep_session(&api, &session);
         let outcome = tokio::select! {
-            outcome = carry_out(&api, &job, &session) => outcome,
+            outcome = run_job(&api, &job, &session) => outcome,
             lost = renewed => Err(format!("Session renew failed: {lost}")),
             _ = signals.next() => Ok(ExitCode::FAILURE),
         };
         // The session first: without it agents can no longer write keys.
-        let _ = timeout(END, store::destroy_session(&api, &session)).await;
-        let _ = timeout(END, store::delete_tree(&api, &join(&[&job.prefix, &session]))).await;
+        let _ = timeout(CLEANUP_TIMEOUT, store::destroy_session(&api, &session)).await;
+        let _ = timeout(CLEANUP_TIMEOUT, store::delete_tree(&api, &join(&[&job.prefix, &session]))).await;
         outcome.unwrap_or_else(|text| fail(&text))
     })
 }
@@ -209,7 +209,7 @@ async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str
             print_out("Remote exec in foreign datacenter, using Session TTL\n");
         }
         let servers: Vec<ServiceHealth> =
-            api.ask("GET", "/v1/health/service/consul?passing=1", "").await?.document()?;
+            api.request_async("GET", "/v1/health/service/consul?passing=1", "").await?.document()?;
         let node = servers.into_iter().next().unwrap_or_default().node.node;
         if node.is_empty() {
             let text = "Failed to find Consul server in remote datacenter";
@@ -225,7 +225,7 @@ async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str
     store::create_session(api, &session).await
 }
 
-async fn carry_out(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String> {
+async fn run_job(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String> {
     let dir = join(&[&job.prefix, session]);
     let spec = job.spec().to_string().into_bytes();
     match store::put(api, &format!("{dir}/job"), 0, Condition::Acquire(session), spec).await {
@@ -239,7 +239,7 @@ async fn carry_out(api: &Api, job: &Job, session: &str) -> Result<ExitCode, Stri
     // Waits until the job is replicated to all servers, which the agents may ask.
     sleep(job.replication).await;
     let payload = json!({"Prefix": job.prefix, "Session": session}).to_string();
-    let fired = api.ask("PUT", &format!("/v1/event/fire/{EVENT}?{}", job.filters), payload).await;
+    let fired = api.request_async("PUT", &format!("/v1/event/fire/{EVENT}?{}", job.filters), payload).await;
     let event = fired
         .and_then(super::client::Answer::document::<FiredEvent>)
         .map_err(|e| format!("Failed to fire event: {e}"))?;
@@ -279,7 +279,9 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
         }
         index = now;
         for key in keys {
-            if seen.insert(key.clone()) && tell(api, job, &key, key.strip_prefix(&dir).unwrap_or(&key), tally).await {
+            if seen.insert(key.clone())
+                && print_result(api, job, &key, key.strip_prefix(&dir).unwrap_or(&key), tally).await
+            {
                 last = Instant::now();
             }
         }
@@ -297,7 +299,7 @@ fn unread(key: &str, reason: &dyn std::fmt::Display) -> String {
 }
 
 /// Prints the contents of a key; `false`: it is no result of a node.
-async fn tell(api: &Api, job: &Job, key: &str, short: &str, tally: &mut Tally) -> bool {
+async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut Tally) -> bool {
     let value = async || match store::get(api, key, BlockingOptions::default()).await {
         Ok((Some(pair), _)) => Some(pair.value),
         Ok((None, _)) => {
@@ -309,9 +311,9 @@ async fn tell(api: &Api, job: &Job, key: &str, short: &str, tally: &mut Tally) -
             None
         }
     };
-    match told(short) {
+    match parse_key(short) {
         JobEvent::Job => false,
-        JobEvent::Taken(node) => {
+        JobEvent::Acknowledged(node) => {
             tally.taken += 1;
             if job.verbose {
                 print_out(&lines(node, true, "acknowledged"));
@@ -395,14 +397,14 @@ mod tests {
 
     #[test]
     fn keys_tell() {
-        for (key, said) in [
+        for (key, expected) in [
             ("job", JobEvent::Job),
-            ("n1/ack", JobEvent::Taken("n1")),
+            ("n1/ack", JobEvent::Acknowledged("n1")),
             ("n1/exit", JobEvent::Ended("n1")),
             ("n1/out/00000", JobEvent::Output("n1")),
             ("n1/other", JobEvent::Unknown),
         ] {
-            assert_eq!(told(key), said);
+            assert_eq!(parse_key(key), expected);
         }
     }
 

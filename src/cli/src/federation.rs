@@ -2,8 +2,8 @@
 
 mod access;
 pub(crate) mod create;
+mod directory;
 pub(crate) mod exports;
-mod folder;
 pub(crate) mod join;
 pub mod links;
 pub(crate) mod rotate;
@@ -180,7 +180,7 @@ fn token(input: &Input) -> ExitCode {
                 "{datacenter} gets no tokens of access control with this one: {error}. `federation join` says there how to make them"
             );
         };
-        let ask = |own: &[&str]| {
+        let request_token = |own: &[&str]| {
             let body = json!({
                 "Datacenter": datacenter,
                 "Expires": input.value("expires").unwrap_or_default(),
@@ -201,11 +201,11 @@ fn token(input: &Input) -> ExitCode {
             None
         });
         // The join token first, since the gateway may refuse it: then no ACL tokens are created.
-        let mut made = ask(&own.as_ref().map(TokenPlan::secrets).unwrap_or_default())?;
+        let mut made = request_token(&own.as_ref().map(TokenPlan::secrets).unwrap_or_default())?;
         if let Some(Err(error)) = own.map(|own| own.make(api)) {
             without(error);
             // Replaces the first join token, which contains them and was never printed.
-            made = ask(&[])?;
+            made = request_token(&[])?;
         }
         if wants_json(input) {
             return Ok(print_json(&made));
@@ -525,14 +525,14 @@ fn checkup(all: &[Finding]) -> String {
         let side = if i == 0 { "this end" } else { "the far end" };
         out.push_str(&format!("At {} ({side}):\n", cell(end)));
         let mut rows = Vec::new();
-        let mut told = BTreeSet::new();
+        let mut printed = BTreeSet::new();
         for finding in all.iter().filter(|finding| finding.at == *end) {
             rows.push([&finding.verdict, &finding.check, &finding.subject, &finding.found].map(String::clone).to_vec());
             let advice = finding.advice.as_str();
             if !advice.is_empty() {
-                let text = if told.contains(&advice) { "-> as above".to_owned() } else { format!("-> {advice}") };
+                let text = if printed.contains(&advice) { "-> as above".to_owned() } else { format!("-> {advice}") };
                 rows.push(vec![String::new(), String::new(), String::new(), text]);
-                told.insert(advice);
+                printed.insert(advice);
             }
         }
         out.push_str(&columns(&rows));
@@ -593,8 +593,12 @@ mod tests {
         let finding = |at: &str, subject: &str| {
             document(&json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" })).unwrap()
         };
-        let told = checkup(&[finding("dc1", "a:1"), finding("dc1", "b:1"), finding("dc2\u{7}", "a:1")]);
-        assert_eq!((told.matches("-> renew it").count(), told.matches("-> as above").count()), (2, 1), "{told}");
-        assert!(told.contains("At dc2\\x07 (the far end)"), "{told}");
+        let printed = checkup(&[finding("dc1", "a:1"), finding("dc1", "b:1"), finding("dc2\u{7}", "a:1")]);
+        assert_eq!(
+            (printed.matches("-> renew it").count(), printed.matches("-> as above").count()),
+            (2, 1),
+            "{printed}"
+        );
+        assert!(printed.contains("At dc2\\x07 (the far end)"), "{printed}");
     }
 }

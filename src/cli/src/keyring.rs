@@ -76,8 +76,8 @@ fn action(input: &Input) -> Result<(&'static str, String), bool> {
     let key = |flag: &'static str| input.value(flag).filter(|v| !v.is_empty()).map(|v| (flag, v.to_owned()));
     let list = |flag: &'static str| input.bool(flag).then(|| (flag, String::new()));
     let all = [key("install"), list("list"), list("list-primary"), key("remove"), key("rotate"), key("use")];
-    let mut given = all.into_iter().flatten();
-    match (given.next(), given.next()) {
+    let mut actions = all.into_iter().flatten();
+    match (actions.next(), actions.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => Err(false),
         _ => Err(true),

@@ -345,7 +345,8 @@ impl ImportedKey {
                 .map(|(_, value)| value)
                 .filter(|v| !v.is_null())
         };
-        let wrong = |name: &str, value: &Value, wanted: &str| format!("field {name:?} is {value}; it must be {wanted}");
+        let wrong =
+            |name: &str, value: &Value, expected: &str| format!("field {name:?} is {value}; it must be {expected}");
         let key = match field("key") {
             Some(Value::String(key)) if !key.is_empty() => key.clone(),
             Some(other) => return Err(wrong("key", other, "a text that is not empty")),
@@ -433,7 +434,7 @@ mod tests {
     #[test]
     fn imports_are_read_whole_or_refused() {
         let entry = |flags, value: &str| Ok(vec![ImportedKey { key: "a".into(), flags, value: value.into() }]);
-        for (text, wanted) in [
+        for (text, expected) in [
             (r#"[{"key":"a","flags":42,"value":"aGVsbG8="}]"#, entry(42, "hello")),
             (r#"[{"key":"a","flags":0,"value":"aGVs\nbG8=\n"}]"#, entry(0, "hello")),
             (r#"[{"key":"a","flags":0,"value":""}]"#, entry(0, "")),
@@ -456,7 +457,7 @@ mod tests {
                 Err("Error base 64 decoding value for key a: illegal base64 data at input byte 0"),
             ),
         ] {
-            assert_eq!(ImportedKey::all(text.as_bytes()), wanted.map_err(str::to_owned), "{text}");
+            assert_eq!(ImportedKey::all(text.as_bytes()), expected.map_err(str::to_owned), "{text}");
         }
     }
 }

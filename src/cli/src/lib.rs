@@ -1,4 +1,4 @@
-//! The command line: one file or folder for each subcommand. Most commands are clients of an agent's HTTP API.
+//! The command line: one file or directory for each subcommand. Most commands are clients of an agent's HTTP API.
 #![allow(clippy::disallowed_methods, reason = "commands read files and clocks")]
 #![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use super::args::child::{GRACE, Signals, Target};
+use super::args::child::{KILL_GRACE_PERIOD, Signals, Target};
 use super::args::{Command, Input, Rest, child, fail, flag, print_out};
 use super::client::store::{self, BlockingOptions, join};
 use super::client::{Api, ApiError};
@@ -42,13 +42,13 @@ pub static COMMAND: Command = Command {
 /// Last part of the key that locks and semaphores share, so that using one as the other is detected.
 const KEY: &str = ".lock";
 /// Maximum wait of a blocking query while acquiring.
-const WAIT: Duration = Duration::from_secs(15);
+const ACQUIRE_QUERY_WAIT: Duration = Duration::from_secs(15);
 /// Maximum wait of a blocking query while holding.
-const WATCH: Duration = Duration::from_secs(45);
+const MONITOR_QUERY_WAIT: Duration = Duration::from_secs(45);
 /// Pause after a failed query.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for releasing.
-const END: Duration = Duration::from_secs(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error while acquiring or releasing, worded like Consul's.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ enum LockError {
 
 impl LockError {
     /// Whether the error is temporary: of a server or the network.
-    fn passing(&self) -> bool {
+    fn is_transient(&self) -> bool {
         matches!(self, Self::Api(_, ApiError::Refused { code: 500.., .. } | ApiError::Unreachable { .. }))
     }
 }
@@ -134,12 +134,12 @@ impl LockOptions {
     fn wait(&self, attempt: u64, elapsed: Duration) -> Option<Duration> {
         match self.timeout {
             Some(timeout) if attempt > 0 && elapsed >= timeout => None,
-            Some(timeout) => Some(timeout.saturating_sub(elapsed).clamp(Duration::from_millis(1), WAIT)),
-            None => Some(WAIT),
+            Some(timeout) => Some(timeout.saturating_sub(elapsed).clamp(Duration::from_millis(1), ACQUIRE_QUERY_WAIT)),
+            None => Some(ACQUIRE_QUERY_WAIT),
         }
     }
 
-    fn say(&self, text: &str) {
+    fn print_verbose(&self, text: &str) {
         if self.verbose {
             print_out(&format!("{text}\n"));
         }
@@ -147,8 +147,8 @@ impl LockOptions {
 }
 
 fn run(input: &Input) -> ExitCode {
-    let given = match LockOptions::read(input) {
-        Ok(given) => given,
+    let options = match LockOptions::read(input) {
+        Ok(options) => options,
         Err(text) => return fail(&text),
     };
     let api = match Api::new(input) {
@@ -160,7 +160,7 @@ fn run(input: &Input) -> ExitCode {
     }
     api.block_on(async {
         match Signals::listen() {
-            Ok(signals) => Box::pin(hold(&api, &given, signals)).await,
+            Ok(signals) => Box::pin(hold(&api, &options, signals)).await,
             Err(e) => fail(&format!("Cannot listen for signals: {e}")),
         }
     })
@@ -169,51 +169,53 @@ fn run(input: &Input) -> ExitCode {
 /// A lock or semaphore.
 struct Lock<'a> {
     api: &'a Api,
-    given: &'a LockOptions,
+    options: &'a LockOptions,
     key: String,
     session: String,
 }
 
 impl<'a> Lock<'a> {
-    async fn prepare(api: &'a Api, given: &'a LockOptions) -> Result<Self, ApiError> {
-        let mut session = json!({"Name": given.name, "TTL": store::TTL});
-        if given.limit > 1 {
+    async fn prepare(api: &'a Api, options: &'a LockOptions) -> Result<Self, ApiError> {
+        let mut session = json!({"Name": options.name, "TTL": store::TTL});
+        if options.limit > 1 {
             // A contender's key is deleted with its session.
             session["Behavior"] = Value::from("delete");
         }
         let session = store::create_session(api, &session).await?;
-        Ok(Self { api, given, key: join(&[&given.prefix, KEY]), session })
+        Ok(Self { api, options, key: join(&[&options.prefix, KEY]), session })
     }
 
     fn single(&self) -> bool {
-        self.given.limit == 1
+        self.options.limit == 1
     }
 
     async fn acquire(&self) -> Result<Option<()>, LockError> {
-        let (api, given) = (self.api, self.given);
+        let (api, options) = (self.api, self.options);
         match self.single() {
-            true => mutex::acquire(api, &self.key, &self.session, given).await,
-            false => semaphore::acquire(api, &given.prefix, given.limit, &self.session, given).await,
+            true => mutex::acquire(api, &self.key, &self.session, options).await,
+            false => semaphore::acquire(api, &options.prefix, options.limit, &self.session, options).await,
         }
     }
 
-    async fn look(&self, when: BlockingOptions) -> Result<(bool, u64), LockError> {
+    async fn check_held(&self, when: BlockingOptions) -> Result<(bool, u64), LockError> {
         match self.single() {
-            true => mutex::look(self.api, &self.key, &self.session, when).await,
-            false => semaphore::look(self.api, &self.given.prefix, self.given.limit, &self.session, when).await,
+            true => mutex::check_held(self.api, &self.key, &self.session, when).await,
+            false => {
+                semaphore::check_held(self.api, &self.options.prefix, self.options.limit, &self.session, when).await
+            }
         }
     }
 
     /// Returns when the lock is lost, or its state unknown for too long.
     async fn watch(&self) {
-        let (mut index, mut retries) = (0, self.given.retries);
+        let (mut index, mut retries) = (0, self.options.retries);
         loop {
-            match self.look(BlockingOptions { index, wait: WATCH, consistent: true }).await {
+            match self.check_held(BlockingOptions { index, wait: MONITOR_QUERY_WAIT, consistent: true }).await {
                 Ok((false, _)) => return,
-                Ok((true, now)) => (index, retries) = (now, self.given.retries),
-                Err(e) if e.passing() && retries > 0 => {
+                Ok((true, now)) => (index, retries) = (now, self.options.retries),
+                Err(e) if e.is_transient() && retries > 0 => {
                     (index, retries) = (0, retries - 1);
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 Err(_) => return,
             }
@@ -221,16 +223,16 @@ impl<'a> Lock<'a> {
     }
 
     async fn release(&self) -> Result<(), LockError> {
-        let (api, given) = (self.api, self.given);
+        let (api, options) = (self.api, self.options);
         let released = async {
             match self.single() {
                 true => mutex::release(api, &self.key, &self.session).await,
-                false => semaphore::release(api, &given.prefix, given.limit, &self.session).await,
+                false => semaphore::release(api, &options.prefix, options.limit, &self.session).await,
             }
         };
-        let released = timeout(END, released).await.unwrap_or(Err(LockError::Late));
+        let released = timeout(RELEASE_TIMEOUT, released).await.unwrap_or(Err(LockError::Late));
         // Also releases a lock that could not be released otherwise.
-        let _ = timeout(END, store::destroy_session(api, &self.session)).await;
+        let _ = timeout(RELEASE_TIMEOUT, store::destroy_session(api, &self.session)).await;
         released
     }
 
@@ -238,20 +240,20 @@ impl<'a> Lock<'a> {
         let cleaned = async {
             match self.single() {
                 true => mutex::clean(self.api, &self.key).await,
-                false => semaphore::clean(self.api, &self.given.prefix, self.given.limit).await,
+                false => semaphore::clean(self.api, &self.options.prefix, self.options.limit).await,
             }
         };
-        timeout(END, cleaned).await.unwrap_or(Err(LockError::Late))
+        timeout(RELEASE_TIMEOUT, cleaned).await.unwrap_or(Err(LockError::Late))
     }
 }
 
-async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode {
-    match given.limit {
-        1 => given.say(&format!("Setting up lock at path: {}", join(&[&given.prefix, KEY]))),
-        n => given.say(&format!("Setting up semaphore (limit {n}) at prefix: {}", given.prefix)),
+async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCode {
+    match options.limit {
+        1 => options.print_verbose(&format!("Setting up lock at path: {}", join(&[&options.prefix, KEY]))),
+        n => options.print_verbose(&format!("Setting up semaphore (limit {n}) at prefix: {}", options.prefix)),
     }
-    given.say("Attempting lock acquisition");
-    let lock = match Lock::prepare(api, given).await {
+    options.print_verbose("Attempting lock acquisition");
+    let lock = match Lock::prepare(api, options).await {
         Ok(lock) => lock,
         Err(e) => return fail(&format!("Lock acquisition failed: failed to create session: {e}")),
     };
@@ -266,7 +268,7 @@ async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode 
         Ok(Some(())) => {}
         other => {
             // Also deletes a contender's key.
-            let _ = timeout(END, store::destroy_session(api, &lock.session)).await;
+            let _ = timeout(RELEASE_TIMEOUT, store::destroy_session(api, &lock.session)).await;
             return fail(&match other {
                 Err(e) => format!("Lock acquisition failed: {e}"),
                 Ok(_) => "Shutdown triggered or timeout during lock acquisition".to_owned(),
@@ -281,23 +283,27 @@ async fn hold(api: &Api, given: &LockOptions, mut signals: Signals) -> ExitCode 
             }
         };
         tokio::pin!(lost);
-        run_child(given, &mut signals, &mut lost).await
+        run_child(options, &mut signals, &mut lost).await
     };
     if let Err(e) = lock.release().await {
         return fail(&format!("Lock release failed: {e}"));
     }
     match lock.clean().await {
-        Ok(()) => given.say("Cleanup succeeded"),
-        Err(LockError::InUse) => given.say("Cleanup aborted, lock in use"),
+        Ok(()) => options.print_verbose("Cleanup succeeded"),
+        Err(LockError::InUse) => options.print_verbose("Cleanup aborted, lock in use"),
         Err(e) => return fail(&format!("Lock cleanup failed: {e}")),
     }
-    if failed && given.child_code { ExitCode::from(2) } else { ExitCode::SUCCESS }
+    if failed && options.child_code { ExitCode::from(2) } else { ExitCode::SUCCESS }
 }
 
 /// Runs the child; returns whether it failed by itself. Kills it if the lock is lost.
-async fn run_child(given: &LockOptions, signals: &mut Signals, lost: &mut (impl Future<Output = ()> + Unpin)) -> bool {
-    given.say("Starting handler");
-    let mut command = match child::command(&given.child, given.shell) {
+async fn run_child(
+    options: &LockOptions,
+    signals: &mut Signals,
+    lost: &mut (impl Future<Output = ()> + Unpin),
+) -> bool {
+    options.print_verbose("Starting handler");
+    let mut command = match child::command(&options.child, options.shell) {
         Ok(command) => command,
         Err(e) => {
             eprintln!("Error executing handler: {e}");
@@ -305,8 +311,8 @@ async fn run_child(given: &LockOptions, signals: &mut Signals, lost: &mut (impl 
         }
     };
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
-    if given.pass_stdin {
-        given.say("Stdin passed to handler process");
+    if options.pass_stdin {
+        options.print_verbose("Stdin passed to handler process");
         // In our process group, since others may not read from the terminal.
         command.stdin(Stdio::inherit());
     } else {
@@ -320,7 +326,7 @@ async fn run_child(given: &LockOptions, signals: &mut Signals, lost: &mut (impl 
             return true;
         }
     };
-    let target = Target::of(&child, !given.pass_stdin);
+    let target = Target::of(&child, !options.pass_stdin);
     tokio::select! {
         ended = child.wait() => {
             let failure = match ended {
@@ -330,18 +336,18 @@ async fn run_child(given: &LockOptions, signals: &mut Signals, lost: &mut (impl 
             if let Some(failure) = &failure {
                 eprintln!("Error running handler: {failure}");
             }
-            given.say("Child terminated, releasing lock");
+            options.print_verbose("Child terminated, releasing lock");
             failure.is_some()
         }
         number = signals.next() => {
-            given.say("Shutdown triggered, killing child");
+            options.print_verbose("Shutdown triggered, killing child");
             forward(target, number);
-            end(given, &mut child, target).await;
+            end(options, &mut child, target).await;
             false
         }
         () = lost => {
-            given.say("Lock lost, killing child");
-            end(given, &mut child, target).await;
+            options.print_verbose("Lock lost, killing child");
+            end(options, &mut child, target).await;
             false
         }
     }
@@ -354,31 +360,31 @@ fn forward(target: Option<Target>, number: rustix::process::Signal) {
 }
 
 /// Sends SIGTERM, and SIGKILL after a grace period.
-async fn end(given: &LockOptions, child: &mut Child, target: Option<Target>) {
-    let Some(target) = target else { return given.say("No child process to kill") };
-    given.say(&format!("Terminating child pid {}", target.pid()));
+async fn end(options: &LockOptions, child: &mut Child, target: Option<Target>) {
+    let Some(target) = target else { return options.print_verbose("No child process to kill") };
+    options.print_verbose(&format!("Terminating child pid {}", target.pid()));
     if let Err(e) = target.send(rustix::process::Signal::TERM) {
         eprintln!("Failed to terminate {}: {e}", target.pid());
     }
-    if timeout(GRACE, child.wait()).await.is_ok() {
-        given.say("Child terminated");
+    if timeout(KILL_GRACE_PERIOD, child.wait()).await.is_ok() {
+        options.print_verbose("Child terminated");
         // Remaining processes of its group would act as if they held the lock.
         let _ = target.send(rustix::process::Signal::KILL);
         return;
     }
-    given.say(&format!("Child did not exit after grace period of {}s", GRACE.as_secs()));
-    given.say(&format!("Killing child pid {}", target.pid()));
+    options.print_verbose(&format!("Child did not exit after grace period of {}s", KILL_GRACE_PERIOD.as_secs()));
+    options.print_verbose(&format!("Killing child pid {}", target.pid()));
     if let Err(e) = target.send(rustix::process::Signal::KILL) {
         eprintln!("Failed to kill {}: {e}", target.pid());
     }
-    let _ = timeout(GRACE, child.wait()).await;
+    let _ = timeout(KILL_GRACE_PERIOD, child.wait()).await;
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn given(flags: &[(&'static str, &str)], operands: &[&str]) -> Result<LockOptions, String> {
+    fn options(flags: &[(&'static str, &str)], operands: &[&str]) -> Result<LockOptions, String> {
         LockOptions::read(&Input::of(flags, operands))
     }
 
@@ -392,9 +398,9 @@ mod tests {
             (&[("n", "x")], &["k", "true"], "invalid value \"x\" for flag -n: parse error"),
             (&[("try", "x")], &["k", "true"], "invalid value \"x\" for flag -try: parse error"),
         ] {
-            assert_eq!(given(flags, operands).err().as_deref(), Some(text));
+            assert_eq!(options(flags, operands).err().as_deref(), Some(text));
         }
-        let lock = given(&[("try", "2s")], &["/a/b", "sh", "-c", "x"]).ok().unwrap();
+        let lock = options(&[("try", "2s")], &["/a/b", "sh", "-c", "x"]).ok().unwrap();
         assert_eq!(
             (lock.name.as_str(), lock.prefix.as_str(), lock.timeout),
             ("Consul lock for 'sh -c x' at 'a/b'", "a/b", Some(Duration::from_secs(2)))
@@ -404,19 +410,19 @@ mod tests {
 
     #[test]
     fn the_first_look_is_free_and_the_rest_is_counted() {
-        let lock = given(&[("timeout", "2s")], &["k", "true"]).ok().unwrap();
+        let lock = options(&[("timeout", "2s")], &["k", "true"]).ok().unwrap();
         let ms = Duration::from_millis;
         assert_eq!(lock.wait(0, ms(5000)), Some(ms(1)));
         assert_eq!(lock.wait(1, ms(500)), Some(ms(1500)));
         assert_eq!(lock.wait(1, ms(2000)), None);
-        let patient = given(&[], &["k", "true"]).ok().unwrap();
-        assert_eq!(patient.wait(9, Duration::from_secs(9999)), Some(WAIT));
+        let patient = options(&[], &["k", "true"]).ok().unwrap();
+        assert_eq!(patient.wait(9, Duration::from_secs(9999)), Some(ACQUIRE_QUERY_WAIT));
     }
 
     #[test]
     fn only_servers_and_the_network_are_given_another_chance() {
         let refused = |code| LockError::Api("read lock", ApiError::Refused { code, body: String::new() });
-        assert!(refused(500).passing() && refused(503).passing() && !refused(403).passing());
-        assert!(!LockError::NoLock.passing());
+        assert!(refused(500).is_transient() && refused(503).is_transient() && !refused(403).is_transient());
+        assert!(!LockError::NoLock.is_transient());
     }
 }

@@ -95,8 +95,8 @@ fn force_leave(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     };
     client::run(input, "Error force leaving", |api| {
-        let given = |name: &&str| input.bool(name);
-        let query = ["prune", "wan"].into_iter().filter(given).map(|name| format!("{name}=1")).collect::<Vec<_>>();
+        let is_set = |name: &&str| input.bool(name);
+        let query = ["prune", "wan"].into_iter().filter(is_set).map(|name| format!("{name}=1")).collect::<Vec<_>>();
         api.put(&format!("/v1/agent/force-leave/{}?{}", escape(node, false), query.join("&")), "")?;
         Ok(ExitCode::SUCCESS)
     })

@@ -240,8 +240,8 @@ fn list_peers(input: &Input) -> ExitCode {
 }
 
 fn remove_peer(input: &Input) -> ExitCode {
-    let given = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
-    let (what, value) = match (given("id"), given("address")) {
+    let flag_value = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
+    let (what, value) = match (flag_value("id"), flag_value("address")) {
         (None, None) => return fail("Error removing peer: an address or id is required for the peer to remove"),
         (Some(_), Some(_)) => return fail("Error removing peer: cannot give both an address and id"),
         (Some(id), None) => ("id", id),
@@ -303,15 +303,15 @@ fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
 }
 
 fn set_config(input: &Input) -> ExitCode {
-    let wanted = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
-    let wanted: Vec<_> = match wanted.collect() {
-        Ok(wanted) => wanted,
+    let changes = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
+    let changes: Vec<_> = match changes.collect() {
+        Ok(changes) => changes,
         Err(reason) => return fail(&reason),
     };
     client::run(input, "Error setting Autopilot configuration", |api| {
         let mut config = api.get(CONFIG)?;
         let index = document::<AutopilotConfig>(&config)?.modify_index;
-        for (key, value) in wanted {
+        for (key, value) in changes {
             config[key] = value;
         }
         let done = api.put(&format!("{CONFIG}?cas={index}"), config.to_string())?;

@@ -124,9 +124,9 @@ mod tests {
         ];
         for (name, page) in pages {
             let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));
-            let kept = std::fs::read_to_string(&path).unwrap_or_default();
+            let stored = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(
-                kept == page,
+                stored == page,
                 "docs/reference/{name}.md is old: causeway reference {name} > docs/reference/{name}.md"
             );
         }

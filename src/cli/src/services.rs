@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn files_are_registered_as_the_agent_reads_them() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = json!([{
+        let expected = json!([{
             "Name": "web", "Tags": ["a"], "Port": 80, "Weights": { "Passing": 10, "Warning": 1 },
             "Checks": [
                 { "HTTP": "http://127.0.0.1/", "Interval": "10s" },
@@ -371,7 +371,7 @@ mod tests {
             let path = dir.path().join(name);
             std::fs::write(&path, text).unwrap();
             let read = from_files(&[path.display().to_string()]).unwrap();
-            assert_eq!(Value::Array(read.iter().map(service_json).collect()), wanted, "{name}");
+            assert_eq!(Value::Array(read.iter().map(service_json).collect()), expected, "{name}");
         }
         let path = dir.path().join("none.json");
         std::fs::write(&path, "{}").unwrap();

@@ -22,14 +22,14 @@ pub static PORTS: Command = Command {
 };
 
 /// Default ports of Consul's servers.
-const DEFAULT: &str = "8600,8500,8501,8502,8503,8301,8302,8300";
+const DEFAULT_PORTS: &str = "8600,8500,8501,8502,8503,8301,8302,8300";
 /// Timeout for a connection.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn ports(input: &Input) -> ExitCode {
     let host = input.value("host").unwrap_or("localhost");
     let mut ports = Vec::new();
-    for text in input.value("ports").unwrap_or(DEFAULT).split(',').map(str::trim) {
+    for text in input.value("ports").unwrap_or(DEFAULT_PORTS).split(',').map(str::trim) {
         match text.parse::<u16>() {
             Ok(port) if port > 0 => ports.push(port),
             _ => {
@@ -47,7 +47,7 @@ fn ports(input: &Input) -> ExitCode {
 
 fn is_open(host: &str, port: u16) -> bool {
     let mut addresses = (host, port).to_socket_addrs().into_iter().flatten();
-    addresses.any(|address| TcpStream::connect_timeout(&address, PATIENCE).is_ok())
+    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }
 
 #[cfg(test)]

@@ -39,9 +39,9 @@ pub static COMMAND: Command = Command {
 };
 
 /// Maximum wait of a blocking query.
-const WAIT: Duration = Duration::from_secs(45);
+const MAX_QUERY_WAIT: Duration = Duration::from_secs(45);
 /// A response without changes that comes earlier did not block.
-const TOO_SOON: Duration = Duration::from_secs(1);
+const MIN_BLOCKING_TIME: Duration = Duration::from_secs(1);
 
 fn run(input: &Input) -> ExitCode {
     let fail = |text: &str| {
@@ -96,10 +96,10 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
     let mut progress = Progress::default();
     loop {
         let (began, before) = (tokio::time::Instant::now(), progress.index());
-        let path = watch.path(before, WAIT);
+        let path = watch.path(before, MAX_QUERY_WAIT);
         let answer = tokio::select! {
             _ = signals.next() => return ExitCode::SUCCESS,
-            answer = api.ask("GET", &path, "") => answer,
+            answer = api.request_async("GET", &path, "") => answer,
         };
         let data = answer.and_then(|a| {
             let data = watch.data(a.code, &a.body).map_err(ApiError::Unreadable)?;
@@ -119,7 +119,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
                         return ExitCode::FAILURE;
                     }
                 },
-                None if index <= before => TOO_SOON.saturating_sub(began.elapsed()),
+                None if index <= before => MIN_BLOCKING_TIME.saturating_sub(began.elapsed()),
                 None => Duration::ZERO,
             },
             Err(error) => {
@@ -152,12 +152,12 @@ async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signal
         child.wait().await
     };
     tokio::pin!(run);
-    let mut told = false;
+    let mut was_signalled = false;
     let status = loop {
         tokio::select! {
             status = &mut run => break status.map_err(|e| format!("Error executing handler: {e}"))?,
             number = signals.next() => {
-                told = true;
+                was_signalled = true;
                 if let Some(target) = target {
                     // It may have just ended.
                     let _ = target.send(number);
@@ -166,7 +166,7 @@ async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signal
         }
     };
     match child::failure(status) {
-        _ if told => Ok(false),
+        _ if was_signalled => Ok(false),
         None => Ok(true),
         Some(words) => Err(format!("Error executing handler: {words}")),
     }

@@ -16,13 +16,13 @@ use hyper_util::rt::TokioExecutor;
 use serde::de::DeserializeOwned;
 use tonic::Status;
 
-use super::{MAX_MESSAGE, over_limit};
+use super::{MAX_MESSAGE_BYTES, over_limit};
 
 /// Maximum bytes of responses in memory: for each datacenter that asks, and for all.
-const ANSWERS: usize = 4 * MAX_MESSAGE;
-const ALL_ANSWERS: usize = 16 * MAX_MESSAGE;
+const MAX_RESPONSE_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE_BYTES;
+const MAX_RESPONSE_BYTES: usize = 16 * MAX_MESSAGE_BYTES;
 /// Timeout for a response, in addition to the wait of a blocking query.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
 /// Error in the address or token.
@@ -52,23 +52,23 @@ pub struct Consul {
 pub(super) type Reserved = Arc<Option<QuotaGuard<String>>>;
 
 /// A response.
-pub(super) struct Answer<T> {
-    pub(super) is: T,
+pub(super) struct ConsulResponse<T> {
+    pub(super) content: T,
     pub(super) meta: AnswerMeta,
     pub(super) reserved: Reserved,
 }
 
-impl<T> Answer<T> {
+impl<T> ConsulResponse<T> {
     /// Converts it to a gRPC response, which has the reservation among its extensions.
     pub(super) fn response<U>(self, message: impl FnOnce(T) -> U) -> tonic::Response<U> {
-        let mut response = self.meta.response(message(self.is));
+        let mut response = self.meta.response(message(self.content));
         response.extensions_mut().insert(self.reserved);
         response
     }
 
     /// Decodes the content.
-    pub(super) fn decode<U>(self, content: impl FnOnce(T) -> Result<U, Status>) -> Result<Answer<U>, Status> {
-        Ok(Answer { is: content(self.is)?, meta: self.meta, reserved: self.reserved })
+    pub(super) fn decode<U>(self, content: impl FnOnce(T) -> Result<U, Status>) -> Result<ConsulResponse<U>, Status> {
+        Ok(ConsulResponse { content: content(self.content)?, meta: self.meta, reserved: self.reserved })
     }
 }
 
@@ -83,11 +83,11 @@ impl Query {
     }
 
     /// Adds a parameter, unless empty.
-    pub(super) fn some(self, name: &str, value: &str) -> Self {
+    pub(super) fn add_nonempty(self, name: &str, value: &str) -> Self {
         if value.is_empty() { self } else { self.add(name, value) }
     }
 
-    pub(super) fn each<'a>(self, name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(super) fn add_each<'a>(self, name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
         values.into_iter().fold(self, |query, value| query.add(name, value))
     }
 }
@@ -110,14 +110,19 @@ impl Consul {
             base: base.to_owned(),
             token: token.map(secret).transpose()?,
             client: Client::builder(TokioExecutor::new()).build_http(),
-            answers: RequestBytes::new(ANSWERS, ALL_ANSWERS),
+            answers: RequestBytes::new(MAX_RESPONSE_BYTES_PER_DATACENTER, MAX_RESPONSE_BYTES),
         })
     }
 
     /// Reads a path; `None`: not found.
-    pub(super) async fn bytes(&self, path: &str, query: Query, meta: &Meta) -> Result<Option<Answer<Bytes>>, Status> {
+    pub(super) async fn bytes(
+        &self,
+        path: &str,
+        query: Query,
+        meta: &Meta,
+    ) -> Result<Option<ConsulResponse<Bytes>>, Status> {
         let mut uri = format!("{}{path}?", self.base);
-        let mut patience = PATIENCE;
+        let mut timeout = RESPONSE_TIMEOUT;
         match meta.consistency {
             Consistency::Default => {}
             Consistency::Consistent => uri.push_str("&consistent"),
@@ -127,11 +132,11 @@ impl Consul {
             let wait = meta.wait_time(0.0);
             uri.push_str(&format!("&index={}&wait={}ms", meta.min_index, wait.as_millis()));
             // Consul adds jitter of up to a sixteenth.
-            patience += wait + wait / 16;
+            timeout += wait + wait / 16;
         }
         uri.push_str(&query.0);
         let from = neighbour(meta.from.as_deref().unwrap_or_default());
-        let (head, body, reserved) = self.exchange(http::Request::get(uri), Bytes::new(), patience, from).await?;
+        let (head, body, reserved) = self.exchange(http::Request::get(uri), Bytes::new(), timeout, from).await?;
         let number = |name: &str| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
         match head.status {
             StatusCode::OK => {
@@ -141,7 +146,7 @@ impl Consul {
                     last_contact: Duration::from_millis(number("x-consul-lastcontact")),
                     filtered: false,
                 };
-                Ok(Some(Answer { is: body, meta, reserved }))
+                Ok(Some(ConsulResponse { content: body, meta, reserved }))
             }
             StatusCode::NOT_FOUND => Ok(None),
             status => Err(refusal(status, &body)),
@@ -151,7 +156,7 @@ impl Consul {
     /// Sends a `PUT` request.
     pub(super) async fn put(&self, path: &str, body: &serde_json::Value) -> Result<(), Status> {
         let request = http::Request::put(format!("{}{path}", self.base));
-        match self.exchange(request, body.to_string().into(), PATIENCE, "").await? {
+        match self.exchange(request, body.to_string().into(), RESPONSE_TIMEOUT, "").await? {
             (head, ..) if head.status == StatusCode::OK => Ok(()),
             (head, body, _) => Err(refusal(head.status, &body)),
         }
@@ -162,7 +167,7 @@ impl Consul {
         &self,
         mut request: http::request::Builder,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
         from: &str,
     ) -> Result<(http::response::Parts, Bytes, Reserved), Status> {
         if let Some(token) = &self.token {
@@ -175,21 +180,21 @@ impl Consul {
         let from = from.to_owned();
         let exchange = async {
             let (head, body) = self.client.request(request).await.map_err(|e| lost(e.to_string()))?.into_parts();
-            let mut body = Limited::new(body, MAX_MESSAGE);
-            let (mut pieces, mut size, mut reserved) = (Vec::new(), 0, None);
+            let mut body = Limited::new(body, MAX_MESSAGE_BYTES);
+            let (mut chunks, mut size, mut reserved) = (Vec::new(), 0, None);
             while let Some(frame) = body.frame().await {
                 let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else { continue };
                 size += data.len();
                 if !self.answers.grow(&from, size, &mut reserved) {
                     return Err(over_limit(&from, "answer_bytes"));
                 }
-                pieces.push(data);
+                chunks.push(data);
             }
-            // Most responses are a single piece, which needs no copy.
-            let body = <[Bytes; 1]>::try_from(pieces).map_or_else(|pieces| pieces.concat().into(), |[one]| one);
+            // Most responses are a single chunk, which needs no copy.
+            let body = <[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one);
             Ok((head, body, Arc::new(reserved)))
         };
-        tokio::time::timeout(patience, exchange).await.map_err(|_| lost("no answer in time".to_owned()))?
+        tokio::time::timeout(timeout, exchange).await.map_err(|_| lost("no answer in time".to_owned()))?
     }
 
     /// Reads a path, and decodes its JSON.
@@ -198,10 +203,10 @@ impl Consul {
         path: &str,
         query: Query,
         meta: &Meta,
-    ) -> Result<Answer<T>, Status> {
+    ) -> Result<ConsulResponse<T>, Status> {
         let Some(answer) = self.bytes(path, query, meta).await? else {
             let meta = AnswerMeta { known_leader: true, ..AnswerMeta::default() };
-            return Ok(Answer { is: T::default(), meta, reserved: Reserved::default() });
+            return Ok(ConsulResponse { content: T::default(), meta, reserved: Reserved::default() });
         };
         answer.decode(|body| self.parse(&body))
     }
@@ -259,7 +264,7 @@ mod tests {
 
     #[test]
     fn queries_are_escaped() {
-        let query = Query::default().add("tag", "a&b=c").some("near", "").each("node-meta", ["k:v"]);
+        let query = Query::default().add("tag", "a&b=c").add_nonempty("near", "").add_each("node-meta", ["k:v"]);
         assert_eq!(query.0, "&tag=a%26b%3Dc&node-meta=k%3Av");
     }
 }

@@ -11,7 +11,7 @@ use causeway_proto::catalog::{self, ServiceHealth, Weights};
 use causeway_proto::query::ServiceQuery;
 use serde_json::{Value, json};
 
-use super::health::answers;
+use super::health::matches_query;
 
 /// Metadata of registered nodes, as `consul-k8s` and others mark theirs.
 pub const SOURCE: (&str, &str) = ("external-source", "causeway");
@@ -54,7 +54,7 @@ struct Entry {
 type Entries = BTreeMap<(String, String), Entry>;
 
 /// The registered fields of a service.
-fn bare(service: &catalog::Service, address: &str, port: i32) -> catalog::Service {
+fn registered_fields(service: &catalog::Service, address: &str, port: i32) -> catalog::Service {
     catalog::Service {
         id: service.id.clone(),
         name: service.name.clone(),
@@ -71,7 +71,7 @@ fn bare(service: &catalog::Service, address: &str, port: i32) -> catalog::Servic
 /// The entry for an instance, with its addresses for other datacenters; `None`: it is unhealthy.
 fn entry(datacenter: &str, instance: &ServiceHealth) -> Option<((String, String), Entry)> {
     let (node, service) = (instance.node.as_ref()?, instance.service.as_ref()?);
-    if !answers(instance, &ServiceQuery::default()) {
+    if !matches_query(instance, &ServiceQuery::default()) {
         return None;
     }
     let address = node.tagged_addresses.get("wan").unwrap_or(&node.address);
@@ -80,7 +80,7 @@ fn entry(datacenter: &str, instance: &ServiceHealth) -> Option<((String, String)
         None => (&service.address, service.port),
     };
     let key = (format!("causeway-{datacenter}-{}", node.name), service.id.clone());
-    let service = Some(bare(service, own, port));
+    let service = Some(registered_fields(service, own, port));
     Some((key, Entry { datacenter: datacenter.to_owned(), address: address.clone(), service }))
 }
 
@@ -91,16 +91,18 @@ fn registered(node: &catalog::Node, services: &[catalog::Service]) -> Entries {
     if services.is_empty() {
         return [((node.name.clone(), String::new()), entry(None))].into();
     }
-    let one = |s: &catalog::Service| ((node.name.clone(), s.id.clone()), entry(Some(bare(s, &s.address, s.port))));
+    let one = |s: &catalog::Service| {
+        ((node.name.clone(), s.id.clone()), entry(Some(registered_fields(s, &s.address, s.port))))
+    };
     services.iter().map(one).collect()
 }
 
 /// Requests (path and body) that bring the catalog to the wanted state.
-fn changes(held: &Entries, wanted: &Entries) -> Vec<(&'static str, Value)> {
-    let nodes: BTreeSet<&str> = wanted.keys().map(|(node, _)| node.as_str()).collect();
+fn changes(current: &Entries, desired: &Entries) -> Vec<(&'static str, Value)> {
+    let nodes: BTreeSet<&str> = desired.keys().map(|(node, _)| node.as_str()).collect();
     let mut gone = BTreeSet::new();
     let mut changes = Vec::new();
-    for (key, entry) in wanted.iter().filter(|(key, entry)| held.get(*key) != Some(*entry)) {
+    for (key, entry) in desired.iter().filter(|(key, entry)| current.get(*key) != Some(*entry)) {
         let Some(service) = &entry.service else { continue };
         let weights = service.weights.unwrap_or_default();
         let body = json!({
@@ -114,7 +116,7 @@ fn changes(held: &Entries, wanted: &Entries) -> Vec<(&'static str, Value)> {
         });
         changes.push(("/v1/catalog/register", body));
     }
-    for (node, id) in held.keys().filter(|key| !wanted.contains_key(*key)) {
+    for (node, id) in current.keys().filter(|key| !desired.contains_key(*key)) {
         if !nodes.contains(node.as_str()) {
             // Removes the node with all its services.
             if gone.insert(node) {

@@ -5,15 +5,15 @@ use causeway_proto::query::ServiceQuery;
 
 /// Whether an instance matches, by Consul's rules: no check is critical (or all pass, if requested), except ignored ones, and tags and
 /// metadata match. A tag after `!` must be absent.
-pub(super) fn answers(instance: &ServiceHealth, wanted: &ServiceQuery) -> bool {
-    let ignored = |id: &str| wanted.ignore_check_ids.iter().flat_map(|list| &list.values).any(|ignored| ignored == id);
-    let is_well = |status: &str| if wanted.only_passing { status == "passing" } else { status != "critical" };
+pub(super) fn matches_query(instance: &ServiceHealth, query: &ServiceQuery) -> bool {
+    let ignored = |id: &str| query.ignore_check_ids.iter().flat_map(|list| &list.values).any(|ignored| ignored == id);
+    let is_healthy = |status: &str| if query.only_passing { status == "passing" } else { status != "critical" };
     let (Some(node), Some(service)) = (&instance.node, &instance.service) else { return false };
     let has = |tag: &str| service.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
-    let mut tags = wanted.tags.iter().flat_map(|list| &list.values);
-    let mut node_meta = wanted.node_meta.iter().flat_map(|map| &map.values);
-    let mut service_meta = wanted.service_meta.iter().flat_map(|map| &map.values);
-    instance.checks.iter().all(|check| is_well(&check.status) || ignored(&check.id))
+    let mut tags = query.tags.iter().flat_map(|list| &list.values);
+    let mut node_meta = query.node_meta.iter().flat_map(|map| &map.values);
+    let mut service_meta = query.service_meta.iter().flat_map(|map| &map.values);
+    instance.checks.iter().all(|check| is_healthy(&check.status) || ignored(&check.id))
         && tags.all(|tag| tag.strip_prefix('!').map_or_else(|| has(tag), |unwanted| !has(unwanted)))
         && node_meta.all(|(key, value)| node.meta.get(key) == Some(value))
         && service_meta.all(|(key, value)| service.meta.get(key) == Some(value))
@@ -44,7 +44,7 @@ mod tests {
             ..ServiceQuery::default()
         };
         let strict = ServiceQuery { only_passing: true, ..ServiceQuery::default() };
-        for (status, wanted, yes) in [
+        for (status, query, yes) in [
             ("passing", ServiceQuery::default(), true),
             ("warning", ServiceQuery::default(), true),
             ("warning", strict, false),
@@ -56,7 +56,7 @@ mod tests {
             ("passing", rack("7"), true),
             ("passing", rack("8"), false),
         ] {
-            assert_eq!(answers(&instance(status), &wanted), yes, "{status} {wanted:?}");
+            assert_eq!(matches_query(&instance(status), &query), yes, "{status} {query:?}");
         }
     }
 }

@@ -33,15 +33,15 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Maximum message size, as for servers.
-const MAX_MESSAGE: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Maximum calls and views in flight: in total, and for each datacenter. Each uses a connection to Consul's agent, which allows 200 for
 /// each address (`http_max_conns_per_client`), shared with other programs on this machine.
 const MAX_CALLS: usize = 190;
-const MAX_CALLS_EACH: usize = 150;
+const MAX_CALLS_PER_DATACENTER: usize = 150;
 
 /// Supported methods, by path prefix.
-const ANSWERED: [&str; 6] = [
+const SUPPORTED_METHODS: [&str; 6] = [
     "/causeway.catalog.v1.Catalog/",
     "/causeway.health.v1.Health/",
     "/causeway.kv.v1.Kv/",
@@ -71,7 +71,9 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
     let service = service::Service(Arc::clone(&consul));
     macro_rules! limited {
         ($server:ident) => {
-            $server::new(service.clone()).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+            $server::new(service.clone())
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .max_encoding_message_size(MAX_MESSAGE_BYTES)
         };
     }
     let services = Services::default()
@@ -85,19 +87,19 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
     let calls: Arc<Quotas<String>> = Arc::default();
     let requests: Arc<RequestBytes<String>> = Arc::default();
     Channel::from_fn(move |request: Request| {
-        let is_answered = ANSWERED.iter().any(|family| request.uri().path().starts_with(family));
+        let is_answered = SUPPORTED_METHODS.iter().any(|family| request.uri().path().starts_with(family));
         let requests = Arc::clone(&requests);
         let (answered, consul) = (answered.clone(), Arc::clone(&consul));
         let from = Meta::read(request.headers()).from.unwrap_or_default();
         let from = neighbour(&from).to_owned();
-        let place = calls.take(from.clone(), 1, MAX_CALLS_EACH, MAX_CALLS);
+        let slot = calls.take(from.clone(), 1, MAX_CALLS_PER_DATACENTER, MAX_CALLS);
         async move {
             if !is_answered {
                 return Ok(refused(&consul.datacenter).into_http::<Body>());
             }
-            let Some(place) = place else { return Ok(over_limit(&from, "consul").into_http()) };
+            let Some(slot) = slot else { return Ok(over_limit(&from, "consul").into_http()) };
             let (head, mut body) = request.into_parts();
-            let (mut pieces, mut size, mut counted) = (Vec::new(), 0, None);
+            let (mut chunks, mut size, mut counted) = (Vec::new(), 0, None);
             while let Some(frame) = body.frame().await {
                 let frame = match frame {
                     Ok(frame) => frame,
@@ -108,16 +110,16 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
                 if !requests.grow(&from, size, &mut counted) {
                     return Ok(over_limit(&from, "request_bytes").into_http());
                 }
-                pieces.push(data);
+                chunks.push(data);
             }
-            let request = Request::from_parts(head, Body::new(Full::new(Bytes::from(pieces.concat()))));
+            let request = Request::from_parts(head, Body::new(Full::new(Bytes::from(chunks.concat()))));
             let mut response = answered.call(request).await?;
             // Holds the slot and the bytes of request and response until the response ends, as views are streams.
-            let held = (place, counted, response.extensions_mut().remove::<Reserved>());
+            let guards = (slot, counted, response.extensions_mut().remove::<Reserved>());
             let hold = |body: Body| {
-                futures::stream::unfold((body, held), |(mut body, held)| async move {
+                futures::stream::unfold((body, guards), |(mut body, guards)| async move {
                     let frame = body.frame().await?;
-                    Some((frame, (body, held)))
+                    Some((frame, (body, guards)))
                 })
             };
             Ok(response.map(|body| Body::new(StreamBody::new(hold(body)))))
@@ -152,8 +154,8 @@ mod tests {
         let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let channel = channel(Consul::new("dc9", &format!("http://{}", agent.local_addr().unwrap()), None).unwrap());
         let begin = |from: &'static str| {
-            let pieces = futures::stream::iter(vec![Bytes::from(vec![0; 1 << 20]); 20]);
-            let frames = pieces.map(|piece| Ok::<_, Status>(Frame::data(piece))).chain(futures::stream::pending());
+            let chunks = futures::stream::iter(vec![Bytes::from(vec![0; 1 << 20]); 20]);
+            let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(chunk))).chain(futures::stream::pending());
             let mut request = Request::new(Body::new(StreamBody::new(frames)));
             *request.uri_mut() = http::Uri::from_static("/causeway.kv.v1.Kv/Apply");
             request.headers_mut().insert(FROM, http::HeaderValue::from_static(from));
@@ -250,15 +252,15 @@ mod tests {
             let meta = Meta { from: Some(from.to_owned()), ..Meta::default() };
             ViewsClient::new(channel.clone()).subscribe(meta.request(request)).await
         };
-        let mut held = Vec::new();
-        for _ in 0..MAX_CALLS_EACH {
-            held.push(follow("dc2").await.unwrap());
+        let mut guards = Vec::new();
+        for _ in 0..MAX_CALLS_PER_DATACENTER {
+            guards.push(follow("dc2").await.unwrap());
         }
         let refused = follow("dc2").await.unwrap_err();
         assert_eq!(Reason::of(&refused), Reason::Overloaded);
         assert!(refused.message().starts_with("dc2 has reached the limit \"consul\""), "{refused}");
         assert!(follow("dc3").await.is_ok() && follow("dc2,dc3").await.is_ok(), "it is the neighbour that counts");
-        held.pop();
+        guards.pop();
         assert!(follow("dc2").await.is_ok());
     }
 }

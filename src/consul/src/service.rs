@@ -28,8 +28,8 @@ use causeway_util::percent::encode as escape;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::client::{Answer, Consul, Query};
-use super::health::answers;
+use super::client::{Consul, ConsulResponse, Query};
+use super::health::matches_query;
 use super::{refused, view};
 
 /// Implements the generated service traits.
@@ -45,8 +45,8 @@ fn all<T, U: From<T>>(list: Vec<T>) -> Vec<U> {
 }
 
 /// Adds `node-meta=key:value` for each pair.
-fn node_meta<'a>(query: Query, wanted: impl IntoIterator<Item = (&'a String, &'a String)>) -> Query {
-    wanted.into_iter().fold(query, |query, (key, value)| query.add("node-meta", &format!("{key}:{value}")))
+fn node_meta<'a>(query: Query, params: impl IntoIterator<Item = (&'a String, &'a String)>) -> Query {
+    params.into_iter().fold(query, |query, (key, value)| query.add("node-meta", &format!("{key}:{value}")))
 }
 
 fn path(of: &str, name: &str) -> String {
@@ -59,7 +59,7 @@ impl Service {
     }
 
     async fn checks(&self, path: &str, query: Query, meta: &Meta) -> Result<Response<ChecksReply>, Status> {
-        let answer: Answer<Vec<Check>> = self.0.get(path, query, meta).await?;
+        let answer: ConsulResponse<Vec<Check>> = self.0.get(path, query, meta).await?;
         Ok(answer.response(|checks| ChecksReply { checks: all(checks) }))
     }
 
@@ -75,9 +75,9 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ListNodesRequest>,
     ) -> Result<Response<catalog::NodesReply>, Status> {
-        let (meta, wanted) = (meta(&request), request.get_ref());
-        let query = node_meta(Query::default().some("near", &wanted.near), &wanted.node_meta);
-        let answer: Answer<Vec<Node>> = self.0.get("/v1/catalog/nodes", query, &meta).await?;
+        let (meta, params) = (meta(&request), request.get_ref());
+        let query = node_meta(Query::default().add_nonempty("near", &params.near), &params.node_meta);
+        let answer: ConsulResponse<Vec<Node>> = self.0.get("/v1/catalog/nodes", query, &meta).await?;
         Ok(answer.response(|nodes| catalog::NodesReply { nodes: all(nodes) }))
     }
 
@@ -85,9 +85,9 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ListServicesRequest>,
     ) -> Result<Response<catalog::ServicesReply>, Status> {
-        let (meta, wanted) = (meta(&request), request.get_ref());
-        let query = node_meta(Query::default(), &wanted.node_meta);
-        let answer: Answer<HashMap<String, Option<Vec<String>>>> =
+        let (meta, params) = (meta(&request), request.get_ref());
+        let query = node_meta(Query::default(), &params.node_meta);
+        let answer: ConsulResponse<HashMap<String, Option<Vec<String>>>> =
             self.0.get("/v1/catalog/services", query, &meta).await?;
         Ok(answer.response(|services| {
             let tags = |(name, tags): (String, Option<Vec<String>>)| {
@@ -103,11 +103,12 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ServiceNodesRequest>,
     ) -> Result<Response<catalog::ServiceNodesReply>, Status> {
-        let (meta, wanted) = (meta(&request), request.get_ref());
-        let query = Query::default().some("near", &wanted.near).each("tag", wanted.tags.iter().map(String::as_str));
-        let query = node_meta(query, &wanted.node_meta);
-        let answer: Answer<Vec<ServiceNode>> =
-            self.0.get(&path("/v1/catalog/service/", &wanted.service), query, &meta).await?;
+        let (meta, params) = (meta(&request), request.get_ref());
+        let query =
+            Query::default().add_nonempty("near", &params.near).add_each("tag", params.tags.iter().map(String::as_str));
+        let query = node_meta(query, &params.node_meta);
+        let answer: ConsulResponse<Vec<ServiceNode>> =
+            self.0.get(&path("/v1/catalog/service/", &params.service), query, &meta).await?;
         Ok(answer.response(|rows| catalog::ServiceNodesReply { instances: all(rows) }))
     }
 
@@ -116,7 +117,7 @@ impl Catalog for Service {
         request: Request<catalog::NodeServicesRequest>,
     ) -> Result<Response<catalog::NodeServicesReply>, Status> {
         let path = path("/v1/catalog/node/", &request.get_ref().node);
-        let answer: Answer<NodeServices> = self.0.get(&path, Query::default(), &meta(&request)).await?;
+        let answer: ConsulResponse<NodeServices> = self.0.get(&path, Query::default(), &meta(&request)).await?;
         Ok(answer.response(|found| catalog::NodeServicesReply {
             node: found.node.map(Into::into),
             services: found.services.into_values().map(Into::into).collect(),
@@ -130,12 +131,12 @@ impl Catalog for Service {
         let meta = meta(&request);
         let reply = |nodes| catalog::InventoryReply { nodes, counts: None };
         if request.get_ref().node.is_empty() {
-            let answer: Answer<Vec<NodeInventory>> =
+            let answer: ConsulResponse<Vec<NodeInventory>> =
                 self.0.get("/v1/internal/ui/nodes", Query::default(), &meta).await?;
             return Ok(answer.response(|nodes| reply(all(nodes))));
         }
         let path = path("/v1/internal/ui/node/", &request.get_ref().node);
-        let answer: Answer<Option<NodeInventory>> = self.0.get(&path, Query::default(), &meta).await?;
+        let answer: ConsulResponse<Option<NodeInventory>> = self.0.get(&path, Query::default(), &meta).await?;
         Ok(answer.response(|node| reply(node.into_iter().map(Into::into).collect())))
     }
 
@@ -172,11 +173,12 @@ impl Health for Service {
         &self,
         request: Request<ServiceHealthRequest>,
     ) -> Result<Response<ServiceHealthReply>, Status> {
-        let (meta, wanted) = (meta(&request), request.get_ref());
-        let query = Query::default().some("near", &wanted.near).each("tag", wanted.tags.iter().map(String::as_str));
-        let query = node_meta(query, &wanted.node_meta);
-        let answer: Answer<Vec<ServiceHealth>> =
-            self.0.get(&path("/v1/health/service/", &wanted.service), query, &meta).await?;
+        let (meta, params) = (meta(&request), request.get_ref());
+        let query =
+            Query::default().add_nonempty("near", &params.near).add_each("tag", params.tags.iter().map(String::as_str));
+        let query = node_meta(query, &params.node_meta);
+        let answer: ConsulResponse<Vec<ServiceHealth>> =
+            self.0.get(&path("/v1/health/service/", &params.service), query, &meta).await?;
         Ok(answer.response(|instances| ServiceHealthReply { instances: all(instances) }))
     }
 
@@ -185,15 +187,15 @@ impl Health for Service {
     }
 
     async fn service_checks(&self, request: Request<ServiceChecksRequest>) -> Result<Response<ChecksReply>, Status> {
-        let wanted = request.get_ref();
-        let query = node_meta(Query::default().some("near", &wanted.near), &wanted.node_meta);
-        self.checks(&path("/v1/health/checks/", &wanted.service), query, &meta(&request)).await
+        let params = request.get_ref();
+        let query = node_meta(Query::default().add_nonempty("near", &params.near), &params.node_meta);
+        self.checks(&path("/v1/health/checks/", &params.service), query, &meta(&request)).await
     }
 
     async fn checks_in_state(&self, request: Request<ChecksInStateRequest>) -> Result<Response<ChecksReply>, Status> {
-        let wanted = request.get_ref();
-        let query = node_meta(Query::default().some("near", &wanted.near), &wanted.node_meta);
-        self.checks(&path("/v1/health/state/", &wanted.state), query, &meta(&request)).await
+        let params = request.get_ref();
+        let query = node_meta(Query::default().add_nonempty("near", &params.near), &params.node_meta);
+        self.checks(&path("/v1/health/state/", &params.state), query, &meta(&request)).await
     }
 }
 
@@ -214,8 +216,8 @@ impl Kv for Service {
     async fn keys(&self, request: Request<kv::KeysRequest>) -> Result<Response<kv::KeysReply>, Status> {
         let kv::KeysRequest { prefix, separator } = request.get_ref();
         let path = format!("/v1/kv/{}", escape(prefix, true));
-        let query = Query::default().add("keys", "").some("separator", separator);
-        let answer: Answer<Vec<String>> = self.0.get(&path, query, &meta(&request)).await?;
+        let query = Query::default().add("keys", "").add_nonempty("separator", separator);
+        let answer: ConsulResponse<Vec<String>> = self.0.get(&path, query, &meta(&request)).await?;
         Ok(answer.response(|keys| kv::KeysReply { keys }))
     }
 
@@ -227,12 +229,12 @@ impl Kv for Service {
 #[tonic::async_trait]
 impl Queries for Service {
     async fn execute(&self, request: Request<query::ExecuteRequest>) -> Result<Response<query::ExecuteReply>, Status> {
-        let wanted = request.get_ref();
-        let path = format!("{}/execute", path("/v1/query/", &wanted.id_or_name));
-        let limit = if wanted.limit > 0 { wanted.limit.to_string() } else { String::new() };
+        let params = request.get_ref();
+        let path = format!("{}/execute", path("/v1/query/", &params.id_or_name));
+        let limit = if params.limit > 0 { params.limit.to_string() } else { String::new() };
         // Special values such as `_agent` refer to the client's agent, not to this one.
-        let near = if wanted.near.starts_with('_') { "" } else { wanted.near.as_str() };
-        let query = Query::default().some("limit", &limit).some("near", near);
+        let near = if params.near.starts_with('_') { "" } else { params.near.as_str() };
+        let query = Query::default().add_nonempty("limit", &limit).add_nonempty("near", near);
         let Some(answer) = self.0.bytes(&path, query, &meta(&request)).await? else {
             return Err(Reason::NotFound.status("Query not found"));
         };
@@ -254,15 +256,15 @@ impl Queries for Service {
         let meta = meta(&request);
         let query::ExecuteRemoteRequest { query, limit } = request.into_inner();
         let query = query.unwrap_or_default();
-        let wanted = query.service.unwrap_or_default();
-        let answer: Answer<Vec<ServiceHealth>> =
-            self.0.get(&path("/v1/health/service/", &wanted.service), Query::default(), &meta).await?;
+        let params = query.service.unwrap_or_default();
+        let answer: ConsulResponse<Vec<ServiceHealth>> =
+            self.0.get(&path("/v1/health/service/", &params.service), Query::default(), &meta).await?;
         let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         Ok(answer.response(|found| {
             let found = found.into_iter().map(catalog::ServiceHealth::from);
             query::ExecuteReply {
-                instances: found.filter(|instance| answers(instance, &wanted)).take(limit).collect(),
-                service: wanted.service.clone(),
+                instances: found.filter(|instance| matches_query(instance, &params)).take(limit).collect(),
+                service: params.service.clone(),
                 dns_ttl: query.dns_ttl,
                 datacenter: self.0.datacenter.clone(),
                 ..query::ExecuteReply::default()
@@ -290,12 +292,13 @@ impl Queries for Service {
 #[tonic::async_trait]
 impl StatusMethods for Service {
     async fn leader(&self, request: Request<status::LeaderRequest>) -> Result<Response<status::LeaderReply>, Status> {
-        let answer: Answer<String> = self.0.get("/v1/status/leader", Query::default(), &meta(&request)).await?;
+        let answer: ConsulResponse<String> = self.0.get("/v1/status/leader", Query::default(), &meta(&request)).await?;
         Ok(answer.response(|address| status::LeaderReply { address }))
     }
 
     async fn peers(&self, request: Request<status::PeersRequest>) -> Result<Response<status::PeersReply>, Status> {
-        let answer: Answer<Vec<String>> = self.0.get("/v1/status/peers", Query::default(), &meta(&request)).await?;
+        let answer: ConsulResponse<Vec<String>> =
+            self.0.get("/v1/status/peers", Query::default(), &meta(&request)).await?;
         Ok(answer.response(|addresses| status::PeersReply { addresses }))
     }
 
@@ -303,7 +306,7 @@ impl StatusMethods for Service {
         &self,
         request: Request<status::RaftConfigurationRequest>,
     ) -> Result<Response<status::RaftConfigurationReply>, Status> {
-        let answer: Answer<RaftConfiguration> =
+        let answer: ConsulResponse<RaftConfiguration> =
             self.0.get("/v1/operator/raft/configuration", Query::default(), &meta(&request)).await?;
         let server = |s: RaftServer| status::RaftServer {
             id: s.id,

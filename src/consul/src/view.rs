@@ -22,16 +22,16 @@ use serde::de::IgnoredAny;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
 
-use super::client::{Answer, Consul, Query, Reserved};
+use super::client::{Consul, ConsulResponse, Query, Reserved};
 
 /// Maximum wait of a blocking query. Together with the client's timeout it bounds how late an unreachable agent is detected.
-const WAIT: Duration = Duration::from_secs(10);
+const MAX_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// Minimum interval of queries for a topic that changes constantly.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of an event in bytes, unless a single instance is larger.
-const PIECE: usize = 512 << 10;
+const MAX_EVENT_BYTES: usize = 512 << 10;
 
 #[derive(Clone)]
 struct Topic {
@@ -62,7 +62,7 @@ impl Topic {
     fn changes(&self, consul: &Consul, body: &[u8]) -> Result<Vec<Change>, Status> {
         Ok(match self.kind {
             TopicKind::ServiceHealth => {
-                health_pieces(consul.parse::<Vec<documents::ServiceHealth>>(body)?.into_iter().map(Into::into))
+                health_chunks(consul.parse::<Vec<documents::ServiceHealth>>(body)?.into_iter().map(Into::into))
             }
             TopicKind::Node => {
                 let node = consul.parse::<documents::NodeServices>(body)?.node.map(Into::into);
@@ -76,19 +76,19 @@ impl Topic {
     }
 }
 
-fn health_pieces(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> {
-    let (mut pieces, mut piece, mut size) = (Vec::new(), ServiceHealthChange::default(), 0);
+fn health_chunks(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> {
+    let (mut chunks, mut chunk, mut size) = (Vec::new(), ServiceHealthChange::default(), 0);
     for instance in instances {
         let more = instance.encoded_len() + 8;
-        if size > 0 && size + more > PIECE {
-            pieces.push(Change::ServiceHealth(std::mem::take(&mut piece)));
+        if size > 0 && size + more > MAX_EVENT_BYTES {
+            chunks.push(Change::ServiceHealth(std::mem::take(&mut chunk)));
             size = 0;
         }
         size += more;
-        piece.upsert.push(instance);
+        chunk.upsert.push(instance);
     }
-    pieces.push(Change::ServiceHealth(piece));
-    pieces
+    chunks.push(Change::ServiceHealth(chunk));
+    chunks
 }
 
 /// Events for the whole content: the first resets the view, the last completes it.
@@ -98,18 +98,18 @@ fn events(index: u64, changes: Vec<Change>) -> VecDeque<ViewEvent> {
     changes.into_iter().enumerate().map(event).collect()
 }
 
-type PendingAnswer = BoxFuture<'static, Result<Answer<Bytes>, Status>>;
+type PendingResponse = BoxFuture<'static, Result<ConsulResponse<Bytes>, Status>>;
 
 struct Follower {
     consul: Arc<Consul>,
     topic: Topic,
     /// The query in progress.
-    asked: PendingAnswer,
-    beat: Interval,
+    pending: PendingResponse,
+    heartbeat: Interval,
     /// Datacenters that the subscription came from, as in [`Meta::from`].
     from: Option<String>,
     /// Hash of the last response, in place of a copy for as long as the view is open.
-    shown: Option<u64>,
+    last_hash: Option<u64>,
     hasher: RandomState,
     index: u64,
     last_contact: Duration,
@@ -118,17 +118,25 @@ struct Follower {
     reserved: Reserved,
 }
 
-fn ask(consul: Arc<Consul>, path: String, index: u64, from: Option<String>) -> PendingAnswer {
+fn blocking_query(consul: Arc<Consul>, path: String, index: u64, from: Option<String>) -> PendingResponse {
     Box::pin(async move {
         if index > 0 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(MIN_QUERY_INTERVAL).await;
         }
         // Stale reads state their age, and continue without a leader.
-        let meta =
-            Meta { min_index: index, wait: Some(WAIT), consistency: Consistency::Stale, from, ..Meta::default() };
+        let meta = Meta {
+            min_index: index,
+            wait: Some(MAX_QUERY_WAIT),
+            consistency: Consistency::Stale,
+            from,
+            ..Meta::default()
+        };
         let answer = consul.bytes(&path, Query::default(), &meta).await?;
-        let nothing =
-            || Answer { is: Bytes::from_static(b"null"), meta: AnswerMeta::default(), reserved: Reserved::default() };
+        let nothing = || ConsulResponse {
+            content: Bytes::from_static(b"null"),
+            meta: AnswerMeta::default(),
+            reserved: Reserved::default(),
+        };
         Ok(answer.unwrap_or_else(nothing))
     })
 }
@@ -142,19 +150,19 @@ impl Follower {
             self.reserved = Reserved::default();
             tokio::select! {
                 biased;
-                answer = &mut self.asked => {
-                    let Answer { is, meta, reserved } = answer?;
+                answer = &mut self.pending => {
+                    let ConsulResponse { content, meta, reserved } = answer?;
                     // A lower index comes from another server or a restored state: start over, as Consul's clients do.
                     let next = if meta.index < self.index { 0 } else { meta.index.max(1) };
                     (self.index, self.last_contact) = (meta.index, meta.last_contact);
-                    self.asked = ask(Arc::clone(&self.consul), self.topic.path.clone(), next, self.from.clone());
-                    let hash = Some(self.hasher.hash_one(&is));
-                    if self.shown != hash {
-                        self.due = events(self.index, self.topic.changes(&self.consul, &is)?);
-                        (self.shown, self.reserved) = (hash, reserved);
+                    self.pending = blocking_query(Arc::clone(&self.consul), self.topic.path.clone(), next, self.from.clone());
+                    let hash = Some(self.hasher.hash_one(&content));
+                    if self.last_hash != hash {
+                        self.due = events(self.index, self.topic.changes(&self.consul, &content)?);
+                        (self.last_hash, self.reserved) = (hash, reserved);
                     }
                 }
-                _ = self.beat.tick() => {
+                _ = self.heartbeat.tick() => {
                     let last_contact_ms = u64::try_from(self.last_contact.as_millis()).unwrap_or(u64::MAX);
                     let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms }));
                     return Ok(ViewEvent { index: self.index, reset: false, complete: false, change });
@@ -171,16 +179,16 @@ pub(super) fn follow(
     from: Option<String>,
 ) -> Result<BoxStream<'static, Result<ViewEvent, Status>>, Status> {
     let topic = Topic::of(&request)?;
-    let mut beat = tokio::time::interval(HEARTBEAT);
-    beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    beat.reset();
+    let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    heartbeat.reset();
     let follower = Follower {
-        asked: ask(Arc::clone(&consul), topic.path.clone(), 0, from.clone()),
+        pending: blocking_query(Arc::clone(&consul), topic.path.clone(), 0, from.clone()),
         consul,
         topic,
-        beat,
+        heartbeat,
         from,
-        shown: None,
+        last_hash: None,
         hasher: RandomState::new(),
         index: 0,
         last_contact: Duration::ZERO,
@@ -208,11 +216,11 @@ mod tests {
             service: Some(Service { id: format!("{n}{}", "x".repeat(200_000)), ..Service::default() }),
             ..ServiceHealth::default()
         };
-        let events = events(7, health_pieces((0..5).map(instance)));
+        let events = events(7, health_chunks((0..5).map(instance)));
         let flags: Vec<_> = events.iter().map(|event| (event.reset, event.complete)).collect();
         assert_eq!(flags, [(true, false), (false, false), (false, true)]);
-        assert!(events.iter().all(|event| event.encoded_len() < PIECE + 1024 && event.index == 7));
-        let empty = super::events(1, health_pieces(std::iter::empty()));
+        assert!(events.iter().all(|event| event.encoded_len() < MAX_EVENT_BYTES + 1024 && event.index == 7));
+        let empty = super::events(1, health_chunks(std::iter::empty()));
         assert_eq!((empty.len(), empty[0].reset, empty[0].complete), (1, true, true));
     }
 }

@@ -39,7 +39,7 @@ impl AllowedValue {
 }
 
 /// Fields that clients send beyond those that an endpoint reads. All others are refused, as in Consul.
-pub(super) const BESIDES: &[(&str, AllowedValue)] = &[
+pub(super) const IGNORED_FIELDS: &[(&str, AllowedValue)] = &[
     // The service mesh.
     ("Connect", AllowedValue::Anything),
     ("Proxy", AllowedValue::Anything),

@@ -10,7 +10,7 @@ fn service_of(text: &str) -> Result<ServiceDefinition, String> {
 
 #[test]
 fn services_in_any_spelling() {
-    let wanted = ServiceDefinition {
+    let expected = ServiceDefinition {
         id: "w1".into(),
         name: "web".into(),
         tags: vec!["a".into()],
@@ -31,8 +31,8 @@ fn services_in_any_spelling() {
         r#"{"id":"w1","name":"web","tags":["a"],"port":80,"enable_tag_override":true,"meta":{"Big_Key":"v"},
             "weights":{"passing":3,"warning":1},"checks":[{"ttl":15000000000,"deregister_critical_service_after":"90m"}],"Check":null}"#,
     ] {
-        assert_eq!(service_of(text), Ok(wanted.clone()));
-        assert_eq!(service_of(&format!("\u{feff}{text}")), Ok(wanted.clone()), "with a byte order mark");
+        assert_eq!(service_of(text), Ok(expected.clone()));
+        assert_eq!(service_of(&format!("\u{feff}{text}")), Ok(expected.clone()), "with a byte order mark");
     }
 }
 
@@ -94,7 +94,7 @@ fn what_changes_nothing_is_taken() {
 
 #[test]
 fn weights_of_zero_are_one_each_in_the_catalog() {
-    for (weights, wanted) in [
+    for (weights, expected) in [
         (r#"{"Passing":0,"Warning":0}"#, (1, 1)),
         (r#"{"Passing":0,"Warning":5}"#, (1, 1)),
         (r#"{"Passing":10}"#, (10, 0)),
@@ -103,7 +103,7 @@ fn weights_of_zero_are_one_each_in_the_catalog() {
     ] {
         let value = parse(format!(r#"{{"Service":"a","Weights":{weights}}}"#).as_bytes()).unwrap();
         let read = catalog_service(&Fields::of(&value, false).unwrap()).unwrap().weights.unwrap();
-        assert_eq!((read.passing, read.warning), wanted, "{weights}");
+        assert_eq!((read.passing, read.warning), expected, "{weights}");
     }
 }
 

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{acl, agent, catalog, changes, federation, operator};
-use crate::render::{EntryJson, MemberJson, NodeJson, ServiceHealthJson, ServiceNodeJson, Site};
+use crate::render::{EntryJson, MemberJson, NodeJson, Rendering, ServiceHealthJson, ServiceNodeJson};
 
-const DC1: Site<'static> = Site { datacenter: "dc1", translate: false, virtual_address: None };
+const DC1: Rendering<'static> = Rendering { datacenter: "dc1", translate: false, virtual_address: None };
 
 fn read_back<T: DeserializeOwned>(rendered: &impl Serialize) -> T {
     serde_json::from_slice(&serde_json::to_vec(rendered).unwrap()).unwrap()

@@ -20,7 +20,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of refreshed responses. The one not requested for the longest time is evicted.
 const MAX_RESPONSES: usize = 64;
 /// Pause between refreshes, for data that changes constantly.
-const REFRESH_PAUSE: Duration = Duration::from_millis(25);
+const REFRESH_DELAY: Duration = Duration::from_millis(25);
 
 /// Reads the response: at once if the index is 0, else as soon as the data has a newer index.
 pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, AnswerMeta), Failure>> + Send + Sync>;
@@ -28,9 +28,9 @@ pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, Answ
 struct CachedResponse<T> {
     value: Arc<(T, AnswerMeta)>,
     /// Since when refreshing it has failed.
-    lost: Option<Instant>,
+    failing_since: Option<Instant>,
     /// When a client last requested it.
-    asked: Instant,
+    last_requested: Instant,
     task: Option<AbortHandle>,
 }
 
@@ -44,19 +44,20 @@ impl<T> Entries<T> {
     /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
     fn get(&self, key: &str, now: Instant, most: Option<Duration>) -> Option<(Arc<(T, AnswerMeta)>, Duration)> {
         let mut entries = self.lock();
-        let held = entries.get_mut(key)?;
-        held.asked = now;
-        let age = held.lost.map_or(Duration::ZERO, |lost| now.saturating_duration_since(lost));
+        let entry = entries.get_mut(key)?;
+        entry.last_requested = now;
+        let age =
+            entry.failing_since.map_or(Duration::ZERO, |failing_since| now.saturating_duration_since(failing_since));
         // `max-age=0` bypasses the cache.
-        most.is_none_or(|most| age < most).then(|| (Arc::clone(&held.value), age))
+        most.is_none_or(|most| age < most).then(|| (Arc::clone(&entry.value), age))
     }
 
     /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and it is dropped.
-    fn wanted(&self, key: &str, now: Instant) -> Option<u64> {
+    fn index_to_await(&self, key: &str, now: Instant) -> Option<u64> {
         let mut entries = self.lock();
-        let held = entries.get(key)?;
-        if now.saturating_duration_since(held.asked) < IDLE_TIMEOUT {
-            return Some(held.value.1.index);
+        let entry = entries.get(key)?;
+        if now.saturating_duration_since(entry.last_requested) < IDLE_TIMEOUT {
+            return Some(entry.value.1.index);
         }
         entries.remove(key);
         None
@@ -64,10 +65,10 @@ impl<T> Entries<T> {
 
     fn renewed(&self, key: &str, answer: Result<Arc<(T, AnswerMeta)>, Instant>) {
         let mut entries = self.lock();
-        let Some(held) = entries.get_mut(key) else { return };
+        let Some(entry) = entries.get_mut(key) else { return };
         match answer {
-            Ok(value) => (held.value, held.lost) = (value, None),
-            Err(now) => held.lost = held.lost.or(Some(now)),
+            Ok(value) => (entry.value, entry.failing_since) = (value, None),
+            Err(now) => entry.failing_since = entry.failing_since.or(Some(now)),
         }
     }
 }
@@ -105,32 +106,33 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
     fn keep(&self, key: String, value: Arc<(T, AnswerMeta)>, fetch: Fetch<T>) {
         let now = Instant::now();
         let mut entries = self.entries.lock();
-        if let Some(held) = entries.get_mut(&key) {
+        if let Some(entry) = entries.get_mut(&key) {
             // Another request cached it first, or refreshing it fails: its task continues.
-            (held.value, held.asked) = (value, now);
+            (entry.value, entry.last_requested) = (value, now);
             return;
         }
         if entries.len() >= MAX_RESPONSES
-            && let Some(oldest) = entries.iter().min_by_key(|(_, held)| held.asked).map(|(key, _)| key.clone())
-            && let Some(task) = entries.remove(&oldest).and_then(|held| held.task)
+            && let Some(oldest) =
+                entries.iter().min_by_key(|(_, entry)| entry.last_requested).map(|(key, _)| key.clone())
+            && let Some(task) = entries.remove(&oldest).and_then(|entry| entry.task)
         {
             task.abort();
         }
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
-        entries.insert(key, CachedResponse { value, lost: None, asked: now, task: Some(task) });
+        entries.insert(key, CachedResponse { value, failing_since: None, last_requested: now, task: Some(task) });
     }
 }
 
 async fn renew<T>(entries: Arc<Entries<T>>, key: String, fetch: Fetch<T>) {
     let mut failures = 0;
-    while let Some(index) = entries.wanted(&key, Instant::now()) {
+    while let Some(index) = entries.index_to_await(&key, Instant::now()) {
         match fetch(index).await {
             Ok(answer) => {
                 failures = 0;
                 entries.renewed(&key, Ok(Arc::new(answer)));
-                sleep(REFRESH_PAUSE).await;
+                sleep(REFRESH_DELAY).await;
             }
             Err(_) => {
                 failures += 1;
@@ -154,7 +156,7 @@ mod tests {
     }
 
     async fn until<F: Future<Output = bool>>(what: &str, mut good: impl FnMut() -> F) {
-        let end = Instant::now() + crate::PATIENCE;
+        let end = Instant::now() + crate::TEST_TIMEOUT;
         while !good().await {
             assert!(Instant::now() < end, "{what}");
             tokio::task::yield_now().await;
@@ -179,8 +181,8 @@ mod tests {
                 })
             })
         };
-        let kept = Refreshed::default();
-        let get = |most| kept.get("k".into(), most, Arc::clone(&fetch));
+        let cache = Refreshed::default();
+        let get = |most| cache.get("k".into(), most, Arc::clone(&fetch));
         assert!(matches!(get(None).await.unwrap(), (value, None) if value.0 == 1), "the first is no hit");
         assert!(matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero()));
         change.send_replace(2);
@@ -211,14 +213,14 @@ mod tests {
                 Ok(answer(1))
             })
         });
-        let kept = Refreshed::default();
+        let cache = Refreshed::default();
         for n in 0..MAX_RESPONSES + 3 {
-            kept.get(format!("{n:03}"), None, Arc::clone(&fetch)).await.unwrap();
+            cache.get(format!("{n:03}"), None, Arc::clone(&fetch)).await.unwrap();
         }
-        assert_eq!(kept.entries.lock().len(), MAX_RESPONSES);
-        assert!(!kept.entries.lock().contains_key("000"), "the one asked for longest ago went");
+        assert_eq!(cache.entries.lock().len(), MAX_RESPONSES);
+        assert!(!cache.entries.lock().contains_key("000"), "the one asked for longest ago went");
         until("their tasks went", || async {
-            let mut tasks = kept.tasks.lock();
+            let mut tasks = cache.tasks.lock();
             while tasks.try_join_next().is_some() {}
             tasks.len() == MAX_RESPONSES
         })
@@ -228,10 +230,13 @@ mod tests {
     #[tokio::test]
     async fn nobody_asks_any_more() {
         let entries = Entries(Mutex::default());
-        let asked = Instant::now();
-        entries.lock().insert("k".into(), CachedResponse { value: Arc::new(answer(7)), lost: None, asked, task: None });
-        assert_eq!(entries.wanted("k", asked + IDLE_TIMEOUT / 2), Some(7));
-        assert_eq!(entries.wanted("k", asked + IDLE_TIMEOUT), None);
+        let last_requested = Instant::now();
+        entries.lock().insert(
+            "k".into(),
+            CachedResponse { value: Arc::new(answer(7)), failing_since: None, last_requested, task: None },
+        );
+        assert_eq!(entries.index_to_await("k", last_requested + IDLE_TIMEOUT / 2), Some(7));
+        assert_eq!(entries.index_to_await("k", last_requested + IDLE_TIMEOUT), None);
         assert!(entries.lock().is_empty());
     }
 }

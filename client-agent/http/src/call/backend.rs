@@ -331,6 +331,7 @@ pub struct Context {
     /// Chooses the datacenter that answers for a service; `None`: always the local one.
     pub failover: Option<Failover>,
     /// Connections to services of other datacenters.
+    // rename-later: tunnel
     pub reach: Option<Reach>,
     /// The gateway in this process; `None`: there is none.
     pub federation: Option<Arc<dyn FederationBackend>>,
@@ -363,6 +364,7 @@ pub struct Context {
     /// The log; `None`: it cannot be followed.
     pub monitor: Option<FollowLog>,
     /// Responses cached for `?cached`.
+    // rename-later: response_cache
     pub kept: ResponseCache,
     /// Size limits of request bodies.
     pub body_limits: BodyLimits,

@@ -16,7 +16,7 @@ use crate::message::params::Options;
 use crate::message::reply::Reply;
 
 /// Timeout for a view's first snapshot.
-const FIRST_WAIT: Duration = Duration::from_secs(5);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 /// Milliseconds since the view lost contact with its datacenter; 0 while it is connected.
 const AGE: HeaderName = HeaderName::from_static("x-causeway-view-age");
@@ -47,12 +47,13 @@ pub(crate) async fn service(
     let Some(views) = call.ctx.views.as_ref().filter(|_| fits) else {
         return Ok(None);
     };
-    let mut found = match views.service(meta.datacenter.as_deref(), name, meta.token.as_deref(), FIRST_WAIT).await {
-        Ok(found) => found,
-        // Servers may answer where no view can be opened.
-        Err(status) if !options.cached && Reason::of(&status) != Reason::Unreachable => return Ok(None),
-        Err(status) => return Err(Failure::from_status(&status, options.remote())),
-    };
+    let mut found =
+        match views.service(meta.datacenter.as_deref(), name, meta.token.as_deref(), FIRST_SNAPSHOT_TIMEOUT).await {
+            Ok(found) => found,
+            // Servers may answer where no view can be opened.
+            Err(status) if !options.cached && Reason::of(&status) != Reason::Unreachable => return Ok(None),
+            Err(status) => return Err(Failure::from_status(&status, options.remote())),
+        };
     if waits && found.age.is_none() {
         return Ok(None);
     }

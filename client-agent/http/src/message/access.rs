@@ -63,10 +63,10 @@ const SELECTORS: [&str; 5] = ["expanded", "filter", "peer", "sameness-group", "s
 
 /// Refuses selecting parameters that the endpoint does not support. `own`: those that it has.
 pub(crate) fn known_parameters(path: &str, own: &[&str], params: &Params) -> Result<(), Failure> {
-    let given = |name: &str| !matches!(params.get(name), "" | "false");
+    let is_set = |name: &str| !matches!(params.get(name), "" | "false");
     // Events are selected by `name`, `node`, `service` and `tag`. Consul ignores a filter there.
     let ignored = |name: &str| name == "filter" && path == "/v1/event/list";
-    match SELECTORS.into_iter().find(|name| given(name) && !own.contains(name) && !ignored(name)) {
+    match SELECTORS.into_iter().find(|name| is_set(name) && !own.contains(name) && !ignored(name)) {
         None => Ok(()),
         Some(name) => {
             Err(Failure::bad(format!("Bad request: Invalid query parameter: {name:?} - {path} does not know it")))

@@ -213,8 +213,8 @@ pub(crate) fn meta(params: &Params, headers: &HeaderMap, own_datacenter: &str) -
 pub(crate) fn blocking(params: &Params, rules: &Reads) -> Result<(u64, Option<Duration>), Failure> {
     let (mut index, mut wait) = (0, None);
     if !params.get("wait").is_empty() {
-        let asked = duration::parse(params.get("wait")).map_err(|_| Failure::bad("Invalid wait time"))?;
-        wait = Some(asked).filter(|wait| !wait.is_zero());
+        let requested = duration::parse(params.get("wait")).map_err(|_| Failure::bad("Invalid wait time"))?;
+        wait = Some(requested).filter(|wait| !wait.is_zero());
     }
     if wait.is_some() || params.has("index") || params.has("hash") {
         wait = Some(wait.unwrap_or(rules.default_query_time).min(rules.max_query_time).min(MAX_WAIT));

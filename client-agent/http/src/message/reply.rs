@@ -50,7 +50,7 @@ pub(crate) const NOTICE: HeaderName = HeaderName::from_static("x-causeway-notice
 const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
 
 /// Capacity for the headers of a read, so that the map does not grow.
-const HEADERS: usize = 12;
+const HEADER_CAPACITY: usize = 12;
 
 /// Compresses a body.
 pub(crate) fn gzip(body: &[u8], level: Compression) -> io::Result<Bytes> {
@@ -62,7 +62,7 @@ pub(crate) fn gzip(body: &[u8], level: Compression) -> io::Result<Bytes> {
 impl Reply {
     /// 200 without a body.
     pub(crate) fn empty() -> Self {
-        let (status, headers, body) = (StatusCode::OK, HeaderMap::with_capacity(HEADERS), Bytes::new());
+        let (status, headers, body) = (StatusCode::OK, HeaderMap::with_capacity(HEADER_CAPACITY), Bytes::new());
         Self { status, headers, body, lines: None, until: None, compressed: None }
     }
 

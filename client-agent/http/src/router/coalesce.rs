@@ -50,7 +50,7 @@ impl QueryKey {
             _ => meta.wait?,
         };
         let (rest, params) = (call.rest.clone(), call.params.without(&["wait"]));
-        let virtual_addresses = call.reach().is_some();
+        let virtual_addresses = call.tunnel().is_some();
         Some((Self { endpoint, rest, params, token: meta.token, index: meta.min_index, virtual_addresses }, wait))
     }
 
@@ -66,7 +66,7 @@ impl QueryKey {
             Consistency::Default | Consistency::Consistent => Duration::ZERO,
         };
         let params = call.params.without(&["consistent", "index", "leader", "max_stale", "stale", "wait"]);
-        let (rest, token, virtual_addresses) = (call.rest.clone(), options.meta.token, call.reach().is_some());
+        let (rest, token, virtual_addresses) = (call.rest.clone(), options.meta.token, call.tunnel().is_some());
         Some((Self { endpoint, rest, params, token, index: 0, virtual_addresses }, oldest))
     }
 
@@ -118,7 +118,7 @@ mod tests {
             now: Instant::now(),
             trace: Trace::begin(1, 2),
             from: Some(from.into()),
-            who: None,
+            identity: None,
             discovery: true,
             left: None,
         };

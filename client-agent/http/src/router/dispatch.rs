@@ -29,7 +29,7 @@ use crate::message::params;
 use crate::message::reply::Reply;
 
 /// Snapshot archives in flight: the maximum for one client address, and in total. Each is as large as the whole state.
-const ARCHIVES: (usize, usize) = (2, 4);
+const ARCHIVE_LIMITS: (usize, usize) = (2, 4);
 
 /// State shared by all requests.
 pub(super) struct Shared {
@@ -86,7 +86,7 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
         now,
         trace,
         from,
-        who: None,
+        identity: None,
         discovery,
         left: None,
     };
@@ -97,12 +97,14 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
     }
 
     let _archive = match endpoint.body {
-        BodyLimit::Archive => Some(shared.archives.take(from, 1, ARCHIVES.0, ARCHIVES.1).ok_or_else(|| {
-            Failure::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                "too many snapshots are in progress: retry when they have finished",
-            )
-        })?),
+        BodyLimit::Archive => {
+            Some(shared.archives.take(from, 1, ARCHIVE_LIMITS.0, ARCHIVE_LIMITS.1).ok_or_else(|| {
+                Failure::new(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    "too many snapshots are in progress: retry when they have finished",
+                )
+            })?)
+        }
         _ => None,
     };
     if request_body::expected(parts, &body) {
@@ -154,8 +156,8 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
         return Ok(());
     }
     let allows_anybody = || meta.token.is_none() && call.ctx.info.acl_default_policy == "allow";
-    call.who = match acls.resolve(meta.token.as_deref()).await {
-        Ok(who) => Some(who),
+    call.identity = match acls.resolve(meta.token.as_deref()).await {
+        Ok(identity) => Some(identity),
         Err(AclError::Unanswered(..)) if right == Right::Doctor && allows_anybody() => return Ok(()),
         Err(error) => return Err(acl_failure(error)),
     };
@@ -166,7 +168,7 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
         Right::Operator | Right::Doctor => call.must(Permission::Operator(access)),
         Right::Node => call.must(Permission::Of(Kind::Node, node, access)),
         Right::Snapshot => call.must(Permission::Acl(Access::Write)),
-        Right::Keyring if call.may(|who| who.keyring(access)) => Ok(()),
+        Right::Keyring if call.may(|authorizer| authorizer.keyring(access)) => Ok(()),
         // Text and status code are Consul's.
         Right::Keyring if access == Access::Read => Err(Failure::internal("Reading keyring denied by ACLs")),
         Right::Keyring => Err(Failure::internal("Modifying keyring denied due to ACLs")),
@@ -204,8 +206,8 @@ async fn coalesced(
         call.left = Some(waiter.left());
         // Boxed to keep the future small: most waiting clients get the leader's response and never run this.
         let answer = Box::pin(read(shared, call, how)).await;
-        let Some(pause) = waiter.retry_pause(&answer, tries) else { break answer };
-        tokio::time::sleep(pause).await;
+        let Some(delay) = waiter.retry_delay(&answer, tries) else { break answer };
+        tokio::time::sleep(delay).await;
         tries += 1;
     };
     if let Some(leader) = leader {

@@ -318,7 +318,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/federation/gateway/remove/", PUT, Right::Operator, later!(federation::remove_gateway), "Removes a gateway of this datacenter that is gone, in every datacenter.").codes(&[404]),
     row("/v1/federation/readmit/", PUT, Right::Operator, later!(federation::readmit), "Readmits a datacenter that was removed. Certificates issued before are refused; `old-certificates` accepts them again, also later. Needs `acl:write`, too.").params(&["old-certificates"]).codes(&[404]),
     row("/v1/federation/remove/", PUT, Right::Operator, later!(federation::remove), "Removes a datacenter from the federation, everywhere.").codes(&[404]),
-    row("/v1/federation/sites", GET, Right::Operator, later!(federation::sites), "Datacenters that this gateway knows.").codes(&[404]),
+    row("/v1/federation/sites", GET, Right::Operator, later!(federation::datacenters), "Datacenters that this gateway knows.").codes(&[404]),
     row("/v1/federation/token", PUT, Right::Operator, later!(federation::token), "Creates a join token. Needs `acl:write`, too; for another datacenter, in the primary one.").codes(&[404]),
     row("/v1/health/checks/", GET, Right::Servers, later!(health::checks), "Checks of a service.").params(&["dc", "near", "node-meta", "filter"]).spaced().read(),
     row("/v1/health/connect/", GET, Right::Known, later!(mesh::nothing), "Service mesh: no proxies.").params(&["dc", "filter", "near", "node-meta", "passing", "tag"]).spaced().read(),
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn paths_find_their_rows() {
         assert!(TABLE.windows(2).all(|w| w[0].path < w[1].path));
-        for (path, wanted) in [
+        for (path, expected) in [
             ("/", Some(("/", ""))),
             ("/v1/kv/a/b", Some(("/v1/kv/", "a/b"))),
             ("/v1/kv/", Some(("/v1/kv/", ""))),
@@ -410,7 +410,7 @@ mod tests {
             ("", None),
         ] {
             let found = find(path);
-            assert_eq!(found.map(|found| (found.endpoint.path, found.rest)), wanted, "{path}");
+            assert_eq!(found.map(|found| (found.endpoint.path, found.rest)), expected, "{path}");
             assert!(found.is_none_or(|found| TABLE[found.row].path == found.endpoint.path));
         }
     }
@@ -447,11 +447,11 @@ mod tests {
             ("/v1/acl/tokens", "servicename=web", None),
         ] {
             let text = check(Method::GET, path, query).err().map(|failure| failure.text);
-            let wanted = refused.map(|name| {
+            let expected = refused.map(|name| {
                 let path = find(path).unwrap().endpoint.path;
                 format!("Bad request: Invalid query parameter: {name:?} - {path} does not know it")
             });
-            assert_eq!(text, wanted, "{path}?{query}");
+            assert_eq!(text, expected, "{path}?{query}");
         }
     }
 }

@@ -15,11 +15,11 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Responses of this size or more are large.
-const LARGE: usize = 128 << 10;
+const LARGE_RESPONSE_BYTES: usize = 128 << 10;
 
 /// Maximum number of paths remembered as large, and for how long.
 const MAX_PATHS: usize = 4096;
-const TTL: Duration = Duration::from_secs(600);
+const PATH_TTL: Duration = Duration::from_secs(600);
 
 /// Threads for large reads, and the paths whose responses were large.
 pub(crate) struct LargeReads {
@@ -40,8 +40,8 @@ impl LargeReads {
 
     /// Remembers the path if its response was large.
     pub(crate) fn learn(&self, path: &str, answer: &Result<Reply, Failure>) {
-        if answer.as_ref().is_ok_and(|reply| reply.body.len() >= LARGE) {
-            self.paths.lock().learn(Instant::now(), path, (), TTL);
+        if answer.as_ref().is_ok_and(|reply| reply.body.len() >= LARGE_RESPONSE_BYTES) {
+            self.paths.lock().learn(Instant::now(), path, (), PATH_TTL);
         }
     }
 

@@ -21,7 +21,7 @@ const MAX_ANSWERS: usize = 4096;
 struct Entry {
     answer: BufferedReply,
     /// Permissions that it was read with; `None`: access control is off.
-    who: Option<Permissions>,
+    permissions: Option<Permissions>,
     at: Instant,
     /// Sequence number of its last use; the key in `by_use`.
     used: u64,
@@ -49,7 +49,7 @@ impl Answers {
         self.entries.get(read).map(|entry| entry.answer.clone())
     }
 
-    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, who: Option<Permissions>) {
+    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, permissions: Option<Permissions>) {
         self.remove(&read);
         if answer.size() > MAX_BYTES / 4 {
             return;
@@ -58,7 +58,7 @@ impl Answers {
         self.uses += 1;
         let read = Arc::new(read);
         self.by_use.insert(self.uses, Arc::clone(&read));
-        self.entries.insert(read, Entry { answer, who, at: now, used: self.uses });
+        self.entries.insert(read, Entry { answer, permissions, at: now, used: self.uses });
         while self.bytes > MAX_BYTES || self.entries.len() > MAX_ANSWERS {
             let Some(oldest) = self.by_use.first_key_value().map(|(_, read)| Arc::clone(read)) else { return };
             self.remove(&oldest);
@@ -70,10 +70,10 @@ impl Answers {
         &mut self,
         now: Instant,
         read: &QueryKey,
-        who: Option<&Permissions>,
+        permissions: Option<&Permissions>,
         most: Duration,
     ) -> Option<(BufferedReply, Duration)> {
-        let entry = self.entries.get_mut(read).filter(|entry| match (&entry.who, who) {
+        let entry = self.entries.get_mut(read).filter(|entry| match (&entry.permissions, permissions) {
             (Some(then), Some(now)) => then.are_same(now),
             (then, now) => then.is_none() && now.is_none(),
         })?;
@@ -108,21 +108,21 @@ mod tests {
     #[test]
     fn an_answer_is_for_the_same_rights_and_not_for_ever() {
         let (mut answers, t) = (Answers::default(), Instant::now());
-        let who = |accessor: &str| {
+        let permissions = |accessor: &str| {
             let token = Arc::new(ResolvedToken::new(ResolveReply {
                 accessor_id: accessor.to_owned(),
                 ..ResolveReply::default()
             }));
             Permissions { here: Arc::clone(&token), elsewhere: token }
         };
-        answers.keep(t, read("a"), answer(1), Some(who("ann")));
+        answers.keep(t, read("a"), answer(1), Some(permissions("ann")));
         let later = t + Duration::from_secs(60);
-        let mut get = |who: Option<&Permissions>, most| {
-            answers.get(later, &read("a"), who, Duration::from_secs(most)).map(|(_, age)| age.as_secs())
+        let mut get = |permissions: Option<&Permissions>, most| {
+            answers.get(later, &read("a"), permissions, Duration::from_secs(most)).map(|(_, age)| age.as_secs())
         };
-        assert_eq!(get(Some(&who("ann")), 60), Some(60));
-        assert_eq!(get(Some(&who("ann")), 59), None);
-        assert_eq!((get(Some(&who("bob")), 60), get(None, 60)), (None, None));
+        assert_eq!(get(Some(&permissions("ann")), 60), Some(60));
+        assert_eq!(get(Some(&permissions("ann")), 59), None);
+        assert_eq!((get(Some(&permissions("bob")), 60), get(None, 60)), (None, None));
     }
 
     #[test]

@@ -16,11 +16,11 @@ use crate::message::failure::Failure;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Timeout for receiving a body.
-const BODY_TIME: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A refused body is still read up to this size, so that the client reads the response instead of a connection reset.
-const DRAIN_BYTES: u64 = 8 * 1024 * 1024;
+const MAX_DRAIN_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum size of a snapshot archive.
-const MAX_ARCHIVE: usize = 256 << 20;
+const MAX_ARCHIVE_BYTES: usize = 256 << 20;
 
 /// Body of a request as it arrives.
 pub trait RequestBody: Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin {}
@@ -36,7 +36,7 @@ fn limit(limits: &BodyLimits, of: BodyLimit) -> (usize, Option<&'static str>) {
     match of {
         BodyLimit::Kv => (limits.kv_max_value_size, Some("kv_max_value_size")),
         BodyLimit::Txn => (limits.txn_max_req_len, Some("txn_max_req_len")),
-        BodyLimit::Archive => (MAX_ARCHIVE, None),
+        BodyLimit::Archive => (MAX_ARCHIVE_BYTES, None),
         BodyLimit::Other => (limits.other, None),
     }
 }
@@ -64,21 +64,21 @@ pub(super) async fn read<B: RequestBody>(
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    match timeout(BODY_TIME, Limited::new(body, max).collect()).await {
+    match timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(None, max, hint)),
         Ok(Err(error)) => Err(Failure::bad(format!("cannot read the request body: {error}"))),
         Err(_) => Err(Failure::new(
             StatusCode::REQUEST_TIMEOUT,
-            format!("timed out reading the request body after {} s", BODY_TIME.as_secs()),
+            format!("timed out reading the request body after {} s", BODY_TIMEOUT.as_secs()),
         )),
     }
 }
 
 /// Reads and drops the body of a refused request if its length is known and small.
 pub(super) async fn discard(parts: &Parts, mut body: impl RequestBody) {
-    if !body.is_end_stream() && content_length(parts).is_some_and(|size| size <= DRAIN_BYTES) {
-        let _ = timeout(BODY_TIME, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+    if !body.is_end_stream() && content_length(parts).is_some_and(|size| size <= MAX_DRAIN_BYTES) {
+        let _ = timeout(BODY_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
     }
 }
 

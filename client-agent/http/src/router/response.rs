@@ -14,9 +14,9 @@ use crate::message::body::ResponseBody;
 use crate::message::reply::{INDEX, NOTICE, Reply, gzip};
 
 /// Smaller bodies are not compressed.
-const COMPRESS_FROM: usize = 1024;
+const MIN_COMPRESS_BYTES: usize = 1024;
 /// Larger bodies are compressed on a separate thread.
-const COMPRESS_APART: usize = 128 * 1024;
+const MAX_INLINE_COMPRESS_BYTES: usize = 128 * 1024;
 /// Set where nodes of other datacenters are shown with their WAN addresses.
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 /// The default policy of access control (Consul 1.17).
@@ -31,7 +31,7 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
     headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     let is_archive = || headers.get(header::CONTENT_TYPE).is_some_and(|t| t == "application/x-gzip");
     // If compression fails, as it does while the runtime shuts down, the body is sent uncompressed.
-    if body.len() > COMPRESS_FROM
+    if body.len() > MIN_COMPRESS_BYTES
         && !is_archive()
         && accepts_gzip(request)
         && let Ok(compressed) = compressed(&body, shared, context.large_reads.as_ref()).await
@@ -73,7 +73,7 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 /// Compresses a body; once for all clients that share it.
 async fn compressed(body: &Bytes, shared: Option<Arc<OnceCell<Bytes>>>, threads: Option<&Handle>) -> io::Result<Bytes> {
     let compress = async || {
-        if body.len() <= COMPRESS_APART {
+        if body.len() <= MAX_INLINE_COMPRESS_BYTES {
             return gzip(body, Compression::fast());
         }
         let body = body.clone();
@@ -95,11 +95,11 @@ mod tests {
 
     #[test]
     fn encodings() {
-        for (text, wanted) in
+        for (text, expected) in
             [("gzip", true), ("deflate, GZIP;q=0.5", true), ("gzip;q=0", false), ("br", false), ("", false)]
         {
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(text))]);
-            assert_eq!(accepts_gzip(&headers), wanted, "{text}");
+            assert_eq!(accepts_gzip(&headers), expected, "{text}");
         }
     }
 }

@@ -111,9 +111,9 @@ impl std::fmt::Debug for Listener {
 }
 
 /// Connections reserved for clients of this machine, beyond the limit.
-const OWN_CONNECTIONS: usize = 256;
+const RESERVED_LOCAL_CONNECTIONS: usize = 256;
 /// Pause after a failed accept, such as at the limit of open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Connections per client address; `None`: a UNIX socket.
 type Slots = Quotas<Option<IpAddr>>;
@@ -121,7 +121,7 @@ type Slots = Quotas<Option<IpAddr>>;
 /// Takes a slot for a connection, which is released when the guard is dropped; `None`: a limit is reached.
 fn admit(slots: &Arc<Slots>, ip: Option<IpAddr>, limits: &Limits) -> Option<QuotaGuard<Option<IpAddr>>> {
     // Clients of this machine still get in when others use up the limit.
-    let own = if ip.is_none_or(|ip| ip.is_loopback()) { OWN_CONNECTIONS } else { 0 };
+    let own = if ip.is_none_or(|ip| ip.is_loopback()) { RESERVED_LOCAL_CONNECTIONS } else { 0 };
     let each = ip.map_or(usize::MAX, |_| limits.max_connections_per_client.get());
     slots.take(ip, 1, each, limits.max_connections.saturating_add(own))
 }
@@ -183,14 +183,14 @@ async fn connection<I>(mut io: I, api: Api, limits: Arc<Limits>, stop: Cancellat
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let most = limits.head_bytes();
+    let max_bytes = limits.head_bytes();
     let first = tokio::select! {
-        first = timeout(limits.header_timeout, first_request::first(&mut io, most)) => first,
+        first = timeout(limits.header_timeout, first_request::first(&mut io, max_bytes)) => first,
         () = stop.cancelled() => return,
     };
     match first {
         Ok(Ok(first)) if first.is_empty() => {}
-        Ok(Ok(first)) => match first_request::refusal(&first, most) {
+        Ok(Ok(first)) => match first_request::refusal(&first, max_bytes) {
             Some(answer) => refuse(io, answer).await,
             None => Box::pin(requests(Box::new(Prefixed::new(first, io)), api, limits, stop)).await,
         },
@@ -304,7 +304,7 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "cannot accept HTTP connections; check the limit of open files");
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };

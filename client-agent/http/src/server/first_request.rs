@@ -10,15 +10,15 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// Maximum number of header fields that are parsed. hyper refuses requests with more.
-const FIELDS: usize = 100;
+const MAX_HEADER_FIELDS: usize = 100;
 
 /// Reads until there is a whole head, perhaps with data behind it, or bytes that cannot become one, which hyper refuses. Empty if the
-/// client disconnected. Reads no further than the first `most` bytes and the rest of the last read.
+/// client disconnected. Reads no further than the first `max_bytes` bytes and the rest of the last read.
 ///
 /// # Errors
 ///
 /// Those of the connection.
-pub(crate) async fn first(io: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Bytes> {
+pub(crate) async fn first(io: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> io::Result<Bytes> {
     let mut came = Vec::new();
     loop {
         let more = poll_fn(|cx| {
@@ -29,16 +29,16 @@ pub(crate) async fn first(io: &mut (impl AsyncRead + Unpin), most: usize) -> io:
             came.extend_from_slice(space.filled());
             Poll::Ready(io::Result::Ok(!space.filled().is_empty()))
         });
-        if !more.await? || came.len() >= most || decided(&came) {
+        if !more.await? || came.len() >= max_bytes || decided(&came) {
             return Ok(came.into());
         }
     }
 }
 
-/// The refusal of an incomplete head of `most` bytes or more; `None`: hyper answers. hyper's own refusal would depend on how the bytes were
+/// The refusal of an incomplete head of `max_bytes` bytes or more; `None`: hyper answers. hyper's own refusal would depend on how the bytes were
 /// split.
-pub(crate) fn refusal(came: &[u8], most: usize) -> Option<&'static [u8]> {
-    if came.len() < most || decided(came) {
+pub(crate) fn refusal(came: &[u8], max_bytes: usize) -> Option<&'static [u8]> {
+    if came.len() < max_bytes || decided(came) {
         return None;
     }
     // RFC 9110, 15.5.15, and RFC 6585, 5.
@@ -51,7 +51,7 @@ pub(crate) fn refusal(came: &[u8], most: usize) -> Option<&'static [u8]> {
 
 /// Whether the bytes are a whole head, or cannot become one.
 fn decided(came: &[u8]) -> bool {
-    let mut fields = [httparse::EMPTY_HEADER; FIELDS];
+    let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
     !matches!(httparse::Request::new(&mut fields).parse(came), Ok(httparse::Status::Partial))
 }
 
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn what_will_never_be_a_request_is_not_waited_for() {
-        for (text, wanted) in [
+        for (text, expected) in [
             (&b""[..], false),
             (b"GET / HT", false),
             (b"GET / HTTP/1.1\r\nHost: a\r\n", false),
@@ -73,21 +73,21 @@ mod tests {
             (b"GET / FTP/1.1", true),
             (b"PRI * HTTP/2.0", true),
         ] {
-            assert_eq!(decided(text), wanted, "{}", text.escape_ascii());
+            assert_eq!(decided(text), expected, "{}", text.escape_ascii());
         }
     }
 
     #[test]
     fn what_is_too_long_is_told_what() {
-        for (text, wanted) in [
+        for (text, expected) in [
             (&b"GET /and/so/on"[..], Some("414")),
             (b"GET / HTTP/1.1\r\nX: and so on", Some("431")),
             (b"GET / HTTP/1.1\r\n\r\n", None),
             (b"GET /short", None),
             (b"no request at all", None),
         ] {
-            let said = refusal(text, 14).map(|answer| std::str::from_utf8(&answer[9..12]).unwrap());
-            assert_eq!(said, wanted, "{}", text.escape_ascii());
+            let status = refusal(text, 14).map(|answer| std::str::from_utf8(&answer[9..12]).unwrap());
+            assert_eq!(status, expected, "{}", text.escape_ascii());
         }
     }
 

@@ -12,7 +12,7 @@ use super::Agent;
 use crate::call::backend::Finding;
 
 async fn read<T: DeserializeOwned>(agent: &Agent, method: &str, path: &str) -> T {
-    serde_json::from_value(agent.ask(method, path, "").await.json()).unwrap()
+    serde_json::from_value(agent.request(method, path, "").await.json()).unwrap()
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn the_agent_and_its_members_are_read_back() {
 #[tokio::test]
 async fn checks_of_the_agent_are_read_back() {
     let agent = Agent::new();
-    agent.ask("PUT", "/v1/agent/check/register", r#"{"Name": "disk", "TTL": "5s"}"#).await;
+    agent.request("PUT", "/v1/agent/check/register", r#"{"Name": "disk", "TTL": "5s"}"#).await;
     let checks: BTreeMap<String, Check> = read(&agent, "GET", "/v1/agent/checks").await;
     assert_eq!(checks["disk"].check_id, "disk");
 }

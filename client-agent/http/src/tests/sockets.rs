@@ -26,7 +26,7 @@ async fn served(limits: Limits) -> Served {
 
 async fn to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     let mut text = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut text)).await.expect("the answer ends");
+    let _ = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut text)).await.expect("the answer ends");
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -52,7 +52,7 @@ async fn a_blocked_read_returns_with_a_change() {
         .unwrap();
     let blocked = Arc::clone(&served.agent.servers.blocked);
     until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
-    served.agent.ask("PUT", "/v1/kv/x", "v").await;
+    served.agent.request("PUT", "/v1/kv/x", "v").await;
     let text = to_end(&mut client).await;
     assert!(text.contains("X-Consul-Index: 61") && text.contains("\"Value\":\"dg==\""), "{text}");
     served.stop.cancel();
@@ -66,7 +66,7 @@ async fn stopping_ends_blocked_reads() {
     let blocked = Arc::clone(&served.agent.servers.blocked);
     until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
     served.stop.cancel();
-    tokio::time::timeout(PATIENCE, served.task).await.expect("the blocked read holds up the stop").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, served.task).await.expect("the blocked read holds up the stop").unwrap();
 }
 
 /// Between requests the idle timeout applies, not the one for heads.
@@ -75,11 +75,11 @@ async fn idle_connections_end() {
     let (header_timeout, idle_timeout) = (Duration::from_millis(500), Duration::from_millis(1500));
     let served = served(Limits { header_timeout, idle_timeout, ..Limits::default() }).await;
     let mut stream = TcpStream::connect(served.addr).await.unwrap();
-    let asked = std::time::Instant::now();
+    let started = std::time::Instant::now();
     stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let answer = to_end(&mut stream).await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    let took = asked.elapsed();
+    let took = started.elapsed();
     assert!(took >= idle_timeout, "{took:?}");
     served.stop.cancel();
     served.task.await.unwrap();
@@ -112,10 +112,10 @@ async fn slow_heads_are_cut_off_and_idle_connections_are_not() {
 async fn who_takes_no_answer_is_cut_off() {
     let served = served(Limits { answer_timeout: Duration::from_millis(300), ..Limits::default() }).await;
     let client = TcpStream::connect(served.addr).await.unwrap();
-    let asked = b"GET /v1/health/service/many HTTP/1.1\r\nHost: a\r\n\r\n".repeat(2000);
+    let requests = b"GET /v1/health/service/many HTTP/1.1\r\nHost: a\r\n\r\n".repeat(2000);
     let mut sent = 0;
     until("the client to be cut off", || {
-        let rest = asked.get(sent..).filter(|rest| !rest.is_empty()).unwrap_or(b"G");
+        let rest = requests.get(sent..).filter(|rest| !rest.is_empty()).unwrap_or(b"G");
         match client.try_write(rest) {
             Ok(n) => sent += n,
             Err(e) => return e.kind() != std::io::ErrorKind::WouldBlock,
@@ -161,7 +161,7 @@ async fn clients_have_a_limit_of_connections() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, again).await.expect("the place is given back");
+    tokio::time::timeout(TEST_TIMEOUT, again).await.expect("the place is given back");
     served.stop.cancel();
 }
 

@@ -28,7 +28,7 @@ use serde_json::Value;
 use self::json::{TokenDetail, policy_document, role_document, token_document};
 use self::login::{method_document, rule_document};
 use self::path::AclRequest;
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::access;
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -67,23 +67,23 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.ctx.acls.is_none() {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
     }
-    let Some((asked, _)) = path::find(&call.rest) else { return Err(Failure::not_found("")) };
+    let Some((route, _)) = path::find(&call.rest) else { return Err(Failure::not_found("")) };
     access::no_namespace(&call.params, call.headers)?;
-    let asked = match asked {
+    let route = match route {
         // With other methods, `ID/clone` is an ID, as in Consul.
         AclRequest::Clone(_) if *call.method != Method::PUT => {
             AclRequest::One(Kind::Token, call.rest.strip_prefix("token/").unwrap_or_default())
         }
-        asked => asked,
+        route => route,
     };
-    match (asked, call.method.as_str()) {
+    match (route, call.method.as_str()) {
         (AclRequest::Bootstrap, _) => bootstrap(call).await,
         (AclRequest::Replication, _) => replication(call).await,
         (AclRequest::Primary, _) => move_primary(call).await,
         (AclRequest::Own, _) => own(call).await,
         (AclRequest::Clone(id), _) => clone(call, id).await,
         (AclRequest::New(kind), _) => {
-            let item = decoded(call, kind)?;
+            let item = decode_body(call, kind)?;
             if kind == Kind::BindingRule && !id_of(&item).is_empty() {
                 return Err(Failure::bad("Bad request: BindingRule ID in URL and payload do not match"));
             }
@@ -95,7 +95,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         (AclRequest::All(kind), _) => all(call, kind).await,
         // As in Consul, PUT without an ID creates an item.
-        (AclRequest::One(kind, ""), "PUT") => set(call, decoded(call, kind)?, true).await,
+        (AclRequest::One(kind, ""), "PUT") => set(call, decode_body(call, kind)?, true).await,
         (AclRequest::One(kind, ""), _) => Err(Failure::bad(format!("Bad request: Missing {}", missing(kind)))),
         (AclRequest::One(kind, id), "PUT") => change(call, kind, id).await,
         (AclRequest::One(kind, id), "DELETE") => delete(call, kind, id).await,
@@ -128,7 +128,7 @@ fn id_of(item: &Item) -> &str {
     }
 }
 
-fn decoded(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
+fn decode_body(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
     let refused = refused_as(word(kind));
     let value = decode::parse(&call.body).map_err(&refused)?;
     let of = match kind {
@@ -187,7 +187,7 @@ async fn bootstrap(call: &Call<'_>) -> Result<Reply, Failure> {
     let secret = bootstrap_secret(&call.body).map_err(refused_as("Bootstrap"))?;
     // There is no token yet.
     let meta = causeway_proto::meta::Meta { token: None, ..call.meta()? };
-    let (reply, _) = ask!(call, meta, AclClient<_>, bootstrap, BootstrapRequest { secret })?;
+    let (reply, _) = call_once!(call, meta, AclClient<_>, bootstrap, BootstrapRequest { secret })?;
     shown(call, &reply.item.unwrap_or_default(), TokenDetail::First)
 }
 
@@ -205,12 +205,12 @@ async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure
     if grants_more(&item) {
         call.require_level(&meta, member::TEMPLATED)?;
     }
-    let wanted = templated(&item);
+    let requested = templated(&item);
     let request = SetRequest { item: Some(item), create, handed_on: false };
-    let (reply, _) = ask!(call, meta, AclClient<_>, set, request)?;
+    let (reply, _) = call_once!(call, meta, AclClient<_>, set, request)?;
     let written = reply.item.unwrap_or_default();
     // The release of the servers that write is unknown here: they may be in another datacenter.
-    if wanted > 0 && templated(&written) == 0 {
+    if requested > 0 && templated(&written) == 0 {
         return Err(Failure::internal(format!(
             "{} was written without its templated policies, which the release of the primary datacenter's servers does not know: upgrade them, and write it again",
             id_of(&written)
@@ -220,9 +220,9 @@ async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure
 }
 
 async fn change(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure> {
-    let mut item = decoded(call, kind)?;
-    let told = id_of(&item);
-    if !told.is_empty() && told != id {
+    let mut item = decode_body(call, kind)?;
+    let body_id = id_of(&item);
+    if !body_id.is_empty() && told != id {
         let what = match kind {
             Kind::Token => "Token Accessor ID".to_owned(),
             Kind::AuthMethod => "AuthMethod Name".to_owned(),
@@ -246,8 +246,8 @@ async fn clone(call: &Call<'_>, id: &str) -> Result<Reply, Failure> {
     let value = decode::parse(&call.body).map_err(&refused)?;
     let description = Fields::of(&value, false).and_then(|f| f.text("Description")).map_err(&refused)?;
     let meta = call.meta()?;
-    let asked = GetRequest { kind: Kind::Token.into(), id: id.to_owned(), name: String::new() };
-    let (reply, _) = ask!(call, meta, AclClient<_>, get, asked)?;
+    let request = GetRequest { kind: Kind::Token.into(), id: id.to_owned(), name: String::new() };
+    let (reply, _) = call_once!(call, meta, AclClient<_>, get, request)?;
     let Some(Item { item: Some(Of::Token(old)) }) = reply.item else { return Err(not_found()) };
     if !old.auth_method.is_empty() {
         return Err(Failure::internal("Cannot clone a token created from an auth method"));
@@ -261,14 +261,14 @@ async fn clone(call: &Call<'_>, id: &str) -> Result<Reply, Failure> {
 async fn delete(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let request = DeleteRequest { r#ref: Some(Ref { kind: kind.into(), id: id.to_owned() }), handed_on: false };
-    ask!(call, meta, AclClient<_>, delete, request)?;
+    call_once!(call, meta, AclClient<_>, delete, request)?;
     call.json(&true)
 }
 
-async fn one(call: &Call<'_>, asked: GetRequest) -> Result<Reply, Failure> {
+async fn one(call: &Call<'_>, request: GetRequest) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let kind = asked.kind();
-    let (reply, answer) = read!(call, &mut options, AclClient<_>, get, asked)?;
+    let kind = request.kind();
+    let (reply, answer) = read!(call, &mut options, AclClient<_>, get, request)?;
     match reply.item {
         Some(Item { item: Some(Of::Token(token)) }) if call.params.flag("expanded")? => {
             Ok(expanded(call, &token).await?.meta(&answer))
@@ -299,8 +299,8 @@ async fn linked(call: &Call<'_>, kind: Kind, links: impl Iterator<Item = &Link>)
     let mut found = Vec::new();
     for id in links.map(|link| link.id.as_str()).collect::<BTreeSet<_>>() {
         let meta = call.meta()?;
-        let asked = GetRequest { kind: kind.into(), id: id.to_owned(), name: String::new() };
-        let (reply, _) = ask!(call, meta, AclClient<_>, get, asked)?;
+        let request = GetRequest { kind: kind.into(), id: id.to_owned(), name: String::new() };
+        let (reply, _) = call_once!(call, meta, AclClient<_>, get, request)?;
         found.extend(reply.item.and_then(|item| item.item));
     }
     Ok(found)
@@ -328,23 +328,23 @@ async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
 
 async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let given = |name: &&str| !call.params.get(name).is_empty();
+    let is_set = |name: &&str| !call.params.get(name).is_empty();
     if kind == Kind::Token
-        && ["authmethod", "policy", "role", "servicename"].iter().filter(|name| given(name)).count() > 1
+        && ["authmethod", "policy", "role", "servicename"].iter().filter(|name| is_set(name)).count() > 1
     {
         // Consul 1.8 cannot filter by service.
         let service = if call.params.get("servicename").is_empty() { "" } else { "serviceName, " };
         let text = format!("can only filter by one of policy, role, {service}or methodName at a time");
         return Err(Failure::internal(text));
     }
-    let asked = ListRequest {
+    let request = ListRequest {
         kind: kind.into(),
         policy: call.params.get("policy").to_owned(),
         role: call.params.get("role").to_owned(),
         auth_method: call.params.get("authmethod").to_owned(),
         ..ListRequest::default()
     };
-    let (reply, answer) = read!(call, &mut options, AclClient<_>, list, asked)?;
+    let (reply, answer) = read!(call, &mut options, AclClient<_>, list, request)?;
     let service = call.params.get("servicename");
     let of_service = |item: &&Of| match item {
         Of::Token(token) => {
@@ -408,9 +408,9 @@ struct ReplicationJson<'a> {
 async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let (to, force) = (call.params.get("to").to_owned(), call.params.flag("force")?);
-    let (reply, _) = ask!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
-    let seat = reply.seat.unwrap_or_default();
-    call.json(&PrimaryMove { datacenter: seat.datacenter, term: seat.term, done: reply.done })
+    let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
+    let primary = reply.seat.unwrap_or_default();
+    call.json(&PrimaryMove { datacenter: primary.datacenter, term: primary.term, done: reply.done })
 }
 
 async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -443,40 +443,40 @@ struct AuthorizationJson<'a> {
     allow: bool,
 }
 
-fn allowed(who: &Authorizer, resource: &str, segment: &str, access: Access) -> Option<bool> {
+fn allowed(authorizer: &Authorizer, resource: &str, segment: &str, access: Access) -> Option<bool> {
     Some(match resource {
-        "acl" => who.acl(access),
-        "agent" => who.agent(segment, access),
-        "event" => who.event(segment, access),
-        "intention" => who.intention(segment, access),
-        "key" => who.key(segment, access),
-        "keyring" => who.keyring(access),
-        "node" => who.node(segment, access),
-        "operator" => who.operator(access),
-        "query" => who.query(segment, access),
-        "service" => who.service(segment, access),
-        "session" => who.session(segment, access),
+        "acl" => authorizer.acl(access),
+        "agent" => authorizer.agent(segment, access),
+        "event" => authorizer.event(segment, access),
+        "intention" => authorizer.intention(segment, access),
+        "key" => authorizer.key(segment, access),
+        "keyring" => authorizer.keyring(access),
+        "node" => authorizer.node(segment, access),
+        "operator" => authorizer.operator(access),
+        "query" => authorizer.query(segment, access),
+        "service" => authorizer.service(segment, access),
+        "session" => authorizer.session(segment, access),
         _ => return None,
     })
 }
 
 /// Maximum number of questions in one request, as in Consul.
-const MAX_QUESTIONS: usize = 64;
+const MAX_AUTHORIZE_REQUESTS: usize = 64;
 
 /// Answers which permissions the client's token has.
 pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(who) = &call.who else { return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED)) };
+    let Some(identity) = &call.identity else { return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED)) };
     let bad = |e: DecodeError| Failure::bad(format!("Failed to decode request body: {e}"));
     let value = decode::parse(&call.body).map_err(bad)?;
-    let Value::Array(asked) = &value else {
+    let Value::Array(requests) = &value else {
         return Err(Failure::bad("Failed to decode request body: a list of questions is expected"));
     };
-    if asked.len() > MAX_QUESTIONS {
-        let text = format!("Refusing to process more than {MAX_QUESTIONS} authorizations at once");
+    if requests.len() > MAX_AUTHORIZE_REQUESTS {
+        let text = format!("Refusing to process more than {MAX_AUTHORIZE_REQUESTS} authorizations at once");
         return Err(Failure::bad(text));
     }
     let mut questions = Vec::new();
-    for question in asked {
+    for question in requests {
         let fields = Fields::of(question, false).map_err(bad)?;
         let (resource, segment, access) = (
             fields.text("Resource").map_err(bad)?,
@@ -489,7 +489,7 @@ pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
             "write" => Some(Access::Write),
             _ => None,
         };
-        let allow = level.and_then(|level| allowed(&who.authorizer, &resource, &segment, level));
+        let allow = level.and_then(|level| allowed(&identity.authorizer, &resource, &segment, level));
         let allow = allow.ok_or_else(|| {
             Failure::internal(format!("Invalid access level or resource: {access:?} of {resource:?}"))
         })?;

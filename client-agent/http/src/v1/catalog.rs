@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::no_effect;
 use crate::cache;
-use crate::call::{Call, MAX_RESPONSE, ask, filtered_by_name, headed, once, read, view};
+use crate::call::{Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view};
 use crate::message::failure::Failure;
 use crate::message::filter::Filter;
 use crate::message::params::Options;
@@ -101,7 +101,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
+        let mut client = CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Box::pin(client.register(meta.request(request))).await
     };
     let write = |request| once(&meta, written(request));
@@ -129,14 +129,15 @@ pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
     if request.node.is_empty() {
         return Err(Failure::internal("Must provide node"));
     }
-    ask!(call, meta, CatalogClient<_>, deregister, request)?;
+    call_once!(call, meta, CatalogClient<_>, deregister, request)?;
     call.json(&true)
 }
 
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     // Each datacenter answers with what it knows itself, so `dc` is ignored.
     let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-    let fresh = async { Ok(ask!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?.0.datacenters) };
+    let fresh =
+        async { Ok(call_once!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?.0.datacenters) };
     if !call.params.has("cached") {
         return call.json(&fresh.await?);
     }
@@ -148,9 +149,9 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let request = ListNodesRequest { node_meta: call.params.node_meta(), near: call.near() };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_nodes, request)?;
-    let site = call.site(&options.meta);
+    let rendering = call.rendering(&options.meta);
     let list =
-        call.list(reply.nodes.iter().map(|n| NodeJson(n, site)), options.filter.as_ref(), &filter_fields::NODE)?;
+        call.list(reply.nodes.iter().map(|n| NodeJson(n, rendering)), options.filter.as_ref(), &filter_fields::NODE)?;
     Ok(headed(list, &answer, &options))
 }
 
@@ -158,13 +159,13 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn services_by_instance(call: &Call<'_>, mut options: Options, filter: &Filter) -> Result<Reply, Failure> {
     let request = InventoryRequest { node: String::new(), counts: false };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
-    let (site, node_meta) = (call.site(&options.meta), call.params.node_meta());
+    let (rendering, node_meta) = (call.rendering(&options.meta), call.params.node_meta());
     let mut found: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for row in &reply.nodes {
         let has = |node: &Node| node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value));
         let Some(node) = row.node.as_ref().filter(|node| has(node)) else { continue };
         for service in &row.services {
-            let shown = serde_json::to_value(ServiceNodeJson(node, service, site));
+            let shown = serde_json::to_value(ServiceNodeJson(node, service, rendering));
             let shown = shown.map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
             if filter.matches(&shown) {
                 found.entry(&service.name).or_default().extend(service.tags.iter().map(String::as_str));
@@ -187,8 +188,9 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         }
     }
     let show = |reply: &ServicesReply| {
-        let asked = |name: &&String| filter.as_ref().is_none_or(|f| f.matches(&json!({ "ServiceName": name })));
-        let services = reply.services.iter().filter(|(name, _)| asked(name));
+        let matches_filter =
+            |name: &&String| filter.as_ref().is_none_or(|f| f.matches(&json!({ "ServiceName": name })));
+        let services = reply.services.iter().filter(|(name, _)| matches_filter(name));
         call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
     };
     // A cached response outlives the right to read it, so with access control the servers answer.
@@ -201,7 +203,7 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
             // Bounded, so that a dead server is noticed.
             let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
             let meta = causeway_proto::meta::Meta { min_index, wait, ..meta.clone() };
-            let mut client = CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE);
+            let mut client = CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
@@ -218,16 +220,16 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
     let node_meta = call.params.node_meta();
     if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
-        let site = call.site_of(&options.meta, &service, !found.instances.is_empty()).await;
+        let rendering = call.rendering_of_service(&options.meta, &service, !found.instances.is_empty()).await;
         let parts = found.instances.iter().filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
-        let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, site));
+        let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, rendering));
         let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
         return Ok(view::headed(list, &found, &options));
     }
     let request = ServiceNodesRequest { service: service.clone(), tags, node_meta, near: call.near() };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)?;
-    let site = call.site_of(&options.meta, &service, !reply.instances.is_empty()).await;
-    let entries = reply.instances.iter().filter_map(|entry| ServiceNodeJson::new(entry, site));
+    let rendering = call.rendering_of_service(&options.meta, &service, !reply.instances.is_empty()).await;
+    let entries = reply.instances.iter().filter_map(|entry| ServiceNodeJson::new(entry, rendering));
     let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
     Ok(headed(list, &answer, &options))
 }
@@ -244,15 +246,16 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = NodeServicesRequest { node: call.named("Missing node name")?.to_owned() };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, node_services, request)?;
     let Some(node) = &reply.node else { return Ok(headed(call.json(&())?, &answer, &options)) };
-    let site = call.site(&options.meta);
-    let entries = reply.services.iter().map(|service| (&service.id, ServiceJson { service, site, tags_null: false }));
-    let node = NodeJson(node, site);
+    let rendering = call.rendering(&options.meta);
+    let entries =
+        reply.services.iter().map(|service| (&service.id, ServiceJson { service, rendering, tags_null: false }));
+    let node = NodeJson(node, rendering);
     let body = match &options.filter {
         None => call.json(&NodeServices { node, services: Object(entries) })?,
         Some(filter) => {
             filter.check(&filter_fields::SERVICE)?;
-            let kept = filtered_by_name(entries, filter)?;
-            call.json(&NodeServices { node, services: Object(kept.iter().map(|(id, value)| (id, value))) })?
+            let matching = filtered_by_name(entries, filter)?;
+            call.json(&NodeServices { node, services: Object(matching.iter().map(|(id, value)| (id, value))) })?
         }
     };
     Ok(headed(body, &answer, &options))
@@ -265,15 +268,16 @@ pub(crate) async fn node_services(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(node) = &reply.node else {
         return Ok(headed(call.json(&NodeServices { node: (), services: () })?, &answer, &options));
     };
-    let site = call.site(&options.meta);
-    let entries = reply.services.iter().map(|service| (&service.id, ServiceJson { service, site, tags_null: false }));
-    let node = NodeJson(node, site);
+    let rendering = call.rendering(&options.meta);
+    let entries =
+        reply.services.iter().map(|service| (&service.id, ServiceJson { service, rendering, tags_null: false }));
+    let node = NodeJson(node, rendering);
     let body = match &options.filter {
         None => call.json(&NodeServices { node, services: Seq(entries.map(|(_, service)| service)) })?,
         Some(filter) => {
             filter.check(&filter_fields::SERVICE)?;
-            let kept = filtered_by_name(entries, filter)?;
-            call.json(&NodeServices { node, services: Seq(kept.iter().map(|(_, value)| value)) })?
+            let matching = filtered_by_name(entries, filter)?;
+            call.json(&NodeServices { node, services: Seq(matching.iter().map(|(_, value)| value)) })?
         }
     };
     Ok(headed(body, &answer, &options))

@@ -111,8 +111,8 @@ impl Serialize for ChangeJson<'_> {
 /// Refuses clients that may not read the status of links. This is the only kind that the servers do not filter.
 async fn may_read_links(call: &Call<'_>) -> Result<(), Failure> {
     let Some(acls) = &call.ctx.acls else { return Ok(()) };
-    let who = acls.resolve(call.meta()?.token.as_deref()).await.map_err(acl_failure)?;
-    allowed(&who.authorizer, Permission::Operator(Access::Read))
+    let identity = acls.resolve(call.meta()?.token.as_deref()).await.map_err(acl_failure)?;
+    allowed(&identity.authorizer, Permission::Operator(Access::Read))
 }
 
 /// Completes once this datacenter has a gateway.
@@ -129,21 +129,26 @@ async fn gateway(call: &Call<'_>) {
 /// Changes of links as one gateway recorded them, with its own indexes.
 async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure> {
     may_read_links(call).await?;
-    let most = if limit == 0 { MAX_LINKS } else { limit.min(MAX_LINKS) };
+    let max_changes = if limit == 0 { MAX_LINKS } else { limit.min(MAX_LINKS) };
     let meta = call.options()?.meta;
     // A datacenter without a gateway has no links.
-    let has_none = |told: &Result<_, Failure>| {
-        let no_path = told.as_ref().is_err_and(|failure| failure.reason == Some(Reason::NoPath.as_str()));
+    let has_none = |result: &Result<_, Failure>| {
+        let no_path = result.as_ref().is_err_and(|failure| failure.reason == Some(Reason::NoPath.as_str()));
         no_path && meta.datacenter.is_none()
     };
-    let mut told = link_status::ask(call, most).await;
-    if has_none(&told) && meta.min_index > 0 {
+    let mut result = link_status::query_gateway(call, max_changes).await;
+    if has_none(&result) && meta.min_index > 0 {
         let gateway = tokio::time::timeout(meta.wait_time(0.0), gateway(call));
-        if call.while_allowed(gateway, |who| allowed(who, Permission::Operator(Access::Read))).await?.0.is_ok() {
-            told = link_status::ask(call, most).await;
+        if call
+            .while_allowed(gateway, |authorizer| allowed(authorizer, Permission::Operator(Access::Read)))
+            .await?
+            .0
+            .is_ok()
+        {
+            result = link_status::query_gateway(call, max_changes).await;
         }
     }
-    let (reply, answer) = if has_none(&told) { Default::default() } else { told? };
+    let (reply, answer) = if has_none(&result) { Default::default() } else { result? };
     // The client's rights may have changed during a blocking query.
     may_read_links(call).await?;
     let newer = reply.changes.iter().filter(|change| index(change) > after);
@@ -244,15 +249,15 @@ mod tests {
             ..HealthChange::default()
         };
         let change = Change { index: 7, time_ms: 1_000, change: Some(What::Health(health)) };
-        let wanted = json!({
+        let expected = json!({
             "Index": 7, "Time": "1970-01-01T00:00:01Z", "Kind": "health", "Node": "a", "CheckID": "", "CheckName": "",
             "ServiceID": "", "ServiceName": "", "Was": "passing", "Status": "critical", "Output": "",
         });
-        assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), wanted);
+        assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), expected);
         let key = KeyChange { action: Action::Removed.into(), key: "k".into() };
         let change = Change { index: 8, time_ms: 0, change: Some(What::Key(key)) };
-        let wanted = json!({ "Index": 8, "Kind": "key", "Action": "removed", "Key": "k" });
-        assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), wanted, "a time that is not known is absent");
+        let expected = json!({ "Index": 8, "Kind": "key", "Action": "removed", "Key": "k" });
+        assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), expected, "a time that is not known is absent");
         assert!(kind("health").is_ok() && kind("value").is_err() && kind(LINK).is_err());
         let change = SiteChange {
             datacenter: "dc2".into(),
@@ -264,10 +269,10 @@ mod tests {
             reason: "quic: no answer to probes".into(),
             index: 1200,
         };
-        let wanted = json!({
+        let expected = json!({
             "Index": 1200, "Time": "1970-01-01T00:00:01Z", "Kind": "link", "Gateway": "g", "Datacenter": "dc2", "Was": "linked",
             "WasPath": "quic", "State": "linked", "Path": "tcp", "Reason": "quic: no answer to probes",
         });
-        assert_eq!(serde_json::to_value(LinkJson(&change, "g")).unwrap(), wanted);
+        assert_eq!(serde_json::to_value(LinkJson(&change, "g")).unwrap(), expected);
     }
 }

@@ -1,7 +1,7 @@
 //! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover between datacenters. Those of the
 //! service mesh are stored unchanged, so that tools that write them work.
 
-use causeway_api::config_entry::{decoded, shown};
+use causeway_api::config_entry::{decode_entry, render};
 use causeway_api::decode;
 use causeway_api::decode::DecodeError;
 use causeway_api::render::Seq;
@@ -11,7 +11,7 @@ use causeway_proto::meta::AnswerMeta;
 use http::{HeaderName, Method, StatusCode};
 
 use super::no_effect;
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -25,14 +25,14 @@ fn malformed(error: DecodeError) -> Failure {
 /// `/v1/config`.
 pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let value = decode::parse(&call.body).map_err(malformed)?;
-    let entry = decoded(&value).map_err(malformed)?;
+    let entry = decode_entry(&value).map_err(malformed)?;
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     let meta = call.meta()?;
     let (name, notice) = (format!("{}/{}", entry.kind, entry.name), no_effect::of_config_entry(&entry));
     let request =
         ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index: cas.unwrap_or_default(), handed_on: false };
-    let (reply, _) = ask!(call, meta, ConfigClient<_>, apply, request)?;
+    let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
     Ok(no_effect::report(call.json(&reply.done)?, &name, notice.filter(|_| reply.done)))
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         let verb = if cas.is_some() { Verb::DeleteCas } else { Verb::Delete };
         let request =
             ApplyRequest { verb: verb.into(), entry, cas_index: cas.unwrap_or_default(), ..ApplyRequest::default() };
-        let (reply, _) = ask!(call, meta, ConfigClient<_>, apply, request)?;
+        let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
         return if cas.is_some() { call.json(&reply.done) } else { call.json(&serde_json::json!({})) };
     }
     if kind.is_empty() {
@@ -72,10 +72,10 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     let request = ListRequest { kind: kind.clone(), name: name.clone(), ..ListRequest::default() };
     let (reply, answer) = read!(call, &mut options, ConfigClient<_>, list, request)?;
     if name.is_empty() {
-        return Ok(headed(call.json(&Seq(reply.entries.iter().map(shown)))?, &answer, &reply));
+        return Ok(headed(call.json(&Seq(reply.entries.iter().map(render)))?, &answer, &reply));
     }
     match reply.entries.first() {
-        Some(entry) => Ok(headed(call.json(&shown(entry))?, &answer, &reply)),
+        Some(entry) => Ok(headed(call.json(&render(entry))?, &answer, &reply)),
         // With the index, so that clients can block until the entry exists.
         None => {
             let text = Reply::text(format!("Config entry not found for {kind:?} / {name:?}"));

@@ -10,7 +10,7 @@ use causeway_proto::coordinate::{
 };
 use http::StatusCode;
 
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -26,11 +26,11 @@ fn enabled(call: &Call<'_>) -> Result<(), Failure> {
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-    let (reply, _) = ask!(call, meta, CoordinatesClient<_>, datacenters, DatacentersRequest {})?;
-    call.json(&Seq(reply.sites.iter().map(|site| documents::DatacenterCoordinates {
-        datacenter: site.datacenter.clone(),
+    let (reply, _) = call_once!(call, meta, CoordinatesClient<_>, datacenters, DatacentersRequest {})?;
+    call.json(&Seq(reply.sites.iter().map(|datacenter| documents::DatacenterCoordinates {
+        datacenter: datacenter.datacenter.clone(),
         area_id: "wan".to_owned(),
-        coordinates: site.servers.iter().map(documents::NodeCoordinate::from).collect(),
+        coordinates: datacenter.servers.iter().map(documents::NodeCoordinate::from).collect(),
     })))
 }
 
@@ -66,7 +66,7 @@ fn malformed(error: DecodeError) -> Failure {
     Failure::bad(format!("Request decode failed: {error}"))
 }
 
-pub(crate) fn decoded(f: &Fields<'_>) -> Result<NodeCoordinate, DecodeError> {
+pub(crate) fn decode_body(f: &Fields<'_>) -> Result<NodeCoordinate, DecodeError> {
     f.only(&["Datacenter", "Node", "Segment", "Coord", "Token", "Partition"])?;
     let coord = |f: Fields<'_>| {
         f.only(&["Vec", "Error", "Adjustment", "Height"])?;
@@ -91,13 +91,13 @@ pub(crate) async fn update(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let value = decode::parse(&call.body).map_err(malformed)?;
     let fields = Fields::of(&value, false).map_err(malformed)?;
-    let update = decoded(&fields).map_err(malformed)?;
+    let update = decode_body(&fields).map_err(malformed)?;
     let named = match call.params.get("dc") {
         "" => fields.text("Datacenter").map_err(malformed)?,
         dc => dc.to_owned(),
     };
     let mut meta = call.meta()?;
     meta.datacenter = crate::message::params::datacenter(&named, &call.ctx.info.datacenter)?;
-    ask!(call, meta, CoordinatesClient<_>, update, UpdateRequest { update: Some(update) })?;
+    call_once!(call, meta, CoordinatesClient<_>, update, UpdateRequest { update: Some(update) })?;
     Ok(Reply::empty())
 }

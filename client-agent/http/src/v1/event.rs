@@ -11,7 +11,7 @@ use causeway_proto::meta::MAX_WAIT;
 use http::HeaderValue;
 use serde::Serialize;
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::params;
 use crate::message::reply::{INDEX, Reply};
@@ -60,7 +60,7 @@ pub(crate) async fn fire(call: &Call<'_>) -> Result<Reply, Failure> {
     let refused = |e: causeway_agent::events::EventError| Failure::internal(e.to_string());
     Events::check(&event).map_err(refused)?;
     if meta.datacenter.is_some() {
-        ask!(call, meta, EventsClient<_>, fire, FireRequest { event: Some(to_message(&event)) })?;
+        call_once!(call, meta, EventsClient<_>, fire, FireRequest { event: Some(to_message(&event)) })?;
     } else {
         call.ctx.events.fire(event.clone()).await.map_err(refused)?;
     }
@@ -85,9 +85,10 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
             }
         }
     };
-    let (found, who) = call.while_allowed(tokio::time::timeout(wait, another), |_| Ok(())).await?;
+    let (found, identity) = call.while_allowed(tokio::time::timeout(wait, another), |_| Ok(())).await?;
     let (events, index) = found.unwrap_or_else(|_| call.ctx.events.watch().borrow().list(name));
-    let seen = |event: &Event| who.as_ref().is_none_or(|who| who.authorizer.event(&event.name, Access::Read));
+    let seen =
+        |event: &Event| identity.as_ref().is_none_or(|identity| identity.authorizer.event(&event.name, Access::Read));
     let left_out = events.iter().any(|event| !seen(event));
     let events: Vec<_> = events.into_iter().filter(|event| seen(event)).collect();
     let mut reply = call.json(&Seq(events.iter().map(|event| EventJson::from(&**event))))?;

@@ -27,7 +27,7 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::call::backend::{FederationBackend, Finding, TokenPurpose, TokenRequest};
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -46,10 +46,10 @@ pub(crate) fn state(state: SiteState) -> &'static str {
     }
 }
 
-pub(crate) fn shown(status: &SiteStatus) -> Option<DatacenterStatus> {
-    let site = status.site.as_ref()?;
+pub(crate) fn status_document(status: &SiteStatus) -> Option<DatacenterStatus> {
+    let record = status.site.as_ref()?;
     Some(DatacenterStatus {
-        datacenter: site.datacenter.clone(),
+        datacenter: record.datacenter.clone(),
         local: status.local,
         state: if status.local { "linked" } else { state(status.state()) }.to_owned(),
         since_ms: status.since_ms,
@@ -57,14 +57,14 @@ pub(crate) fn shown(status: &SiteStatus) -> Option<DatacenterStatus> {
         clock_skew_ms: status.clock_skew_ms,
         path: status.path.clone(),
         last_error: status.last_error.clone(),
-        gateways: site
+        gateways: record
             .gateways
             .iter()
             .map(|g| Gateway { name: g.name.clone(), addresses: g.addresses.clone() })
             .collect(),
-        servers: site.servers.iter().map(|s| s.name.clone()).collect(),
-        neighbours: site.neighbours.clone(),
-        catalogue: site.catalog.map(|c| CatalogSummary {
+        servers: record.servers.iter().map(|s| s.name.clone()).collect(),
+        neighbours: record.neighbours.clone(),
+        catalogue: record.catalog.map(|c| CatalogSummary {
             index: c.index,
             digest: format!("{:016x}", c.digest),
             services: c.services,
@@ -91,17 +91,17 @@ fn candidate(c: &Candidate) -> CandidatePath {
 }
 
 /// Asks the gateway in this process, else one of this datacenter.
-async fn ask_sites(call: &Call<'_>) -> Result<SitesReply, Failure> {
+async fn query_datacenters(call: &Call<'_>) -> Result<SitesReply, Failure> {
     if let Some(port) = &call.ctx.federation {
         return Ok(port.sites());
     }
     let meta = Meta { datacenter: None, ..call.meta()? };
-    Ok(ask!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0)
+    Ok(call_once!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0)
 }
 
-pub(crate) async fn sites(call: &Call<'_>) -> Result<Reply, Failure> {
-    let reply = ask_sites(call).await?;
-    call.json(&Seq(reply.sites.iter().filter_map(shown)))
+pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
+    let reply = query_datacenters(call).await?;
+    call.json(&Seq(reply.sites.iter().filter_map(status_document)))
 }
 
 fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure> {
@@ -170,17 +170,17 @@ pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
-    let wanted = Some(call.rest.clone()).filter(|name| !name.is_empty());
+    let selected = Some(call.rest.clone()).filter(|name| !name.is_empty());
     let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Reach::list).unwrap_or_default();
     let own = &call.ctx.info.datacenter;
-    let connections = connections::findings(own, &listed, wanted.as_deref());
+    let connections = connections::findings(own, &listed, selected.as_deref());
     let look = async {
         match &call.ctx.federation {
-            Some(port) => Ok(port.doctor(wanted.clone()).await?),
-            None => examine(call, wanted.clone().unwrap_or_default()).await,
+            Some(port) => Ok(port.doctor(selected.clone()).await?),
+            None => examine(call, selected.clone().unwrap_or_default()).await,
         }
     };
-    let other = wanted.as_deref().filter(|name| !name.eq_ignore_ascii_case(own));
+    let other = selected.as_deref().filter(|name| !name.eq_ignore_ascii_case(own));
     let there = async {
         match other {
             Some(name) => replication(call, Some(name.to_owned())).await.ok(),
@@ -189,7 +189,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let meta = Meta { datacenter: None, ..call.meta()? };
     // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
-    let renewal = async { Some(renewal::finding(call, &ask_sites(call).await.ok()?.sites).await) };
+    let renewal = async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.sites).await) };
     let (looked, here, there, replicas, renewal) = tokio::join!(
         look,
         replication(call, None),
@@ -231,8 +231,8 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn replication(call: &Call<'_>, datacenter: Option<String>) -> Result<ReplicationReply, Status> {
     let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
     let mut client = AclClient::new(call.channel());
-    let asked = client.replication(meta.request(ReplicationRequest {}));
-    let answered = tokio::time::timeout(SERVERS_TIMEOUT, asked).await;
+    let pending = client.replication(meta.request(ReplicationRequest {}));
+    let answered = tokio::time::timeout(SERVERS_TIMEOUT, pending).await;
     answered.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))).map(tonic::Response::into_inner)
 }
 
@@ -262,14 +262,14 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
 }
 
 fn peer(status: &SiteStatus) -> Option<Peering> {
-    let site = status.site.as_ref().filter(|_| !status.local && status.state() != SiteState::Left)?;
+    let record = status.site.as_ref().filter(|_| !status.local && status.state() != SiteState::Left)?;
     Some(Peering {
-        id: site.datacenter.clone(),
-        name: site.datacenter.clone(),
+        id: record.datacenter.clone(),
+        name: record.datacenter.clone(),
         state: if status.state() == SiteState::Linked { "ACTIVE" } else { "FAILING" }.to_owned(),
-        peer_id: site.datacenter.clone(),
-        peer_server_addresses: site.gateways.iter().flat_map(|g| g.addresses.iter().cloned()).collect(),
-        remote: PeeringRemote { datacenter: site.datacenter.clone() },
+        peer_id: record.datacenter.clone(),
+        peer_server_addresses: record.gateways.iter().flat_map(|g| g.addresses.iter().cloned()).collect(),
+        remote: PeeringRemote { datacenter: record.datacenter.clone() },
     })
 }
 
@@ -277,7 +277,7 @@ fn peer(status: &SiteStatus) -> Option<Peering> {
 async fn peers(call: &Call<'_>) -> Result<SitesReply, Failure> {
     let members = call.ctx.members.members();
     let has_gateway = call.ctx.federation.is_some() || members.iter().any(|member| member.gateway_addr().is_some());
-    if has_gateway { ask_sites(call).await } else { Ok(SitesReply::default()) }
+    if has_gateway { query_datacenters(call).await } else { Ok(SitesReply::default()) }
 }
 
 pub(crate) async fn peerings(call: &Call<'_>) -> Result<Reply, Failure> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use causeway_agent::failover::{ClientFailover, Failover, FailoverQuery};
 use causeway_api::filter_fields;
-use causeway_api::render::{CheckJson, ServiceHealthJson, Site};
+use causeway_api::render::{CheckJson, Rendering, ServiceHealthJson};
 use causeway_proto::access::Access;
 use causeway_proto::catalog::ServiceHealth;
 use causeway_proto::health::health_client::HealthClient;
@@ -81,13 +81,13 @@ fn instances<E: Borrow<ServiceHealth>>(
     entries: &[E],
     only_passing: bool,
     options: &Options,
-    site: Site<'_>,
+    rendering: Rendering<'_>,
 ) -> Result<Reply, Failure> {
     let entries = entries
         .iter()
         .map(Borrow::borrow)
         .filter(|entry| !only_passing || passing(entry))
-        .filter_map(|entry| ServiceHealthJson::new(entry, site));
+        .filter_map(|entry| ServiceHealthJson::new(entry, rendering));
     call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_HEALTH)
 }
 
@@ -101,7 +101,7 @@ struct HealthQuery {
 
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
-    let wanted = HealthQuery {
+    let query = HealthQuery {
         name: call.named("Missing service name")?.to_owned(),
         only_passing: call.params.flag("passing")?,
         tags: call.params.all("tag").map(str::to_owned).collect(),
@@ -111,23 +111,23 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     // A request that names a datacenter does not fail over.
     match &call.ctx.failover {
         Some(failover) if any || call.params.get("dc").is_empty() => {
-            ask_with_failover(call, failover, &wanted, options, any).await
+            query_with_failover(call, failover, &query, options, any).await
         }
-        _ => ask_datacenter(call, &wanted, options, None).await.map(|found| found.0),
+        _ => query_datacenter(call, &query, options, None).await.map(|found| found.0),
     }
 }
 
 /// Asks the datacenter in the options. Returns the response, and whether any instance satisfies `fit`.
-async fn ask_datacenter(
+async fn query_datacenter(
     call: &Call<'_>,
-    wanted: &HealthQuery,
+    query: &HealthQuery,
     mut options: Options,
     fit: Option<&(dyn Fn(&ServiceHealth) -> bool + Sync)>,
 ) -> Result<(Reply, bool), Failure> {
-    let HealthQuery { name, only_passing, tags, node_meta } = wanted;
+    let HealthQuery { name, only_passing, tags, node_meta } = query;
     if let Some(found) = view::service(call, name, tags, node_meta, &options).await? {
-        let site = call.site_of(&options.meta, name, !found.instances.is_empty()).await;
-        let reply = instances(call, &found.instances, *only_passing, &options, site)?;
+        let rendering = call.rendering_of_service(&options.meta, name, !found.instances.is_empty()).await;
+        let reply = instances(call, &found.instances, *only_passing, &options, rendering)?;
         return Ok((view::headed(reply, &found, &options), true));
     }
     let request = ServiceHealthRequest {
@@ -141,8 +141,8 @@ async fn ask_datacenter(
         None => Box::pin(from_server(call, &mut options, request)).await?,
     };
     let fits = fit.is_none_or(|fit| reply.instances.iter().any(fit));
-    let site = call.site_of(&options.meta, name, !reply.instances.is_empty()).await;
-    Ok((headed(instances(call, &reply.instances, *only_passing, &options, site)?, &answer, &options), fits))
+    let rendering = call.rendering_of_service(&options.meta, name, !reply.instances.is_empty()).await;
+    Ok((headed(instances(call, &reply.instances, *only_passing, &options, rendering)?, &answer, &options), fits))
 }
 
 /// The response of a server in this process, if it is as fresh as requested.
@@ -177,39 +177,39 @@ pub(super) async fn client_failover(
     }
 
     // A token that does not exist gets no views: whichever datacenter is asked refuses it.
-    let who = acls.resolve(token.as_deref()).await.ok()?;
-    let is_visible = service.is_none_or(|name| who.authorizer.service(name, Access::Read));
+    let identity = acls.resolve(token.as_deref()).await.ok()?;
+    let is_visible = service.is_none_or(|name| identity.authorizer.service(name, Access::Read));
     (!is_visible || !failover.sees_all_of(service)).then(|| failover.for_token(token))
 }
 
 /// Asks the datacenter that currently answers for the service. A blocking query returns when that changes.
-async fn ask_with_failover(
+async fn query_with_failover(
     call: &Call<'_>,
     failover: &Failover,
-    wanted: &HealthQuery,
+    query: &HealthQuery,
     mut options: Options,
     any: bool,
 ) -> Result<Reply, Failure> {
-    let lower = wanted.name.to_lowercase();
-    let mut tags: Vec<String> = wanted.tags.iter().map(|tag| tag.to_lowercase()).collect();
+    let lower = query.name.to_lowercase();
+    let mut tags: Vec<String> = query.tags.iter().map(|tag| tag.to_lowercase()).collect();
     tags.sort();
-    let asked = FailoverQuery { name: &lower, tags: &tags, strict: wanted.only_passing, any };
-    let own = match call.ctx.acls.is_some() && failover.applies_to(asked) {
+    let failover_query = FailoverQuery { name: &lower, tags: &tags, strict: query.only_passing, any };
+    let own = match call.ctx.acls.is_some() && failover.applies_to(failover_query) {
         // Boxed to keep the future of other requests small.
-        true => Box::pin(client_failover(call, failover, Some(&wanted.name))).await,
+        true => Box::pin(client_failover(call, failover, Some(&query.name))).await,
         false => None,
     };
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let fit: &(dyn Fn(&ServiceHealth) -> bool + Sync) =
-        &|instance: &ServiceHealth| failover.is_suitable(asked, instance);
+        &|instance: &ServiceHealth| failover.is_suitable(failover_query, instance);
     options.meta.datacenter = None;
-    let mut pick = failover.decide(asked, failover.deadline(CHOICE_TIMEOUT)).await;
+    let mut pick = failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await;
     let min_index = options.meta.min_index;
     // Clients choose their own timeouts by `wait`.
     let wait = if min_index > 0 { options.meta.wait_time(0.0) } else { Duration::ZERO };
     let end = failover.deadline(wait.min(TAKEOVER_TIMEOUT));
     // A client that has followed a failover keeps getting indexes with a turn, so that they do not fall when the service comes back.
-    let has_turn = (1..TURNS).contains(&(min_index >> INDEX_BITS));
+    let has_turn = (1..TURN_COUNT).contains(&(min_index >> INDEX_BITS));
     for _ in 0..MAX_FAILOVERS {
         let blocking = options.meta.min_index > 0;
         // Without a turn, either no failover is configured, or no datacenter has the service yet. Only the former has a guard.
@@ -228,9 +228,9 @@ async fn ask_with_failover(
             }
         }
         let reply = tokio::select! {
-            reply = ask_datacenter(call, wanted, there_options, may_move.then_some(fit)) => reply,
-            () = failover.moved(asked, &pick), if blocking => {
-                pick = failover.decide(asked, failover.deadline(CHOICE_TIMEOUT)).await;
+            reply = query_datacenter(call, query, there_options, may_move.then_some(fit)) => reply,
+            () = failover.moved(failover_query, &pick), if blocking => {
+                pick = failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await;
                 options.meta.min_index = 0;
                 continue;
             }
@@ -242,9 +242,10 @@ async fn ask_with_failover(
         let next = match gone_at {
             // Boxed to keep the future small: few requests wait for it.
             Some(index) => {
-                Box::pin(failover.settle(asked, &pick, index, end.max(failover.deadline(SETTLE_TIMEOUT)))).await
+                Box::pin(failover.settle(failover_query, &pick, index, end.max(failover.deadline(SETTLE_TIMEOUT))))
+                    .await
             }
-            None if pick.turn.is_some() => failover.decide(asked, failover.deadline(CHOICE_TIMEOUT)).await,
+            None if pick.turn.is_some() => failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await,
             None => return reply.map(|(reply, _)| reply),
         };
         if next.turn.is_some() && next.site != pick.site {
@@ -254,7 +255,7 @@ async fn ask_with_failover(
         }
         if let Some(index) = gone_at
             && blocking
-            && failover.is_back(asked, &pick, index)
+            && failover.is_back(failover_query, &pick, index)
         {
             options.meta.min_index = 0;
             continue;
@@ -262,12 +263,12 @@ async fn ask_with_failover(
         let Some(turn) = pick.turn else { return reply.map(|(reply, _)| reply) };
         if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
             // The index is from another agent, or from before a restart. A client that keeps its highest index must not spin.
-            tokio::time::sleep(wait.min(FOREIGN_INDEX_PAUSE)).await;
+            tokio::time::sleep(wait.min(FOREIGN_INDEX_DELAY)).await;
         }
-        let site = pick.site.as_deref().unwrap_or(failover.datacenter());
+        let datacenter = pick.site.as_deref().unwrap_or(failover.datacenter());
         return reply.map(|(reply, _)| {
             let reply = if pick.site.is_some() || has_turn { outer_index(reply, turn) } else { reply };
-            reply.header(DATACENTER, site)
+            reply.header(DATACENTER, datacenter)
         });
     }
     Err(Failure::of(Reason::Unreachable, "the service fails over between datacenters too fast to answer; retry"))
@@ -287,9 +288,9 @@ fn copy(options: &Options) -> Options {
 /// exactly.
 const INDEX_BITS: u32 = 40;
 /// Delay of the response to an index of a turn that this agent has not reached.
-const FOREIGN_INDEX_PAUSE: Duration = Duration::from_secs(1);
+const FOREIGN_INDEX_DELAY: Duration = Duration::from_secs(1);
 /// Number of distinct turns.
-const TURNS: u64 = 1 << 13;
+const TURN_COUNT: u64 = 1 << 13;
 
 /// The other datacenter's index, if the client's index is from this turn.
 fn inner_index(index: u64, turn: u64) -> Option<u64> {
@@ -298,7 +299,7 @@ fn inner_index(index: u64, turn: u64) -> Option<u64> {
 
 /// Never 0: those bits are 0 in indexes of the local datacenter.
 fn turn_bits(turn: u64) -> u64 {
-    1 + turn % (TURNS - 1)
+    1 + turn % (TURN_COUNT - 1)
 }
 
 /// Makes the index valid in this turn only, so that blocking queries with an index of another turn or datacenter return at once.

@@ -15,14 +15,14 @@ use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Rights of all datacenters in this one, or, with `?dc=`, those of this one there.
 pub(crate) async fn exports(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (reply, _) = ask!(call, meta, StatusClient<_>, exports, ExportsRequest::default())?;
+    let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, ExportsRequest::default())?;
     let rules = reply.rules.iter().map(Export::from).collect();
     call.json(&Exports { datacenter: reply.datacenter, open: reply.open, rules })
 }
@@ -47,7 +47,7 @@ impl<'a> From<&'a Reader> for ReaderJson<'a> {
 pub(crate) async fn readers(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let request = ExportsRequest { readers_of: call.named("Missing service name")?.to_owned(), alone: false };
-    let (reply, _) = ask!(call, meta, StatusClient<_>, exports, request)?;
+    let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, request)?;
     call.json(&Seq(reply.readers.iter().map(ReaderJson::from)))
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     let own = super::health::client_failover(call, failover, None).await;
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let RemoteServices { mut found, unasked } = failover.elsewhere(failover.deadline(LOOKUP_TIMEOUT)).await;
-    let is_seen = |service: &str| call.may(|who| who.service(service, Access::Read));
+    let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));
     found.retain(|(service, _)| is_seen(service));
     let unasked = unasked.iter().filter(|service| is_seen(service)).count();
     let reply = call.json(&Seq(found.iter().map(|(service, datacenter)| RemoteServiceJson { service, datacenter })))?;
@@ -78,6 +78,6 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (reply, _) = ask!(call, meta, StatusClient<_>, replication, ReplicationRequest {})?;
+    let (reply, _) = call_once!(call, meta, StatusClient<_>, replication, ReplicationRequest {})?;
     call.json(&reply.copies.iter().map(Replica::from).collect::<Vec<_>>())
 }

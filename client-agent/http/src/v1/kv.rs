@@ -10,7 +10,7 @@ use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use http::{HeaderName, Method, StatusCode, header};
 
-use crate::call::{Call, MAX_RESPONSE, once, read};
+use crate::call::{Call, MAX_RESPONSE_BYTES, once, read};
 use crate::message::failure::Failure;
 use crate::message::params::Options;
 use crate::message::reply::Reply;
@@ -165,7 +165,7 @@ async fn apply(call: &Call<'_>, meta: &Meta, request: ApplyRequest) -> Result<Re
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = KvClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
+        let mut client = KvClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Box::pin(client.apply(meta.request(request))).await
     };
     let (reply, _) = once(meta, written).await?;

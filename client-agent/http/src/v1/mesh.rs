@@ -17,21 +17,21 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Index of all responses, which never change.
-const INDEX: u64 = 1;
+const CONSTANT_INDEX: u64 = 1;
 
 /// Answers a read. Nothing ever changes, so a blocking query always times out.
 async fn unchanging(call: &Call<'_>, value: &(impl Serialize + ?Sized)) -> Result<Reply, Failure> {
     let options = call.options()?;
-    if options.meta.min_index >= INDEX {
+    if options.meta.min_index >= CONSTANT_INDEX {
         tokio::time::sleep(options.meta.wait_time(0.0)).await;
     }
-    let answer = AnswerMeta { index: INDEX, known_leader: true, ..AnswerMeta::default() };
+    let answer = AnswerMeta { index: CONSTANT_INDEX, known_leader: true, ..AnswerMeta::default() };
     Ok(headed(call.json(value)?, &answer, &options))
 }
 
 /// Refuses a request that needs a service mesh. Clients without the right get Consul's refusal, others the reason.
 pub(crate) async fn refuse(call: &Call<'_>) -> Result<Reply, Failure> {
-    if !call.may(|who| who.operator(Access::Write)) {
+    if !call.may(|authorizer| authorizer.operator(Access::Write)) {
         call.must_write_service(&call.rest)?;
     }
     let what = match *call.method {
@@ -74,8 +74,8 @@ pub(crate) async fn roots(call: &Call<'_>) -> Result<Reply, Failure> {
                 "Active": true,
                 "PrivateKeyType": "ec",
                 "PrivateKeyBits": 256,
-                "CreateIndex": INDEX,
-                "ModifyIndex": INDEX,
+                "CreateIndex": CONSTANT_INDEX,
+                "ModifyIndex": CONSTANT_INDEX,
             }],
         }),
     )
@@ -89,18 +89,18 @@ pub(crate) async fn intentions(call: &Call<'_>) -> Result<Reply, Failure> {
 
 /// Below `/v1/connect/intentions/`: no intention exists.
 pub(crate) async fn intention(call: &Call<'_>) -> Result<Reply, Failure> {
-    let given = |names: &[&str]| match names.iter().find(|name| call.params.get(name).is_empty()) {
+    let require = |names: &[&str]| match names.iter().find(|name| call.params.get(name).is_empty()) {
         Some(name) => Err(Failure::internal(format!("required query parameter '{name}' not set"))),
         None => Ok(()),
     };
     match (call.method, call.rest.as_str()) {
         (&Method::GET, "check") => {
-            given(&["source", "destination"])?;
+            require(&["source", "destination"])?;
             // Without intentions, the default policy of access control decides.
             unchanging(call, &json!({ "Allowed": call.ctx.info.acl_default_policy != "deny" })).await
         }
         (&Method::GET, "match") => {
-            given(&["by", "name"])?;
+            require(&["by", "name"])?;
             let names = call.params.all("name").map(|name| (name.to_owned(), serde_json::Value::Null));
             unchanging(call, &names.collect::<serde_json::Map<_, _>>()).await
         }
@@ -119,7 +119,7 @@ pub(crate) async fn chain(call: &Call<'_>) -> Result<Reply, Failure> {
     let service = call.named("Missing chain name")?;
     call.must_read_service(service)?;
     let datacenter = match call.params.get("compile-dc") {
-        "" => call.site(&meta).datacenter,
+        "" => call.rendering(&meta).datacenter,
         named => named,
     };
     let trust = &root().map_err(|error| Failure::internal(error.to_string()))?.trust_domain;

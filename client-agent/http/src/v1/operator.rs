@@ -17,7 +17,7 @@ use causeway_proto::operator::{RemovePeerRequest, TransferLeaderRequest, UsageRe
 use causeway_proto::status::RaftConfigurationRequest;
 use causeway_proto::status::status_client::StatusClient;
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -27,7 +27,7 @@ pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure
     if !call.params.has("stale") {
         meta.consistency = causeway_proto::meta::Consistency::Consistent;
     }
-    let (reply, _) = ask!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
+    let (reply, _) = call_once!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
     let servers = reply.servers.iter().map(|server| RaftServer {
         id: server.id.clone(),
         node: server.node.clone(),
@@ -57,7 +57,7 @@ pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
         return Err(Failure::internal(format!("{what} \"\" was not found in the Raft configuration")));
     }
     let meta = call.meta()?;
-    ask!(call, meta, OperatorClient<_>, remove_peer, RemovePeerRequest { id, address })?;
+    call_once!(call, meta, OperatorClient<_>, remove_peer, RemovePeerRequest { id, address })?;
     Ok(Reply::empty())
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn feature(call: &Call<'_>) -> Result<Reply, Failure> {
 pub(crate) async fn transfer_leader(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let request = TransferLeaderRequest { id: call.params.get("id").to_owned() };
-    ask!(call, meta, OperatorClient<_>, transfer_leader, request)?;
+    call_once!(call, meta, OperatorClient<_>, transfer_leader, request)?;
     call.json(&serde_json::json!({"Success": true}))
 }
 
@@ -84,7 +84,7 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let mut metas = vec![meta.clone()];
     if call.params.flag("global")? {
-        let (all, _) = ask!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?;
+        let (all, _) = call_once!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?;
         let own = &call.ctx.info.datacenter;
         metas = all
             .datacenters
@@ -97,17 +97,17 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let (mut usage, mut index, mut known_leader) = (BTreeMap::new(), 0, true);
     for meta in metas {
-        let (reply, answer) = ask!(call, meta, OperatorClient<_>, usage, UsageRequest {})?;
+        let (reply, answer) = call_once!(call, meta, OperatorClient<_>, usage, UsageRequest {})?;
         index = index.max(answer.index);
         known_leader &= answer.known_leader;
-        let site = DatacenterUsage {
+        let counts = DatacenterUsage {
             services: reply.services,
             service_instances: reply.instances,
             connect_service_instances: MESH.iter().map(|kind| ((*kind).to_owned(), 0)).collect(),
             billable_service_instances: reply.billable,
             nodes: reply.nodes,
         };
-        usage.insert(reply.datacenter, site);
+        usage.insert(reply.datacenter, counts);
     }
     call.json(&Usage {
         usage,

@@ -2,7 +2,7 @@
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
-use causeway_api::render::{CheckJson, NodeJson, Seq, ServiceJson, Site};
+use causeway_api::render::{CheckJson, NodeJson, Rendering, Seq, ServiceJson};
 use causeway_proto::catalog::{ServiceHealth, StringList};
 use causeway_proto::meta::Consistency;
 use causeway_proto::query::queries_client::QueriesClient;
@@ -14,7 +14,7 @@ use http::{HeaderName, Method, StatusCode};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use crate::call::{Call, ask, headed, read};
+use crate::call::{Call, call_once, headed, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -80,7 +80,7 @@ fn service(f: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
     })
 }
 
-pub(crate) fn decoded(body: &[u8]) -> Result<PreparedQuery, DecodeError> {
+pub(crate) fn decode_body(body: &[u8]) -> Result<PreparedQuery, DecodeError> {
     let value = decode::parse(body)?;
     let f = Fields::of(&value, false)?;
     f.only(&["ID", "Name", "Session", "Token", "Template", "Service", "DNS", "CreateIndex", "ModifyIndex"])?;
@@ -267,9 +267,9 @@ fn checks<S: Serializer>(checks: &&[causeway_proto::catalog::Check], s: S) -> Re
 }
 
 impl<'a> InstanceJson<'a> {
-    fn new(entry: &'a ServiceHealth, site: Site<'a>) -> Option<Self> {
-        let service = ServiceJson { service: entry.service.as_ref()?, site, tags_null: true };
-        Some(Self { node: NodeJson(entry.node.as_ref()?, site), service, checks: &entry.checks })
+    fn new(entry: &'a ServiceHealth, rendering: Rendering<'a>) -> Option<Self> {
+        let service = ServiceJson { service: entry.service.as_ref()?, rendering, tags_null: true };
+        Some(Self { node: NodeJson(entry.node.as_ref()?, rendering), service, checks: &entry.checks })
     }
 }
 
@@ -290,10 +290,10 @@ struct Id<'a> {
 /// `/v1/query`.
 pub(crate) async fn all(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::POST {
-        let query = decoded(&call.body).map_err(malformed)?;
+        let query = decode_body(&call.body).map_err(malformed)?;
         let meta = call.meta()?;
         let request = ApplyRequest { verb: Verb::Create.into(), query: Some(query) };
-        let (reply, _) = ask!(call, meta, QueriesClient<_>, apply, request)?;
+        let (reply, _) = call_once!(call, meta, QueriesClient<_>, apply, request)?;
         return call.json(&Id { id: &reply.id });
     }
     let mut options = call.options()?;
@@ -326,11 +326,11 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let mut query = PreparedQuery::default();
     if verb == Verb::Update && !call.body.is_empty() {
-        query = decoded(&call.body).map_err(malformed)?;
+        query = decode_body(&call.body).map_err(malformed)?;
     }
     query.id = id;
     let meta = call.meta()?;
-    ask!(call, meta, QueriesClient<_>, apply, ApplyRequest { verb: verb.into(), query: Some(query) })?;
+    call_once!(call, meta, QueriesClient<_>, apply, ApplyRequest { verb: verb.into(), query: Some(query) })?;
     Ok(Reply::empty())
 }
 
@@ -361,10 +361,10 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
     let (reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, request)?;
     let own = &call.ctx.info.datacenter;
     let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
-    let site = Site { datacenter: &reply.datacenter, translate, virtual_address: None };
+    let rendering = Rendering { datacenter: &reply.datacenter, translate, virtual_address: None };
     let shown = call.json(&ExecuteJson {
         service: &reply.service,
-        nodes: reply.instances.iter().filter_map(|entry| InstanceJson::new(entry, site)).collect(),
+        nodes: reply.instances.iter().filter_map(|entry| InstanceJson::new(entry, rendering)).collect(),
         dns: DnsJson { ttl: &reply.dns_ttl },
         datacenter: &reply.datacenter,
         failovers: reply.failovers,
@@ -395,7 +395,7 @@ mod tests {
     fn peers_among_targets_are_datacenters() {
         let targets = |targets: &str| {
             let body = format!(r#"{{"Service":{{"Service":"web","Failover":{{"Targets":[{targets}]}}}}}}"#);
-            decoded(body.as_bytes()).unwrap().service.unwrap().failover.unwrap().targets
+            decode_body(body.as_bytes()).unwrap().service.unwrap().failover.unwrap().targets
         };
         let target = |datacenter: &str, peer: &str| Target { datacenter: datacenter.into(), peer: peer.into() };
         assert_eq!(targets(r#"{"Peer":"dc2"},{"Datacenter":"dc3"}"#), [target("dc2", ""), target("dc3", "")]);

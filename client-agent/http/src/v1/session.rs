@@ -13,7 +13,7 @@ use causeway_util::duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -50,7 +50,7 @@ fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, DecodeError> {
         .collect()
 }
 
-pub(crate) fn decoded(body: &[u8], own_node: &str) -> Result<Session, Failure> {
+pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failure> {
     let none = Value::Object(serde_json::Map::new());
     let value = if body.is_empty() { none } else { decode::parse(body).map_err(malformed)? };
     let fields = Fields::of(&value, false).map_err(malformed)?;
@@ -91,16 +91,16 @@ pub(crate) fn decoded(body: &[u8], own_node: &str) -> Result<Session, Failure> {
 
 pub(crate) async fn create(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let session = decoded(&call.body, &call.ctx.info.node_name)?;
+    let session = decode_body(&call.body, &call.ctx.info.node_name)?;
     let request = CreateRequest { session: Some(session) };
-    let (reply, _) = ask!(call, meta, SessionsClient<_>, create, request)?;
+    let (reply, _) = call_once!(call, meta, SessionsClient<_>, create, request)?;
     call.json(&Id { id: &reply.id })
 }
 
 pub(crate) async fn destroy(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let request = DestroyRequest { id: call.named("Missing session")?.to_owned() };
-    ask!(call, meta, SessionsClient<_>, destroy, request)?;
+    call_once!(call, meta, SessionsClient<_>, destroy, request)?;
     call.json(&true)
 }
 
@@ -111,7 +111,7 @@ fn list_of(call: &Call<'_>, reply: &SessionsReply) -> Result<Reply, Failure> {
 pub(crate) async fn renew(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let id = call.named("Missing session")?.to_owned();
-    let (reply, _) = ask!(call, meta, SessionsClient<_>, renew, RenewRequest { id: id.clone() })?;
+    let (reply, _) = call_once!(call, meta, SessionsClient<_>, renew, RenewRequest { id: id.clone() })?;
     if reply.sessions.is_empty() {
         return Err(Failure::not_found(format!("Session id '{id}' not found")));
     }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn sessions_have_defaults() {
-        let session = decoded(b"", "s1").unwrap();
+        let session = decode_body(b"", "s1").unwrap();
         assert_eq!((session.node.as_str(), session.behavior.as_str()), ("s1", "release"));
         assert_eq!((session.lock_delay_ms, session.ttl_ms), (15_000, 0));
         assert_eq!(session.node_checks, ["serfHealth"]);
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn sessions_as_clients_write_them() {
-        let of = |text: &str| decoded(text.as_bytes(), "s1").unwrap();
+        let of = |text: &str| decode_body(text.as_bytes(), "s1").unwrap();
         let s =
             of(r#"{"name":"s","ttl":"20s","lockdelay":"0.001s","behavior":"delete","serviceChecks":[{"ID":"a"},"b"]}"#);
         assert_eq!((s.ttl_ms, s.lock_delay_ms, s.behavior.as_str()), (20_000, 1, "delete"));
@@ -172,7 +172,7 @@ mod tests {
             ("{", 400, "Request decode failed: unexpected EOF"),
             (r#"{"TTL":"x"}"#, 500, "Session TTL 'x' invalid: time: invalid duration \"x\""),
         ] {
-            let failure = decoded(text.as_bytes(), "s1").unwrap_err();
+            let failure = decode_body(text.as_bytes(), "s1").unwrap_err();
             assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
         }
     }

@@ -2,7 +2,7 @@
 
 use causeway_agent::acl::AclError;
 use causeway_api::archive;
-use causeway_api::archive::{MAX_STATE, Meta};
+use causeway_api::archive::{MAX_STATE_BYTES, Meta};
 use causeway_proto::access::ANONYMOUS_SECRET;
 use causeway_proto::acl::item::Item;
 use causeway_proto::command::SnapshotRecord;
@@ -15,12 +15,12 @@ use causeway_proto::status::status_client::StatusClient;
 use http::{HeaderValue, Method, header};
 use prost::Message as _;
 
-use crate::call::{Call, acl_failure, ask, once};
+use crate::call::{Call, acl_failure, call_once, once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Size of the pieces in which a state is restored.
-const PIECE: usize = 512 << 10;
+const RESTORE_CHUNK_BYTES: usize = 512 << 10;
 
 pub(crate) async fn snapshot(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::PUT { restore(call).await } else { save(call).await }
@@ -29,17 +29,17 @@ pub(crate) async fn snapshot(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let mut client = SnapshotsClient::new(call.channel());
-    let (mut pieces, answer) = once(&options.meta, client.save(options.meta.request(SaveRequest {}))).await?;
+    let (mut chunks, answer) = once(&options.meta, client.save(options.meta.request(SaveRequest {}))).await?;
     let remote = options.meta.datacenter.is_some();
     let (mut state, mut at, mut whole) = (Vec::new(), SavedAt::default(), false);
     loop {
         // The timeout applies to each piece.
-        let piece = once(&options.meta, async { pieces.message().await.map(tonic::Response::new) }).await;
-        let Some(piece) = piece.map(|(piece, _)| piece)? else { break };
-        state.extend_from_slice(&piece.bytes);
-        at = piece.at.unwrap_or(at);
-        whole |= piece.size == state.len() as u64 && piece.size > 0;
-        if state.len() as u64 > MAX_STATE {
+        let chunk = once(&options.meta, async { chunks.message().await.map(tonic::Response::new) }).await;
+        let Some(chunk) = chunk.map(|(chunk, _)| chunk)? else { break };
+        state.extend_from_slice(&chunk.bytes);
+        at = chunk.at.unwrap_or(at);
+        whole |= chunk.size == state.len() as u64 && chunk.size > 0;
+        if state.len() as u64 > MAX_STATE_BYTES {
             return Err(Failure::internal("the state is larger than a snapshot may be (1 GiB)"));
         }
     }
@@ -67,7 +67,7 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
         Err(error) => {
             // An unreachable datacenter matters more than a damaged file.
             if meta.datacenter.is_some() {
-                ask!(call, meta, StatusClient<_>, leader, LeaderRequest {})?;
+                call_once!(call, meta, StatusClient<_>, leader, LeaderRequest {})?;
             }
             return Err(Failure::internal(error.to_string()));
         }
@@ -75,11 +75,11 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
     if let Some(datacenter) = &meta.datacenter {
         check_secrets(call, datacenter, &state).await?;
     }
-    let (id, count) = (call.trace_id(), state.len().div_ceil(PIECE));
-    for (i, bytes) in state.chunks(PIECE).enumerate() {
-        let (offset, last) = ((i * PIECE) as u64, i + 1 == count);
+    let (id, count) = (call.trace_id(), state.len().div_ceil(RESTORE_CHUNK_BYTES));
+    for (i, bytes) in state.chunks(RESTORE_CHUNK_BYTES).enumerate() {
+        let (offset, last) = ((i * RESTORE_CHUNK_BYTES) as u64, i + 1 == count);
         let request = RestoreRequest { id: id.clone(), offset, bytes: bytes.to_vec(), last };
-        ask!(call, meta, SnapshotsClient<_>, restore, request)?;
+        call_once!(call, meta, SnapshotsClient<_>, restore, request)?;
     }
     if count == 0 {
         return Err(Failure::internal("failed to read snapshot file: state.bin is empty"));

@@ -2,7 +2,7 @@
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
-use causeway_api::render::{CheckJson, EntryJson, NodeJson, Seq, ServiceJson, Site};
+use causeway_api::render::{CheckJson, EntryJson, NodeJson, Rendering, Seq, ServiceJson};
 use causeway_proto::kv::Entry;
 use causeway_proto::registration;
 use causeway_proto::txn::txn_client::TxnClient;
@@ -10,7 +10,7 @@ use causeway_proto::txn::{CheckOp, KvOp, NodeOp, Op, ServiceOp, SessionOp, TxnRe
 use http::StatusCode;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
 use crate::message::reply::{NOTICE, Reply};
 
@@ -78,7 +78,7 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
 }
 
 /// The request, and whether any operation writes.
-pub(crate) fn decoded(body: &[u8], max_value: usize) -> Result<(TxnRequest, bool), Failure> {
+pub(crate) fn decode_body(body: &[u8], max_value: usize) -> Result<(TxnRequest, bool), Failure> {
     let value = decode::parse(body).map_err(malformed)?;
     let list = match &value {
         serde_json::Value::Null => &[],
@@ -116,17 +116,17 @@ pub(crate) fn decoded(body: &[u8], max_value: usize) -> Result<(TxnRequest, bool
     Ok((request, writes))
 }
 
-struct ResultJson<'a>(&'a result::Result, Site<'a>);
+struct ResultJson<'a>(&'a result::Result, Rendering<'a>);
 
 impl Serialize for ResultJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        let Self(result, site) = self;
+        let Self(result, rendering) = self;
         let mut map = s.serialize_map(Some(1))?;
         match result {
             result::Result::Kv(entry) => map.serialize_entry("KV", &EntryJson(entry))?,
-            result::Result::Node(node) => map.serialize_entry("Node", &NodeJson(node, *site))?,
+            result::Result::Node(node) => map.serialize_entry("Node", &NodeJson(node, *rendering))?,
             result::Result::Service(service) => {
-                map.serialize_entry("Service", &ServiceJson { service, site: *site, tags_null: true })?;
+                map.serialize_entry("Service", &ServiceJson { service, rendering: *rendering, tags_null: true })?;
             }
             result::Result::Check(check) => map.serialize_entry("Check", &CheckJson { check, tags_null: true })?,
         }
@@ -147,7 +147,7 @@ impl Serialize for ErrorJson<'_> {
 
 struct ReplyJson<'a> {
     reply: &'a TxnReply,
-    site: Site<'a>,
+    rendering: Rendering<'a>,
     /// Of a read: milliseconds since the server's last contact with the leader, and whether it knows one.
     read: Option<(u64, bool)>,
 }
@@ -157,7 +157,7 @@ impl Serialize for ReplyJson<'_> {
         let mut map = s.serialize_map(None)?;
         if self.reply.errors.is_empty() {
             let results = self.reply.results.iter().filter_map(|r| r.result.as_ref());
-            map.serialize_entry("Results", &Seq(results.map(|r| ResultJson(r, self.site))))?;
+            map.serialize_entry("Results", &Seq(results.map(|r| ResultJson(r, self.rendering))))?;
             map.serialize_entry("Errors", &())?;
         } else {
             map.serialize_entry("Results", &())?;
@@ -174,12 +174,12 @@ impl Serialize for ReplyJson<'_> {
 }
 
 pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
-    let (request, writes) = decoded(&call.body, call.ctx.body_limits.kv_max_value_size)?;
+    let (request, writes) = decode_body(&call.body, call.ctx.body_limits.kv_max_value_size)?;
     let reply = if writes {
         let meta = call.meta()?;
-        let write = async |request| ask!(call, meta, TxnClient<_>, apply, request);
+        let write = async |request| call_once!(call, meta, TxnClient<_>, apply, request);
         let ((reply, _), left_out) = call.register(&meta, request, registration::registers_as_first, write).await?;
-        let body = call.json(&ReplyJson { reply: &reply, site: call.site(&meta), read: None })?;
+        let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&meta), read: None })?;
         let body = match left_out {
             Some(text) => body.header(NOTICE, &text),
             None => body,
@@ -191,7 +191,7 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
         let (reply, answer) = read!(call, &mut options, TxnClient<_>, read, request)?;
         let millis = u64::try_from(answer.last_contact.as_millis()).unwrap_or(u64::MAX);
         let read = Some((millis, answer.known_leader));
-        let body = call.json(&ReplyJson { reply: &reply, site: call.site(&options.meta), read })?;
+        let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&options.meta), read })?;
         (reply.errors.is_empty(), body.contact(&answer))
     };
     Ok(match reply {
@@ -208,7 +208,7 @@ mod tests {
     fn operations_are_read() {
         let body = br#"[{"KV":{"Verb":"set","Key":"t1","Value":"dg==","Flags":3}},{},
             {"Service":{"Verb":"get","Node":"s1","Service":{"ID":"w"}}},{"Session":{"Verb":"delete","Session":{"ID":"x"}}}]"#;
-        let (request, writes) = decoded(body, 100).unwrap();
+        let (request, writes) = decode_body(body, 100).unwrap();
         assert!(writes);
         assert_eq!(request.ops.len(), 3);
         let Some(op::Op::Kv(kv)) = &request.ops[0].op else { panic!("{request:?}") };
@@ -216,7 +216,9 @@ mod tests {
             kv.entry.as_ref().map(|e| (e.key.as_str(), e.value.as_slice(), e.flags)),
             Some(("t1", &b"v"[..], 3))
         );
-        assert!(!decoded(br#"[{"KV":{"Verb":"get","Key":"t1"}},{"KV":{"Verb":"bogus","Key":"t1"}}]"#, 9).unwrap().1);
+        assert!(
+            !decode_body(br#"[{"KV":{"Verb":"get","Key":"t1"}},{"KV":{"Verb":"bogus","Key":"t1"}}]"#, 9).unwrap().1
+        );
     }
 
     #[test]
@@ -236,7 +238,7 @@ mod tests {
                 "Value for key \"a\" is too large (3 > 2 bytes)",
             ),
         ] {
-            let failure = decoded(text.as_bytes(), 2).unwrap_err();
+            let failure = decode_body(text.as_bytes(), 2).unwrap_err();
             assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
         }
     }

@@ -10,11 +10,11 @@ use crate::message::failure::Failure;
 const INDEX: &str = "index.html";
 
 /// Reads the requested file or, if it does not exist, the page, whose script interprets the URL.
-pub(super) async fn read(dir: &Path, asked: &str, fill: impl Fn(&str) -> String) -> Result<File, Failure> {
-    if let Some(path) = below(dir, asked).filter(|path| !path.ends_with(INDEX))
+pub(super) async fn read(dir: &Path, url_path: &str, fill: impl Fn(&str) -> String) -> Result<File, Failure> {
+    if let Some(path) = below(dir, url_path).filter(|path| !path.ends_with(INDEX))
         && let Ok(body) = tokio::fs::read(&path).await
     {
-        return Ok(File::new(asked, body));
+        return Ok(File::new(url_path, body));
     }
     match tokio::fs::read_to_string(dir.join(INDEX)).await {
         Ok(page) => Ok(File::new(INDEX, fill(&page))),

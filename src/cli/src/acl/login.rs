@@ -9,7 +9,7 @@ use causeway_util::files;
 use serde_json::{Map, Value, json};
 
 use super::format::AclObject;
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, shown};
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, format_list, print_response};
 use crate::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, document, escape};
@@ -79,15 +79,16 @@ rows! {
     LOGOUT = "logout", "Delete the token that a login created", [NAMESPACE], logout;
 }
 
-fn said<'a>(input: &'a Input, name: &str) -> Option<&'a str> {
+fn nonempty_flag<'a>(input: &'a Input, name: &str) -> Option<&'a str> {
     input.value(name).filter(|value| !value.is_empty())
 }
 
 fn list<T: AclObject>(input: &Input) -> ExitCode {
     client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
-        let of = said(input, "method").map(|m| format!("?authmethod={}", escape(m, false))).unwrap_or_default();
+        let of =
+            nonempty_flag(input, "method").map(|m| format!("?authmethod={}", escape(m, false))).unwrap_or_default();
         let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
-        Ok(shown(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
+        Ok(print_response(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
     })
 }
 
@@ -99,7 +100,7 @@ fn get(api: &Api, path: &str) -> Result<Option<Value>, ApiError> {
 
 fn put<T: AclObject>(input: &Input, api: &Api, path: &str, body: &Value) -> Result<ExitCode, ApiError> {
     let made = api.request("PUT", path, body.to_string())?.json()?;
-    Ok(shown(input, &made, |object: &T| object.format(false, input.bool("meta"))))
+    Ok(print_response(input, &made, |object: &T| object.format(false, input.bool("meta"))))
 }
 
 fn method_path(name: &str) -> String {
@@ -119,13 +120,13 @@ fn unread(path: &str, error: &std::io::Error) -> String {
 }
 
 /// Resolves a flag's value: the text itself, a file or standard input.
-fn loaded(given: &str) -> Result<String, String> {
-    match (given, given.strip_prefix('@')) {
+fn loaded(argument: &str) -> Result<String, String> {
+    match (argument, argument.strip_prefix('@')) {
         ("-", _) => std::io::read_to_string(std::io::stdin()).map_err(|e| e.to_string()),
         (_, Some(file)) => {
             std::fs::read_to_string(file).map_err(|e| format!("Failed to read file: {}", unread(file, &e)))
         }
-        (_, None) => Ok(given.to_owned()),
+        (_, None) => Ok(argument.to_owned()),
     }
 }
 
@@ -139,19 +140,19 @@ const CLUSTER: &[(&str, &str)] = &[
 /// Applies the flags for a Kubernetes cluster to a configuration.
 fn set_cluster(into: &mut Value, input: &Input) -> Result<(), String> {
     set(into, input, CLUSTER);
-    if let Some(given) = said(input, "kubernetes-ca-cert") {
-        into["CACert"] = json!(loaded(given).map_err(|e| format!("Invalid '-kubernetes-ca-cert' value: {e}"))?);
+    if let Some(argument) = nonempty_flag(input, "kubernetes-ca-cert") {
+        into["CACert"] = json!(loaded(argument).map_err(|e| format!("Invalid '-kubernetes-ca-cert' value: {e}"))?);
     }
     Ok(())
 }
 
 /// Parses `-config`; `None`: not given.
 fn config(input: &Input) -> Result<Option<Value>, String> {
-    let Some(given) = said(input, "config") else { return Ok(None) };
-    if CLUSTER.iter().any(|(flag, _)| said(input, flag).is_some()) {
+    let Some(argument) = nonempty_flag(input, "config") else { return Ok(None) };
+    if CLUSTER.iter().any(|(flag, _)| nonempty_flag(input, flag).is_some()) {
         return Err("Cannot use command line arguments with '-config' flags".to_owned());
     }
-    let loaded = loaded(given).map_err(|e| format!("Error loading configuration file: {e}"))?;
+    let loaded = loaded(argument).map_err(|e| format!("Error loading configuration file: {e}"))?;
     match serde_json::from_str(&loaded) {
         Ok(config @ Value::Object(_)) => Ok(Some(config)),
         Ok(_) => Err("Error parsing JSON configuration file: it is no object".to_owned()),
@@ -161,7 +162,7 @@ fn config(input: &Input) -> Result<Option<Value>, String> {
 
 fn set(into: &mut Value, input: &Input, flags: &[(&str, &str)]) {
     for (flag, key) in flags {
-        if let Some(value) = said(input, flag) {
+        if let Some(value) = nonempty_flag(input, flag) {
             into[key] = json!(value);
         }
     }
@@ -176,10 +177,10 @@ const METHOD_FIELDS: &[(&str, &str)] = &[
 ];
 
 fn method_create(input: &Input) -> ExitCode {
-    if said(input, "type").is_none() {
+    if nonempty_flag(input, "type").is_none() {
         return fail("Missing required '-type' flag");
     }
-    if said(input, "name").is_none() {
+    if nonempty_flag(input, "name").is_none() {
         return fail("Missing required '-name' flag");
     }
     let config = match config(input) {
@@ -187,8 +188,8 @@ fn method_create(input: &Input) -> ExitCode {
         Err(e) => return fail(&e),
     };
     if config.is_none()
-        && said(input, "type") == Some("kubernetes")
-        && let Some((flag, _)) = CLUSTER.iter().find(|(flag, _)| said(input, flag).is_none())
+        && nonempty_flag(input, "type") == Some("kubernetes")
+        && let Some((flag, _)) = CLUSTER.iter().find(|(flag, _)| nonempty_flag(input, flag).is_none())
     {
         return fail(&format!("Missing required '-{flag}' flag"));
     }
@@ -205,18 +206,18 @@ fn method_create(input: &Input) -> ExitCode {
 }
 
 fn method_read(input: &Input) -> ExitCode {
-    let Some(name) = said(input, "name") else { return fail("Must specify the -name parameter") };
+    let Some(name) = nonempty_flag(input, "name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error reading auth method {name:?}"), |api| {
         let found = get(api, &method_path(name))?;
         Ok(match found {
-            Some(it) => shown(input, &it, |method: &AuthMethod| method.format(false, input.bool("meta"))),
+            Some(it) => print_response(input, &it, |method: &AuthMethod| method.format(false, input.bool("meta"))),
             None => no_method(name),
         })
     })
 }
 
 fn method_update(input: &Input) -> ExitCode {
-    let Some(name) = said(input, "name") else {
+    let Some(name) = nonempty_flag(input, "name") else {
         return fail("Cannot update an auth method without specifying the -name parameter");
     };
     let config = match config(input) {
@@ -241,7 +242,7 @@ fn method_update(input: &Input) -> ExitCode {
 }
 
 fn method_delete(input: &Input) -> ExitCode {
-    let Some(name) = said(input, "name") else { return fail("Must specify the -name parameter") };
+    let Some(name) = nonempty_flag(input, "name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error deleting auth method {name:?}"), |api| {
         api.request("DELETE", &method_path(name), "")?.ok()?;
         print_out(&format!("Auth method {name:?} deleted successfully\n"));
@@ -278,19 +279,19 @@ const RULE_FIELDS: &[(&str, &str)] =
 /// Applies the flags to a binding rule.
 fn set_rule(into: &mut Value, input: &Input) -> Result<(), String> {
     set(into, input, RULE_FIELDS);
-    match said(input, "bind-vars").map(|given| (given, given.split_once([':', '=']))) {
+    match nonempty_flag(input, "bind-vars").map(|argument| (argument, argument.split_once([':', '=']))) {
         None => {}
         Some((_, Some((name, value)))) if name.eq_ignore_ascii_case("name") => {
             into["BindVars"] = json!({ "Name": value })
         }
-        Some((given, _)) => return Err(format!("invalid -bind-vars {given:?}: write name:VALUE")),
+        Some((argument, _)) => return Err(format!("invalid -bind-vars {argument:?}: write name:VALUE")),
     }
     Ok(())
 }
 
 fn rule_create(input: &Input) -> ExitCode {
     for name in ["method", "bind-name"] {
-        if said(input, name).is_none() {
+        if nonempty_flag(input, name).is_none() {
             return fail(&format!("Missing required '-{name}' flag"));
         }
     }
@@ -305,24 +306,24 @@ fn rule_create(input: &Input) -> ExitCode {
 }
 
 fn rule_read(input: &Input) -> ExitCode {
-    let Some(id) = said(input, "id") else { return fail("Must specify the -id parameter.") };
+    let Some(id) = nonempty_flag(input, "id") else { return fail("Must specify the -id parameter.") };
     client::run(input, &format!("Error reading binding rule {id:?}"), |api| {
         let id = match rule_id(api, id)? {
             Ok(id) => id,
             Err(code) => return Ok(code),
         };
         Ok(match get(api, &rule_path(&id))? {
-            Some(it) => shown(input, &it, |rule: &BindingRule| rule.format(false, input.bool("meta"))),
+            Some(it) => print_response(input, &it, |rule: &BindingRule| rule.format(false, input.bool("meta"))),
             None => no_rule(&id),
         })
     })
 }
 
 fn rule_update(input: &Input) -> ExitCode {
-    let Some(id) = said(input, "id") else {
+    let Some(id) = nonempty_flag(input, "id") else {
         return fail("Cannot update a binding rule without specifying the -id parameter");
     };
-    if input.bool("no-merge") && said(input, "bind-name").is_none() {
+    if input.bool("no-merge") && nonempty_flag(input, "bind-name").is_none() {
         return fail("Missing required '-bind-name' flag");
     }
     client::run(input, &format!("Error updating binding rule {id:?}"), |api| {
@@ -342,7 +343,7 @@ fn rule_update(input: &Input) -> ExitCode {
 }
 
 fn rule_delete(input: &Input) -> ExitCode {
-    let Some(id) = said(input, "id") else { return fail("Must specify the -id parameter") };
+    let Some(id) = nonempty_flag(input, "id") else { return fail("Must specify the -id parameter") };
     client::run(input, &format!("Error deleting binding rule {id:?}"), |api| {
         let id = match rule_id(api, id)? {
             Ok(id) => id,
@@ -368,12 +369,12 @@ fn login(input: &Input) -> ExitCode {
         return fail("Should have no non-flag arguments.");
     }
     for name in ["method", "token-sink-file", "bearer-token-file"] {
-        if said(input, name).is_none() {
+        if nonempty_flag(input, name).is_none() {
             return fail(&format!("Missing required '-{name}' flag"));
         }
     }
     let [method, into, from] =
-        ["method", "token-sink-file", "bearer-token-file"].map(|name| said(input, name).unwrap_or_default());
+        ["method", "token-sink-file", "bearer-token-file"].map(|name| nonempty_flag(input, name).unwrap_or_default());
     let mut meta = Map::new();
     for pair in input.values("meta") {
         let Some((key, value)) = pair.split_once('=') else {

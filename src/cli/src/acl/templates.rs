@@ -7,7 +7,7 @@ use causeway_api::documents::acl::{Policy, Template};
 use serde_json::{Value, json};
 
 use super::format::AclObject;
-use super::shown;
+use super::print_response;
 use crate::args::{Command, FORMAT, Flag, Input, Rest, fail, flag};
 use crate::client;
 use crate::client::escape;
@@ -56,14 +56,14 @@ pub static READ: Command = Command {
 
 /// Value of the variable `name`; empty: not given.
 fn variable(input: &Input) -> Result<&str, String> {
-    let given = match input.values("var") {
+    let argument = match input.values("var") {
         [] => return Ok(""),
-        [given] => given,
+        [argument] => argument,
         _ => return Err("-var is given more than once: there is one variable, name".into()),
     };
-    match given.split_once(':') {
+    match argument.split_once(':') {
         Some((name, value)) if name.eq_ignore_ascii_case("name") => Ok(value),
-        _ => Err(format!("invalid -var {given:?}: write name:VALUE")),
+        _ => Err(format!("invalid -var {argument:?}: write name:VALUE")),
     }
 }
 
@@ -89,7 +89,7 @@ fn list(input: &Input) -> ExitCode {
     client::run(input, "Failed to retrieve the templated policies list", |api| {
         let found = api.get("/v1/acl/templated-policies")?;
         let names = |all: &BTreeMap<String, Template>| all.keys().map(|name| format!("{name}\n")).collect::<String>();
-        Ok(shown(input, &found, names))
+        Ok(print_response(input, &found, names))
     })
 }
 
@@ -97,7 +97,7 @@ fn read(input: &Input) -> ExitCode {
     let Some(name) = input.value("name") else { return fail("Must specify the -name parameter") };
     client::run(input, &format!("Error reading templated policy {name:?}"), |api| {
         let found = api.get(&format!("/v1/acl/templated-policy/name/{}", escape(name, true)))?;
-        Ok(shown(input, &found, show))
+        Ok(print_response(input, &found, show))
     })
 }
 
@@ -110,6 +110,6 @@ fn preview(input: &Input) -> ExitCode {
     client::run(input, "Failed to generate the templated policy preview", |api| {
         let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));
         let made = api.request("POST", &path, variables(value).to_string())?.json()?;
-        Ok(shown(input, &made, |policy: &Policy| policy.format(false, false)))
+        Ok(print_response(input, &made, |policy: &Policy| policy.format(false, false)))
     })
 }

@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Time between SIGTERM and SIGKILL; Consul's. Well below the lock delay of 15 s.
-pub const GRACE: Duration = Duration::from_secs(5);
+pub const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Signals that end a command.
 pub struct Signals {

@@ -30,29 +30,29 @@ pub fn answer(commands: &[&Command]) -> Option<ExitCode> {
 fn candidates(commands: &[&Command], line: &str) -> Vec<String> {
     let mut words: Vec<&str> = line.split_whitespace().collect();
     let last = if line.ends_with(char::is_whitespace) { "" } else { words.pop().unwrap_or_default() };
-    let given: Vec<&str> = words.into_iter().skip(1).take_while(|w| !w.starts_with('-')).collect();
+    let typed: Vec<&str> = words.into_iter().skip(1).take_while(|w| !w.starts_with('-')).collect();
     let fits = |word: &String| word.starts_with(last);
     if last.starts_with('-') {
-        let flags = command(commands, &given).map(flags).unwrap_or_default();
+        let flags = command(commands, &typed).map(flags).unwrap_or_default();
         // Flags may have one or two dashes.
         let dashes = if last.starts_with("--") { "--" } else { "-" };
         return flags.iter().map(|name| format!("{dashes}{name}")).filter(fits).collect();
     }
-    let mut out: Vec<String> = commands.iter().filter_map(|c| next(c.name, &given)).filter(fits).collect();
+    let mut out: Vec<String> = commands.iter().filter_map(|c| next(c.name, &typed)).filter(fits).collect();
     out.sort();
     out.dedup();
     out
 }
 
 /// The next word of a command's name.
-fn next(name: &str, given: &[&str]) -> Option<String> {
+fn next(name: &str, typed: &[&str]) -> Option<String> {
     let words: Vec<&str> = name.split(' ').collect();
-    (words.len() > given.len() && words.starts_with(given)).then(|| words.get(given.len()).map(|w| (*w).to_owned()))?
+    (words.len() > typed.len() && words.starts_with(typed)).then(|| words.get(typed.len()).map(|w| (*w).to_owned()))?
 }
 
 /// The command at the start of the words, before operands.
-fn command<'a>(commands: &[&'a Command], given: &[&str]) -> Option<&'a Command> {
-    let named = |c: &&Command| given.starts_with(&c.name.split(' ').collect::<Vec<_>>());
+fn command<'a>(commands: &[&'a Command], typed: &[&str]) -> Option<&'a Command> {
+    let named = |c: &&Command| typed.starts_with(&c.name.split(' ').collect::<Vec<_>>());
     commands.iter().copied().filter(named).max_by_key(|c| c.name.len())
 }
 

@@ -12,11 +12,11 @@ use super::{Api, ApiError, escape};
 /// TTL of sessions, in the API's format; Consul's.
 pub const TTL: &str = "15s";
 /// Interval of renewals: half the TTL.
-pub const RENEW_EVERY: Duration = Duration::from_millis(7_500);
+pub const RENEW_INTERVAL: Duration = Duration::from_millis(7_500);
 /// Time after which a session that was not renewed counts as lost: its TTL.
-const LOST_AFTER: Duration = Duration::from_secs(15);
+const SESSION_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause before a failed renewal is retried.
-const RENEW_AGAIN: Duration = Duration::from_secs(1);
+const RENEW_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A key and its value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub async fn list(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec
 }
 
 async fn pairs(api: &Api, path: &str) -> Result<(Vec<Pair>, u64), ApiError> {
-    let answer = api.ask("GET", path, "").await?;
+    let answer = api.request_async("GET", path, "").await?;
     let index = answer.index;
     if answer.code == 404 {
         return Ok((Vec::new(), index));
@@ -106,7 +106,7 @@ async fn pairs(api: &Api, path: &str) -> Result<(Vec<Pair>, u64), ApiError> {
 
 /// Lists the keys with this prefix, and the index for the next blocking query.
 pub async fn keys(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec<String>, u64), ApiError> {
-    let answer = api.ask("GET", &format!("/v1/kv/{}?keys{}", escape(prefix, true), when.query()), "").await?;
+    let answer = api.request_async("GET", &format!("/v1/kv/{}?keys{}", escape(prefix, true), when.query()), "").await?;
     let index = answer.index;
     if answer.code == 404 {
         return Ok((Vec::new(), index));
@@ -121,25 +121,26 @@ pub async fn put(api: &Api, key: &str, flags: u64, condition: Condition<'_>, val
         Condition::Release(session) => format!("release={session}"),
         Condition::Unchanged(index) => format!("cas={index}"),
     };
-    let answer = api.ask("PUT", &format!("/v1/kv/{}?flags={flags}&{condition}", escape(key, true)), value).await?;
+    let answer =
+        api.request_async("PUT", &format!("/v1/kv/{}?flags={flags}&{condition}", escape(key, true)), value).await?;
     Ok(answer.ok()?.starts_with(b"true"))
 }
 
 /// Deletes a key; with `unchanged` only if that is its ModifyIndex.
 pub async fn delete(api: &Api, key: &str, unchanged: Option<u64>) -> Result<bool, ApiError> {
     let condition = unchanged.map(|index| format!("cas={index}")).unwrap_or_default();
-    let answer = api.ask("DELETE", &format!("/v1/kv/{}?{condition}", escape(key, true)), "").await?;
+    let answer = api.request_async("DELETE", &format!("/v1/kv/{}?{condition}", escape(key, true)), "").await?;
     Ok(answer.ok()?.starts_with(b"true"))
 }
 
 /// Deletes all keys with this prefix.
 pub async fn delete_tree(api: &Api, prefix: &str) -> Result<(), ApiError> {
-    api.ask("DELETE", &format!("/v1/kv/{}?recurse", escape(prefix, true)), "").await?.ok().map(|_| ())
+    api.request_async("DELETE", &format!("/v1/kv/{}?recurse", escape(prefix, true)), "").await?.ok().map(|_| ())
 }
 
 /// Creates a session, and returns its ID.
 pub async fn create_session(api: &Api, session: &Value) -> Result<String, ApiError> {
-    let made = api.ask("PUT", "/v1/session/create", session.to_string()).await?.json()?;
+    let made = api.request_async("PUT", "/v1/session/create", session.to_string()).await?.json()?;
     match made["ID"].as_str() {
         Some(id) if !id.is_empty() => Ok(id.to_owned()),
         _ => Err(ApiError::Unreadable(json!({"a session without an ID": made}).to_string())),
@@ -148,30 +149,30 @@ pub async fn create_session(api: &Api, session: &Value) -> Result<String, ApiErr
 
 /// Destroys a session, which releases its locks.
 pub async fn destroy_session(api: &Api, id: &str) -> Result<(), ApiError> {
-    api.ask("PUT", &format!("/v1/session/destroy/{}", escape(id, false)), "").await?.ok().map(|_| ())
+    api.request_async("PUT", &format!("/v1/session/destroy/{}", escape(id, false)), "").await?.ok().map(|_| ())
 }
 
 /// Renews a session until it is lost: because it no longer exists, or was not renewed within its TTL.
 pub async fn keep_session(api: &Api, id: &str) -> ApiError {
     let path = format!("/v1/session/renew/{}", escape(id, false));
     let mut renewed = tokio::time::Instant::now();
-    let mut wait = RENEW_EVERY;
+    let mut wait = RENEW_INTERVAL;
     loop {
         tokio::time::sleep(wait).await;
-        let answer = tokio::time::timeout(LOST_AFTER, api.ask("PUT", &path, "")).await;
-        wait = RENEW_AGAIN;
+        let answer = tokio::time::timeout(SESSION_LOST_TIMEOUT, api.request_async("PUT", &path, "")).await;
+        wait = RENEW_RETRY_DELAY;
         let error = match answer {
             Ok(Ok(answer)) if answer.code == 404 => return ApiError::Settings("the session is gone".to_owned()),
             Ok(answer) => match answer.and_then(super::Answer::ok) {
                 Ok(_) => {
-                    (renewed, wait) = (tokio::time::Instant::now(), RENEW_EVERY);
+                    (renewed, wait) = (tokio::time::Instant::now(), RENEW_INTERVAL);
                     continue;
                 }
                 Err(error) => error,
             },
             Err(_) => ApiError::Settings("the session cannot be renewed in time".to_owned()),
         };
-        if renewed.elapsed() >= LOST_AFTER {
+        if renewed.elapsed() >= SESSION_LOST_TIMEOUT {
             return error;
         }
     }

@@ -24,11 +24,11 @@ impl Answer {
 
 /// Sends a `GET` request.
 pub async fn get(port: u16, path: &str) -> Result<Answer, String> {
-    ask(port, "GET", path, String::new(), Duration::from_secs(3)).await
+    request(port, "GET", path, String::new(), Duration::from_secs(3)).await
 }
 
 /// Sends one request to the agent with this HTTP port.
-pub async fn ask(port: u16, method: &str, path: &str, body: String, within: Duration) -> Result<Answer, String> {
+pub async fn request(port: u16, method: &str, path: &str, body: String, within: Duration) -> Result<Answer, String> {
     let exchange = async {
         let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.map_err(|e| e.to_string())?;
         let request = http::Request::builder()

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use causeway_api::documents::catalog::Check;
 
-use super::agent_api::ask;
-use super::progress::say;
+use super::agent_api::request;
+use super::progress::print_progress;
 
 /// Watches the checks of a datacenter until cancelled.
 pub async fn health(datacenter: String, port: u16, began: Instant) {
@@ -14,7 +14,7 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
     let (mut index, mut first) = (0u64, true);
     loop {
         let path = format!("/v1/health/state/any?stale&index={index}&wait=30s");
-        let Ok(answer) = ask(port, "GET", &path, String::new(), Duration::from_secs(40)).await else {
+        let Ok(answer) = request(port, "GET", &path, String::new(), Duration::from_secs(40)).await else {
             tokio::time::sleep(Duration::from_millis(500)).await;
             continue;
         };
@@ -35,14 +35,14 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
             for (what, status) in &now {
                 match known.get(what) {
                     Some(before) if before != status => {
-                        say(began, &datacenter, &format!("{what}: {before} -> {status}"))
+                        print_progress(began, &datacenter, &format!("{what}: {before} -> {status}"))
                     }
-                    None => say(began, &datacenter, &format!("{what}: {status}")),
+                    None => print_progress(began, &datacenter, &format!("{what}: {status}")),
                     _ => {}
                 }
             }
             for what in known.keys().filter(|k| !now.contains_key(*k)) {
-                say(began, &datacenter, &format!("{what}: gone"));
+                print_progress(began, &datacenter, &format!("{what}: gone"));
             }
         }
         first = false;

@@ -8,7 +8,7 @@ use super::layout::Layout;
 pub fn examples(layout: &Layout, web: u16) -> String {
     let dcs = layout.names();
     let (other, last) = (dcs.get(1).unwrap_or(&dcs[0]), dcs.last().unwrap_or(&dcs[0]));
-    let first = layout.sites[0].agent();
+    let first = layout.datacenters[0].agent();
     let (http, dns, tls, https, causeway) = (first.http, first.dns, first.dns_tls, first.dns_https, program());
     format!(
         "

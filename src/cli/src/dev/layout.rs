@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum Role {
     /// One of three servers.
     Server,
     /// The gateway.
@@ -27,7 +27,7 @@ pub struct Node {
     /// Its directory: `config.json`, `data/`, `log`.
     pub dir: PathBuf,
     /// Role.
-    pub part: Part,
+    pub role: Role,
     /// Port of LAN gossip.
     pub serf: u16,
     /// Port of the HTTP API.
@@ -48,14 +48,14 @@ pub struct Node {
 
 /// A datacenter.
 #[derive(Debug)]
-pub struct Site {
+pub struct Datacenter {
     /// Name.
     pub name: String,
     /// Three servers, a gateway, an agent.
     pub nodes: Vec<Node>,
 }
 
-impl Site {
+impl Datacenter {
     /// The client agent.
     pub fn agent(&self) -> &Node {
         &self.nodes[4]
@@ -66,66 +66,66 @@ impl Site {
 #[derive(Debug)]
 pub struct Layout {
     /// Its datacenters.
-    pub sites: Vec<Site>,
+    pub datacenters: Vec<Datacenter>,
     dir: PathBuf,
 }
 
 /// Number of ports reserved for each datacenter.
-const PORTS: u16 = 40;
+const PORTS_PER_DATACENTER: u16 = 40;
 
 impl Layout {
     /// Assigns names and ports for this many datacenters.
     pub fn make(count: usize, dir: &Path, port_base: u16, http: u16, dns: u16) -> Result<Self, String> {
-        let most = port_base as usize + count * usize::from(PORTS);
-        if most > usize::from(u16::MAX) {
+        let last_port = port_base as usize + count * usize::from(PORTS_PER_DATACENTER);
+        if last_port > usize::from(u16::MAX) {
             return Err(format!("flag -port-base {port_base} leaves no room for {count} datacenters"));
         }
-        let site = |i: usize| {
+        let datacenter = |i: usize| {
             let i = u16::try_from(i).unwrap_or(0);
             let name = format!("dc{}", i + 1);
-            let mut next = port_base + i * PORTS;
+            let mut next = port_base + i * PORTS_PER_DATACENTER;
             let mut port = || {
                 next += 1;
                 next - 1
             };
             let mut nodes = Vec::new();
-            for (part, label) in [
-                (Part::Server, "server-1"),
-                (Part::Server, "server-2"),
-                (Part::Server, "server-3"),
-                (Part::Gateway, "gateway"),
-                (Part::Agent, "agent"),
+            for (role, label) in [
+                (Role::Server, "server-1"),
+                (Role::Server, "server-2"),
+                (Role::Server, "server-3"),
+                (Role::Gateway, "gateway"),
+                (Role::Agent, "agent"),
             ] {
                 let node_name = format!("{name}-{label}");
-                let (is_agent, is_gateway) = (part == Part::Agent, part == Part::Gateway);
+                let (is_agent, is_gateway) = (role == Role::Agent, role == Role::Gateway);
                 nodes.push(Node {
                     dir: dir.join(&name).join(&node_name),
                     name: node_name,
                     datacenter: name.clone(),
-                    part,
+                    role,
                     serf: port(),
                     http: if is_agent { http + i } else { port() },
                     dns: if is_agent { dns + i } else { 0 },
                     dns_tls: if is_agent { port() } else { 0 },
                     dns_https: if is_agent { port() } else { 0 },
-                    rpc: if part == Part::Server { port() } else { 0 },
+                    rpc: if role == Role::Server { port() } else { 0 },
                     lan: if is_gateway { port() } else { 0 },
                     wan: if is_gateway { port() } else { 0 },
                 });
             }
-            Site { name, nodes }
+            Datacenter { name, nodes }
         };
-        Ok(Self { sites: (0..count).map(site).collect(), dir: dir.to_owned() })
+        Ok(Self { datacenters: (0..count).map(datacenter).collect(), dir: dir.to_owned() })
     }
 
     /// All nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.sites.iter().flat_map(|s| &s.nodes)
+        self.datacenters.iter().flat_map(|s| &s.nodes)
     }
 
     /// Names of all datacenters.
     pub fn names(&self) -> Vec<String> {
-        self.sites.iter().map(|s| s.name.clone()).collect()
+        self.datacenters.iter().map(|s| s.name.clone()).collect()
     }
 
     /// Writes directories, certificates, gossip keys and configuration files. Keeps certificates and keys of an earlier run.
@@ -138,8 +138,8 @@ impl Layout {
             .filter(|n| !certs.join(format!("{n}-client-consul-0.pem")).exists())
             .collect();
         let made = issue_for_dev(&certs, "consul", &missing).map_err(|e| e.to_string())?;
-        for site in &self.sites {
-            let dc_dir = self.dir.join(&site.name);
+        for datacenter in &self.datacenters {
+            let dc_dir = self.dir.join(&datacenter.name);
             std::fs::create_dir_all(&dc_dir).map_err(|e| format!("{}: {e}", dc_dir.display()))?;
             let key_file = dc_dir.join("gossip.key");
             let key = match std::fs::read_to_string(&key_file) {
@@ -151,10 +151,10 @@ impl Layout {
                     key
                 }
             };
-            let files = made.iter().find(|f| f.datacenter == site.name);
-            for node in &site.nodes {
+            let files = made.iter().find(|f| f.datacenter == datacenter.name);
+            for node in &datacenter.nodes {
                 std::fs::create_dir_all(&node.dir).map_err(|e| format!("{}: {e}", node.dir.display()))?;
-                let config = self.config(site, node, &key, &certs, files);
+                let config = self.config(datacenter, node, &key, &certs, files);
                 let text = serde_json::to_string_pretty(&config).map_err(|e| e.to_string())?;
                 let path = node.config_path();
                 causeway_util::files::replace(&path, text, causeway_util::files::PRIVATE)
@@ -164,19 +164,20 @@ impl Layout {
         Ok(())
     }
 
-    fn config(&self, site: &Site, node: &Node, key: &str, certs: &Path, made: Option<&DevFiles>) -> Value {
-        let kind = match node.part {
-            Part::Server => "server",
-            Part::Gateway => "gateway",
-            Part::Agent => "client",
+    fn config(&self, datacenter: &Datacenter, node: &Node, key: &str, certs: &Path, made: Option<&DevFiles>) -> Value {
+        let kind = match node.role {
+            Role::Server => "server",
+            Role::Gateway => "gateway",
+            Role::Agent => "client",
         };
-        let file = |end: &str| certs.join(format!("{}-{kind}-consul-0{end}.pem", site.name)).display().to_string();
+        let file =
+            |end: &str| certs.join(format!("{}-{kind}-consul-0{end}.pem", datacenter.name)).display().to_string();
         let (mut cert, mut key_file) = (file(""), file("-key"));
         if let Some(made) = made {
-            let files = match node.part {
-                Part::Server => &made.server,
-                Part::Gateway => &made.gateway,
-                Part::Agent => &made.agent,
+            let files = match node.role {
+                Role::Server => &made.server,
+                Role::Gateway => &made.gateway,
+                Role::Agent => &made.agent,
             };
             if let (Some(c), Some(k)) = (&files.cert, &files.key) {
                 (cert, key_file) = (c.display().to_string(), k.display().to_string());
@@ -184,7 +185,7 @@ impl Layout {
         }
         let port = |p: u16| if p == 0 { json!(-1) } else { json!(p) };
         let join: Vec<String> =
-            site.nodes.iter().filter(|n| n.name != node.name).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
+            datacenter.nodes.iter().filter(|n| n.name != node.name).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
         let mut config = json!({
             "node_name": node.name,
             "datacenter": node.datacenter,
@@ -202,20 +203,20 @@ impl Layout {
             "telemetry": {"prometheus_retention_time": "60s"},
             "ports": {"serf_lan": node.serf, "http": port(node.http), "dns": port(node.dns), "server": if node.rpc == 0 { json!(8300) } else { json!(node.rpc) }},
         });
-        match node.part {
-            Part::Server => {
+        match node.role {
+            Role::Server => {
                 config["server"] = json!(true);
                 config["bootstrap_expect"] = json!(3);
                 let networks = ["0.0.0.0/0", "::/0", "127.0.0.0/8"];
                 config["exports"] =
                     json!([{"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks}]);
             }
-            Part::Gateway => {
+            Role::Gateway => {
                 let peers: Vec<String> = self
-                    .sites
+                    .datacenters
                     .iter()
-                    .filter(|s| s.name != site.name)
-                    .filter_map(|s| s.nodes.iter().find(|n| n.part == Part::Gateway))
+                    .filter(|s| s.name != datacenter.name)
+                    .filter_map(|s| s.nodes.iter().find(|n| n.role == Role::Gateway))
                     .map(|n| format!("127.0.0.1:{}", n.wan))
                     .collect();
                 config["gateway"] = json!({
@@ -224,7 +225,7 @@ impl Layout {
                     "peers": peers,
                 });
             }
-            Part::Agent => {
+            Role::Agent => {
                 config["ports"]["dns_tls"] = json!(node.dns_tls);
                 config["ports"]["dns_quic"] = json!(node.dns_tls);
                 config["ports"]["dns_https"] = json!(node.dns_https);
@@ -275,7 +276,7 @@ mod tests {
                 assert!(seen.insert(port), "{port} of {}", node.name);
             }
         }
-        assert_eq!(layout.sites[1].agent().dns, 8601);
+        assert_eq!(layout.datacenters[1].agent().dns, 8601);
         assert!(Layout::make(9, Path::new("/x"), 65_400, 8500, 8600).is_err());
     }
 }

@@ -12,11 +12,11 @@ use causeway_proto::member::MemberStatus;
 use super::agent_api::get;
 use super::hints;
 use super::layout::{Layout, Node};
-use super::progress::say;
+use super::progress::print_progress;
 use crate::args::{Input, columns, print_out};
 
 /// Timeout for the start of the federation.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options from the flags.
 pub struct Setup {
@@ -31,10 +31,10 @@ pub struct Setup {
 impl Setup {
     /// Reads the flags.
     pub fn read(input: &Input) -> Result<Self, String> {
-        let number = |name: &str, default: u16, most: u16| -> Result<u16, String> {
+        let number = |name: &str, default: u16, max: u16| -> Result<u16, String> {
             let Some(text) = input.value(name) else { return Ok(default) };
-            let n = text.parse().ok().filter(|n| (1..=most).contains(n));
-            n.ok_or_else(|| format!("flag -{name} is {text:?}; it must be a number from 1 to {most}"))
+            let n = text.parse().ok().filter(|n| (1..=max).contains(n));
+            n.ok_or_else(|| format!("flag -{name} is {text:?}; it must be a number from 1 to {max}"))
         };
         Ok(Self {
             datacenters: usize::from(number("datacenters", 2, 9)?),
@@ -88,18 +88,22 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
         node.check_ports()?;
     }
     layout.write()?;
-    let kept = if temporary { "removed at the end; -data-dir keeps it" } else { "kept" };
-    say(began, "dev", &format!("state in {} ({kept})", dir.display()));
+    let retention = if temporary { "removed at the end; -data-dir keeps it" } else { "kept" };
+    print_progress(began, "dev", &format!("state in {} ({retention})", dir.display()));
 
     let mut running = Vec::new();
     for node in layout.nodes() {
         running.push(start(node)?);
     }
-    say(began, "dev", &format!("{} processes started: per datacenter 3 servers, 1 gateway, 1 agent", running.len()));
+    print_progress(
+        began,
+        "dev",
+        &format!("{} processes started: per datacenter 3 servers, 1 gateway, 1 agent", running.len()),
+    );
 
     let mut interrupt = Box::pin(interrupted());
     let up = tokio::select! {
-        up = come_up(&layout, &mut running, began) => up,
+        up = wait_until_ready(&layout, &mut running, began) => up,
         () = &mut interrupt => {
             stop(running).await;
             return Ok(());
@@ -111,13 +115,13 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
     }
     let samples = super::samples::register(&layout).await?;
     let count = samples.count;
-    say(began, "dev", &format!("{count} sample services registered in each: web (2 instances), db, cache"));
+    print_progress(began, "dev", &format!("{count} sample services registered in each: web (2 instances), db, cache"));
     print_hints(&layout, &running, samples.web);
 
     let mut watchers = tokio::task::JoinSet::new();
     if !setup.quiet {
-        for site in &layout.sites {
-            watchers.spawn(super::health::health(site.name.clone(), site.agent().http, began));
+        for datacenter in &layout.datacenters {
+            watchers.spawn(super::health::health(datacenter.name.clone(), datacenter.agent().http, began));
         }
     }
     let mut tick = tokio::time::interval(Duration::from_millis(250));
@@ -128,9 +132,9 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
         }
     }
     watchers.shutdown().await;
-    say(began, "dev", "stopping");
+    print_progress(began, "dev", "stopping");
     stop(running).await;
-    say(began, "dev", "all processes ended");
+    print_progress(began, "dev", "all processes ended");
     Ok(())
 }
 
@@ -155,13 +159,16 @@ fn start(node: &Node) -> Result<Running, String> {
 }
 
 /// Waits for leaders, members and links, and prints the progress.
-async fn come_up(layout: &Layout, running: &mut [Running], began: Instant) -> Result<(), String> {
-    let mut lead = vec![false; layout.sites.len()];
+async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Instant) -> Result<(), String> {
+    let mut lead = vec![false; layout.datacenters.len()];
     let mut joined = lead.clone();
     let mut linked = lead.clone();
     while !linked.iter().all(|done| *done) {
-        if began.elapsed() > START {
-            return Err(format!("not up after {} s; the log of each node lies beside its state", START.as_secs()));
+        if began.elapsed() > START_TIMEOUT {
+            return Err(format!(
+                "not up after {} s; the log of each node lies beside its state",
+                START_TIMEOUT.as_secs()
+            ));
         }
         for r in running.iter_mut() {
             if let Ok(Some(status)) = r.child.try_wait() {
@@ -170,40 +177,41 @@ async fn come_up(layout: &Layout, running: &mut [Running], began: Instant) -> Re
                 return Err(format!("{} ended at its start ({status}): {last}", r.node.name));
             }
         }
-        for (i, site) in layout.sites.iter().enumerate() {
-            let agent = site.agent().http;
+        for (i, datacenter) in layout.datacenters.iter().enumerate() {
+            let agent = datacenter.agent().http;
             if !lead[i]
                 && let Ok(answer) = get(agent, "/v1/status/leader").await
                 && let Some(addr) = Some(answer.document::<String>()).filter(|addr| !addr.is_empty())
             {
                 let port = addr.rsplit_once(':').and_then(|(_, p)| p.parse::<u16>().ok());
-                let name = site.nodes.iter().find(|n| Some(n.rpc) == port).map_or(addr.as_str(), |n| n.name.as_str());
+                let name =
+                    datacenter.nodes.iter().find(|n| Some(n.rpc) == port).map_or(addr.as_str(), |n| n.name.as_str());
                 lead[i] = true;
-                say(began, &site.name, &format!("leader elected: {name}"));
+                print_progress(began, &datacenter.name, &format!("leader elected: {name}"));
             }
             if !joined[i]
                 && let Ok(answer) = get(agent, "/v1/agent/members").await
             {
                 let members: Vec<Member> = answer.document();
                 let alive = members.iter().filter(|member| member.status() == Some(MemberStatus::Alive)).count();
-                if alive >= site.nodes.len() {
+                if alive >= datacenter.nodes.len() {
                     joined[i] = true;
-                    say(began, &site.name, &format!("{alive} members joined"));
+                    print_progress(began, &datacenter.name, &format!("{alive} members joined"));
                 }
             }
             if lead[i] && !linked[i] {
                 let mut all = true;
-                for other in layout.sites.iter().filter(|s| s.name != site.name) {
+                for other in layout.datacenters.iter().filter(|s| s.name != datacenter.name) {
                     let path = format!("/v1/catalog/nodes?dc={}", other.name);
                     all &= get(agent, &path).await.is_ok_and(|a| a.code == 200);
                 }
                 if all && joined[i] {
                     linked[i] = true;
-                    let others = layout.sites.len() - 1;
+                    let others = layout.datacenters.len() - 1;
                     if others > 0 {
-                        say(
+                        print_progress(
                             began,
-                            &site.name,
+                            &datacenter.name,
                             &format!("linked with {others} other datacenter{}", if others == 1 { "" } else { "s" }),
                         );
                     }
@@ -236,7 +244,7 @@ fn report_ends(running: &mut [Running], began: Instant) {
         }
         if let Ok(Some(status)) = r.child.try_wait() {
             r.gone = true;
-            say(
+            print_progress(
                 began,
                 &r.node.datacenter,
                 &format!(

@@ -5,6 +5,6 @@ use std::time::Instant;
 use crate::args::print_out;
 
 /// Prints one line, with the seconds since the start.
-pub fn say(began: Instant, who: &str, what: &str) {
-    print_out(&format!("{:>6.2}s  {who:<9}  {what}\n", began.elapsed().as_secs_f64()));
+pub fn print_progress(began: Instant, source: &str, what: &str) {
+    print_out(&format!("{:>6.2}s  {source:<9}  {what}\n", began.elapsed().as_secs_f64()));
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use super::agent_api::ask;
+use super::agent_api::request;
 use super::layout::Layout;
 
 /// The registered services.
@@ -18,14 +18,14 @@ pub struct Samples {
 }
 
 /// Offset of the port of the first `web` instance from its agent's HTTP port, if that is free: the README names it.
-const WEB: u16 = 200;
+const WEB_PORT_OFFSET: u16 = 200;
 /// Timeout of a registration. The agent itself waits up to 5 s for the catalog before it answers.
-const REGISTER: Duration = Duration::from_secs(30);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the listeners, which run as long as the runtime, and registers them.
 pub async fn register(layout: &Layout) -> Result<Samples, String> {
     let (mut count, mut web) = (0, 0);
-    for site in &layout.sites {
+    for datacenter in &layout.datacenters {
         (count, web) = (0, 0);
         for (id, name, tags, http) in [
             ("web-1", "web", ["primary", "v1"], true),
@@ -33,8 +33,9 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             ("db", "db", ["postgres", "v15"], false),
             ("cache", "cache", ["redis", "v7"], false),
         ] {
-            let wanted = if id == "web-1" { site.agent().http.saturating_add(WEB) } else { 0 };
-            let port = listen(wanted, format!("{id} of {}\n", site.name)).await;
+            let preferred_port =
+                if id == "web-1" { datacenter.agent().http.saturating_add(WEB_PORT_OFFSET) } else { 0 };
+            let port = listen(preferred_port, format!("{id} of {}\n", datacenter.name)).await;
             let port = port.map_err(|e| format!("sample {id}: {e}"))?;
             let mut check = if http {
                 json!({"HTTP": format!("http://127.0.0.1:{port}/health"), "Interval": "1s", "Timeout": "1s"})
@@ -46,9 +47,9 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             let body =
                 json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
             let path = "/v1/agent/service/register?replace-existing-checks=true";
-            let answer = ask(site.agent().http, "PUT", path, body.to_string(), REGISTER).await?;
+            let answer = request(datacenter.agent().http, "PUT", path, body.to_string(), REGISTER_TIMEOUT).await?;
             if answer.code != 200 {
-                return Err(format!("sample {id} in {}: {}", site.name, String::from_utf8_lossy(&answer.body)));
+                return Err(format!("sample {id} in {}: {}", datacenter.name, String::from_utf8_lossy(&answer.body)));
             }
             count += 1;
             web = if web == 0 { port } else { web };
@@ -58,8 +59,8 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
 }
 
 /// Listens on this port, or on any other, and answers every request with this text.
-async fn listen(wanted: u16, words: String) -> std::io::Result<u16> {
-    let listener = match TcpListener::bind(("127.0.0.1", wanted)).await {
+async fn listen(preferred_port: u16, words: String) -> std::io::Result<u16> {
+    let listener = match TcpListener::bind(("127.0.0.1", preferred_port)).await {
         Ok(listener) => listener,
         Err(_) => TcpListener::bind(("127.0.0.1", 0)).await?,
     };

@@ -4,7 +4,7 @@
 use causeway_api::documents::acl::{Policy, Token};
 use serde_json::json;
 
-use super::folder::{TokenSpec, Tokens};
+use super::directory::{TokenSpec, Tokens};
 use crate::client::{Api, ApiError};
 
 /// Tokens to create for a new datacenter, or for another gateway of one. Their secrets are chosen before they are created.
@@ -32,14 +32,14 @@ impl TokenPlan {
         }
     }
 
-    fn wanted(&self) -> impl Iterator<Item = TokenSpec<'_>> {
-        let all = self.tokens.wanted(&self.datacenter).into_iter();
+    fn specs(&self) -> impl Iterator<Item = TokenSpec<'_>> {
+        let all = self.tokens.specs(&self.datacenter).into_iter();
         all.filter(|token| !self.gateway || token.secret == self.tokens.agent)
     }
 
     /// Secrets of the tokens, that of the operators first.
     pub(super) fn secrets(&self) -> Vec<&str> {
-        self.wanted().map(|token| token.secret).collect()
+        self.specs().map(|token| token.secret).collect()
     }
 
     fn has_policy(&self, name: &str) -> bool {
@@ -48,13 +48,13 @@ impl TokenPlan {
 
     /// Whether such tokens were created before: their policies remain after deletion.
     fn is_known(&self) -> bool {
-        self.wanted().any(|token| self.has_policy(&token.name))
+        self.specs().any(|token| self.has_policy(&token.name))
     }
 
     /// Creates all tokens, or none.
     pub(super) fn make(&self, api: &Api) -> Result<(), ApiError> {
         let mut made = Vec::new();
-        for TokenSpec { name, secret, rules, datacenters } in self.wanted() {
+        for TokenSpec { name, secret, rules, datacenters } in self.specs() {
             // It may exist from an earlier join token.
             if !self.has_policy(&name) {
                 let policy = json!({ "Name": name, "Rules": rules, "Datacenters": datacenters });
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn tokens_of_a_datacenter_are_known_by_what_they_are_for() {
-        let token = |said: &str, policy: &str| {
-            document(&json!({ "Description": said, "Policies": [{ "ID": "p", "Name": policy }] })).unwrap()
+        let token = |description: &str, policy: &str| {
+            document(&json!({ "Description": description, "Policies": [{ "ID": "p", "Name": policy }] })).unwrap()
         };
         for own in ["dc3-operators", "dc3-servers", "dc3-replication"] {
             assert!(is_of("dc3", &token(own, own)), "{own}");

@@ -7,7 +7,7 @@ use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create
 use causeway_gateway::Access;
 use serde_json::{Value, json};
 
-use super::folder::{Secrets, Site, TokenSpec, Tokens, addresses, is_plain};
+use super::directory::{Datacenter, Secrets, TokenSpec, Tokens, addresses, is_plain};
 use super::{FederationError, write};
 use crate::args::{Command, Input, Rest, flag, print_out};
 
@@ -58,36 +58,36 @@ pub static CREATE: Command = Command {
 };
 
 /// Makes each datacenter dial the others, and the first one the primary. It also gets the authority's key, unless that is `offline`.
-fn federate(sites: &mut [Site], offline: bool) {
-    let gateways: Vec<Vec<String>> = sites.iter().map(Site::gateways).collect();
-    let primary = sites.first().map(|site| site.name.clone()).unwrap_or_default();
-    for (at, site) in sites.iter_mut().enumerate() {
+fn federate(datacenters: &mut [Datacenter], offline: bool) {
+    let gateways: Vec<Vec<String>> = datacenters.iter().map(Datacenter::gateways).collect();
+    let primary = datacenters.first().map(|datacenter| datacenter.name.clone()).unwrap_or_default();
+    for (at, datacenter) in datacenters.iter_mut().enumerate() {
         let others = gateways.iter().enumerate().filter(|(other, _)| *other != at);
-        site.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
-        site.access = Some(Access { primary: primary.clone(), default_policy: "deny".to_owned() });
-        site.authority = at == 0 && !offline;
+        datacenter.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
+        datacenter.access = Some(Access { primary: primary.clone(), default_policy: "deny".to_owned() });
+        datacenter.authority = at == 0 && !offline;
     }
 }
 
 /// Settings of the servers in each datacenter; those of the first one create all tokens.
-fn servers(sites: &[Site], secrets: &[Secrets]) -> Vec<Value> {
-    let mut all: Vec<Value> = sites.iter().zip(secrets).map(|(site, own)| site.config(own)).collect();
+fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
+    let mut all: Vec<Value> = datacenters.iter().zip(secrets).map(|(datacenter, own)| datacenter.config(own)).collect();
     if let (Some(first), Some(own)) = (all.first_mut(), secrets.first().and_then(|own| own.tokens.as_ref())) {
         first["acl"]["tokens"]["initial_management"] = json!(own.operators);
-        first["acl"]["initial_tokens"] = initial_tokens(sites, secrets);
+        first["acl"]["initial_tokens"] = initial_tokens(datacenters, secrets);
     }
     all
 }
 
 /// Setting with which the servers of the primary datacenter create all tokens except the first one (`acl.initial_tokens`).
-fn initial_tokens(sites: &[Site], secrets: &[Secrets]) -> Value {
+fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
     let mut all = Vec::new();
-    for (at, (Site { name, .. }, own)) in sites.iter().zip(secrets).enumerate() {
+    for (at, (Datacenter { name, .. }, own)) in datacenters.iter().zip(secrets).enumerate() {
         // Operators of the primary datacenter use the first token.
-        let wanted = own.tokens.iter().flat_map(|own| own.wanted(name)).skip(usize::from(at == 0));
-        all.extend(wanted.map(|token| {
-            let TokenSpec { name, secret, rules, datacenters } = token;
-            json!({ "name": name, "secret": secret, "rules": rules, "datacenters": datacenters })
+        let specs = own.tokens.iter().flat_map(|own| own.specs(name)).skip(usize::from(at == 0));
+        all.extend(specs.map(|token| {
+            let TokenSpec { name, secret, rules, datacenters: valid_in } = token;
+            json!({ "name": name, "secret": secret, "rules": rules, "datacenters": valid_in })
         }));
     }
     Value::Array(all)
@@ -97,9 +97,9 @@ fn created(input: &Input) -> Result<String, FederationError> {
     let usage = |text: String| {
         FederationError::Usage(format!("{text}\nUsage: causeway federation create dc1=10.1.0.1 dc2=10.2.0.1"))
     };
-    let mut sites: Vec<Site> =
-        input.operands.iter().map(|text| Site::parse(text)).collect::<Result<_, _>>().map_err(usage)?;
-    if sites.is_empty() {
+    let mut datacenters: Vec<Datacenter> =
+        input.operands.iter().map(|text| Datacenter::parse(text)).collect::<Result<_, _>>().map_err(usage)?;
+    if datacenters.is_empty() {
         return Err(usage("name the datacenters".to_owned()));
     }
     if let Some(dir) = input.value("dir") {
@@ -108,24 +108,27 @@ fn created(input: &Input) -> Result<String, FederationError> {
                 "-dir {dir:?}: write an absolute path of letters, digits, ., _ and -"
             )));
         }
-        sites.iter_mut().for_each(|site| site.dir = format!("{}/", dir.trim_end_matches('/')));
+        datacenters.iter_mut().for_each(|datacenter| datacenter.dir = format!("{}/", dir.trim_end_matches('/')));
     }
     for text in input.values("public") {
         let read = text.split_once('=').and_then(|(name, address)| Some((name, addresses(address).ok()?)));
         let (name, all) = read.unwrap_or_default();
-        match (sites.iter_mut().find(|site| site.name.eq_ignore_ascii_case(name)), all.as_slice()) {
-            (Some(site), [one]) => site.public = Some(one.clone()),
+        match (datacenters.iter_mut().find(|datacenter| datacenter.name.eq_ignore_ascii_case(name)), all.as_slice()) {
+            (Some(datacenter), [one]) => datacenter.public = Some(one.clone()),
             _ => return Err(usage(format!("-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"))),
         }
     }
     let offline = input.bool("offline-ca");
-    federate(&mut sites, offline);
-    for (at, site) in sites.iter().enumerate() {
-        if sites[..at].iter().any(|other| other.name == site.name) {
-            return Err(usage(format!("{} is there twice", site.name)));
+    federate(&mut datacenters, offline);
+    for (at, datacenter) in datacenters.iter().enumerate() {
+        if datacenters[..at].iter().any(|other| other.name == datacenter.name) {
+            return Err(usage(format!("{} is there twice", datacenter.name)));
         }
-        if Path::new(&site.name).exists() {
-            return Err(usage(format!("{} is here already: take it away, or work in another directory", site.name)));
+        if Path::new(&datacenter.name).exists() {
+            return Err(usage(format!(
+                "{} is here already: take it away, or work in another directory",
+                datacenter.name
+            )));
         }
     }
     let made = |e: TlsError| FederationError::Usage(e.to_string());
@@ -136,15 +139,15 @@ fn created(input: &Input) -> Result<String, FederationError> {
     }
     let ca = std::fs::read_to_string(CA).map_err(super::disk(Path::new(CA)))?;
     let ca_key = std::fs::read_to_string(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
-    let secrets = sites.iter().map(|_| Secrets::new(Some(Tokens::new()))).collect::<Result<Vec<_>, _>>()?;
+    let secrets = datacenters.iter().map(|_| Secrets::new(Some(Tokens::new()))).collect::<Result<Vec<_>, _>>()?;
     let mut text = String::new();
-    for ((site, own), config) in sites.iter().zip(&secrets).zip(servers(&sites, &secrets)) {
-        let dir = Path::new(&site.name);
-        write(&dir.join(site.ca()), &ca)?;
+    for ((datacenter, own), config) in datacenters.iter().zip(&secrets).zip(servers(&datacenters, &secrets)) {
+        let dir = Path::new(&datacenter.name);
+        write(&dir.join(datacenter.ca()), &ca)?;
         for kind in [Kind::Server, Kind::Gateway, Kind::Cli] {
-            let ips = site.machines.iter().filter_map(|(host, _)| host.parse().ok()).collect();
+            let ips = datacenter.machines.iter().filter_map(|(host, _)| host.parse().ok()).collect();
             let options = CertOptions {
-                datacenter: site.name.clone(),
+                datacenter: datacenter.name.clone(),
                 ca: Some(Path::new("..").join(CA)),
                 key: Some(Path::new("..").join(CA_KEY)),
                 additional_ipaddresses: if kind == Kind::Server { ips } else { Vec::new() },
@@ -152,18 +155,18 @@ fn created(input: &Input) -> Result<String, FederationError> {
             };
             create_cert(dir, &options).map_err(made)?;
         }
-        if site.authority {
-            write(&dir.join(site.ca_key()), &ca_key)?;
+        if datacenter.authority {
+            write(&dir.join(datacenter.ca_key()), &ca_key)?;
         }
-        site.write(dir, &ca, own, &config)?;
-        let hosts: Vec<&str> = site.machines.iter().map(|(host, _)| host.as_str()).collect();
-        let (name, hosts, dir) = (&site.name, hosts.join(", "), &site.dir);
+        datacenter.write(dir, &ca, own, &config)?;
+        let hosts: Vec<&str> = datacenter.machines.iter().map(|(host, _)| host.as_str()).collect();
+        let (name, hosts, dir) = (&datacenter.name, hosts.join(", "), &datacenter.dir);
         let to = if dir.is_empty() { String::new() } else { format!(" as {dir}{name}") };
         text.push_str(&format!(
             "==> {name}: copy the folder {name} to {hosts}{to}, and there: causeway agent -config-dir {dir}{name}\n"
         ));
     }
-    let first = &sites[0].name;
+    let first = &datacenters[0].name;
     text.push_str(&if offline {
         format!(
             "==> No gateway has the authority's key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
@@ -184,7 +187,9 @@ mod tests {
 
     #[test]
     fn sites_are_read() {
-        let of = |text: &str| Site::parse(text).map(|site| (site.name.clone(), site.gateways().join(" ")));
+        let of = |text: &str| {
+            Datacenter::parse(text).map(|datacenter| (datacenter.name.clone(), datacenter.gateways().join(" ")))
+        };
         for (text, name, gateways) in [
             ("dc1=10.1.0.1", "dc1", "10.1.0.1:443"),
             ("DC1=10.1.0.1:8443,::1,[::1]:9", "dc1", "10.1.0.1:8443 [::1]:443 [::1]:9"),
@@ -200,21 +205,22 @@ mod tests {
     /// Agents start with the written settings, for one machine or several.
     #[test]
     fn settings_are_good_ones() {
-        let sites = ["dc1=10.1.0.1,10.1.0.2,10.1.0.3", "dc2=gw2.example.net", "dc3=127.0.0.7:8443"];
-        let mut sites = sites.map(|text| Site::parse(text).unwrap());
-        federate(&mut sites, false);
-        let secrets = sites.each_ref().map(|_| Secrets::new(Some(Tokens::new())).unwrap());
-        let servers = servers(&sites, &secrets);
-        for ((site, own), server) in sites.iter().zip(&secrets).zip(&servers) {
-            for config in [server.clone(), site.agent(own)] {
+        let datacenters = ["dc1=10.1.0.1,10.1.0.2,10.1.0.3", "dc2=gw2.example.net", "dc3=127.0.0.7:8443"];
+        let mut datacenters = datacenters.map(|text| Datacenter::parse(text).unwrap());
+        federate(&mut datacenters, false);
+        let secrets = datacenters.each_ref().map(|_| Secrets::new(Some(Tokens::new())).unwrap());
+        let servers = servers(&datacenters, &secrets);
+        for ((datacenter, own), server) in datacenters.iter().zip(&secrets).zip(&servers) {
+            for config in [server.clone(), datacenter.agent(own)] {
                 let mut settings = causeway_config::options::Settings::default();
                 settings.read_text("x.json", &config.to_string(), false).unwrap();
                 let plan = causeway_config::plan::plan(&settings).unwrap_or_else(|e| panic!("{e}: {config}"));
-                assert!(plan.verify_incoming_rpc && plan.tls.is_some() && plan.datacenter == site.name);
+                assert!(plan.verify_incoming_rpc && plan.tls.is_some() && plan.datacenter == datacenter.name);
             }
         }
-        // Paths depend neither on the working directory nor on the location of the folder.
-        let mut placed = [Site { dir: "/etc/causeway/".to_owned(), ..Site::parse("dc1=10.1.0.1").unwrap() }];
+        // Paths depend neither on the working directory nor on the location of the directory.
+        let mut placed =
+            [Datacenter { dir: "/etc/causeway/".to_owned(), ..Datacenter::parse("dc1=10.1.0.1").unwrap() }];
         federate(&mut placed, false);
         let [placed] = placed;
         let text = format!("{}{}", placed.config(&secrets[0]), placed.agent(&secrets[0]));
@@ -223,15 +229,15 @@ mod tests {
         assert!(placed.env().contains("CONSUL_CACERT=\"/etc/causeway/dc1/consul-agent-ca.pem\""));
         let unit = placed.unit().unwrap();
         assert!(unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1\n"), "{unit}");
-        assert_eq!(sites[0].unit(), Some(unit.clone()), "where nobody says another place");
+        assert_eq!(datacenters[0].unit(), Some(unit.clone()), "where nobody says another place");
         // Uses the shell's built-in `kill`; small machines lack the program.
         assert!(unit.contains("ExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n"), "{unit}");
         assert!(unit.contains("ReadWritePaths=/etc/causeway/dc1\n") && !unit.contains("dc1/dc1"), "{unit}");
         // With a shared address, other datacenters dial only that.
-        let mut behind = ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Site::parse(text).unwrap());
+        let mut behind = ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Datacenter::parse(text).unwrap());
         behind[0].public = Some(("198.51.100.1".to_owned(), 443));
         federate(&mut behind, false);
-        let [one, two] = behind.map(|site| site.config(&secrets[0]));
+        let [one, two] = behind.map(|datacenter| datacenter.config(&secrets[0]));
         assert_eq!(
             (&one["gateway"]["advertise"], &two["gateway"]["peers"]),
             (&json!(["198.51.100.1:443"]), &json!(["198.51.100.1:443"]))

@@ -31,7 +31,7 @@ pub static REPLICATION: Command = Command {
 };
 
 /// Method families that must be granted by name.
-const RULING: [&str; 4] = ["acl", "keyring", "operator", "snapshot"];
+const ADMINISTRATIVE_METHODS: [&str; 4] = ["acl", "keyring", "operator", "snapshot"];
 /// Permissions while no exports are set: granted and denied.
 const OPEN: &str = "all data";
 const CLOSED: &str = "no administration (keyring, operator, snapshot, exec)";
@@ -53,7 +53,8 @@ fn describe(export: &Export) -> String {
     let Export { methods, networks, .. } = export;
     let operations = export.operations.join("+");
     if resources.is_empty() {
-        let granted: Vec<&str> = methods.iter().map(String::as_str).filter(|method| RULING.contains(method)).collect();
+        let granted: Vec<&str> =
+            methods.iter().map(String::as_str).filter(|method| ADMINISTRATIVE_METHODS.contains(method)).collect();
         return if granted.is_empty() { "nothing".to_owned() } else { format!("{operations} {}", granted.join(", ")) };
     }
 

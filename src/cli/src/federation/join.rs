@@ -1,4 +1,4 @@
-//! `federation join`: redeems a join token for certificates, and writes the folder of a new datacenter or gateway, or replaces old
+//! `federation join`: redeems a join token for certificates, and writes the directory of a new datacenter or gateway, or replaces old
 //! certificates.
 
 mod datacenter;
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use causeway_gateway::Proxy;
 use causeway_gateway::federation::join::{JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through};
 
-use super::folder::{self, Site};
+use super::directory::{self, Datacenter};
 use super::{FederationError, disk, write};
 use crate::args::{Command, Input, Rest, flag, print_out};
 
@@ -109,7 +109,7 @@ impl<'a> Machine<'a> {
         if listen != "none" && listen.parse::<std::net::SocketAddr>().is_err() {
             return Err(FederationError::Usage(format!("-listen {listen:?}: write it as 0.0.0.0:443, or none")));
         }
-        let public = match input.value("public").map(folder::addresses) {
+        let public = match input.value("public").map(directory::addresses) {
             None => None,
             Some(Ok(all)) if all.len() == 1 && listen != "none" => all.into_iter().next(),
             Some(_) => {
@@ -122,7 +122,7 @@ impl<'a> Machine<'a> {
         let out = match (input.value("out"), &data_dir) {
             (Some(out), _) => PathBuf::from(out),
             (None, Some(dir)) => dir.join("join"),
-            // The folder written by `federation create`.
+            // The directory written by `federation create`.
             (None, None) if token.purpose() == Purpose::Renewal && Path::new(&name).is_dir() => PathBuf::from("."),
             (None, None) => PathBuf::from(format!("federation-{name}")),
         };
@@ -136,8 +136,8 @@ impl<'a> Machine<'a> {
     fn redeem(&self) -> Result<(Keys, JoinGrant), FederationError> {
         let pending = self.out.join(PENDING);
         let was_there = self.out.exists();
-        let kept: Vec<String> = pending_keys(&pending).map_while(|path| std::fs::read_to_string(path).ok()).collect();
-        let keys = Keys::new(Some(&kept))?;
+        let stored: Vec<String> = pending_keys(&pending).map_while(|path| std::fs::read_to_string(path).ok()).collect();
+        let keys = Keys::new(Some(&stored))?;
         for (path, key) in pending_keys(&pending).zip(&keys.0) {
             write(&path, &key.key_pem)?;
         }
@@ -158,9 +158,9 @@ impl<'a> Machine<'a> {
         Ok((keys, outcome?))
     }
 
-    /// The datacenter's folder, as written by `federation create`. `machines`: those that run a server.
-    fn site(&self, machines: Vec<(String, u16)>, granted: &JoinGrant) -> Site {
-        Site {
+    /// The datacenter's directory, as written by `federation create`. `machines`: those that run a server.
+    fn datacenter(&self, machines: Vec<(String, u16)>, granted: &JoinGrant) -> Datacenter {
+        Datacenter {
             name: self.name.clone(),
             domain: self.token.domain.clone(),
             machines,
@@ -189,7 +189,7 @@ fn command_line<'a>(keys: &'a Keys, granted: &'a JoinGrant) -> Option<[&'a str; 
     Some([certificate.as_str(), key.key_pem.as_str()])
 }
 
-/// Removes the keys stored for another attempt, and nothing else: the folder may have other files of the operator.
+/// Removes the keys stored for another attempt, and nothing else: the directory may have other files of the operator.
 fn forget_keys(pending: &Path) {
     // Best effort: another attempt would reuse them.
     for path in pending_keys(pending) {

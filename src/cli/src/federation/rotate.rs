@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_api::documents::operator::Rotation;
-use retries::{Retries, is_passing};
+use retries::{Retries, is_transient};
 
 use super::misuse;
 use crate::args::{Command, Input, Rest, flag, print_out};
@@ -64,7 +64,7 @@ fn run(input: &Input) -> ExitCode {
             return Err(error);
         }
         let retries = Retries::new(api, time);
-        let datacenters = retries.retry("the list of datacenters", is_passing, || datacenters(api, input))?;
+        let datacenters = retries.retry("the list of datacenters", is_transient, || datacenters(api, input))?;
         let done = body(api, input, &datacenters, &retries)?;
         if !done {
             eprintln!("\nWhen this is mended, run the same command again: it goes on from there");
@@ -108,7 +108,7 @@ impl RotationError {
 
 impl From<ApiError> for RotationError {
     fn from(error: ApiError) -> Self {
-        let passes = is_passing(&error);
+        let passes = is_transient(&error);
         match error {
             ApiError::Refused { code: 409, body } => Self::ByHand(body.trim().to_owned()),
             ApiError::Refused { body, .. } if passes => Self::Failed(body.trim().to_owned()),
@@ -120,7 +120,12 @@ impl From<ApiError> for RotationError {
 }
 
 /// Requests a step in a datacenter, and returns the number of members or servers that completed it.
-fn ask(api: &Api, what: &str, datacenter: &str, body: impl Into<bytes::Bytes>) -> Result<String, RotationError> {
+fn request_rotation(
+    api: &Api,
+    what: &str,
+    datacenter: &str,
+    body: impl Into<bytes::Bytes>,
+) -> Result<String, RotationError> {
     let path = format!("/v1/operator/rotate/{what}?dc={}", escape(datacenter, false));
     let rotation: Rotation = api.request("PUT", &path, body)?.document()?;
     Ok(rotation.num_nodes.to_string())
@@ -136,7 +141,7 @@ fn tell(datacenter: &str, outcome: Result<&String, &RotationError>) {
 
 fn gossip(api: &Api, _: &Input, datacenters: &[String], retries: &Retries<'_>) -> Result<bool, ApiError> {
     let failed = retries.everywhere(datacenters, &|datacenter| {
-        let members = ask(api, "gossip", datacenter, "")?;
+        let members = request_rotation(api, "gossip", datacenter, "")?;
         Ok(format!("{members} members use a new gossip key, and have no other"))
     });
     if !failed.is_empty() && failed.len() < datacenters.len() {

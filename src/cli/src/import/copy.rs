@@ -21,8 +21,8 @@ use crate::args::printable::cell;
 use crate::client::ApiError;
 
 /// Reads of the destination while written items are replicated back from the primary datacenter, and the pause between two.
-const REPLICATION_READS: usize = 120;
-const REPLICATION_PAUSE: Duration = Duration::from_millis(250);
+const MAX_REPLICATION_READS: usize = 120;
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The flags that decide what is written.
 pub(super) struct Options {
@@ -82,9 +82,9 @@ impl<'a> Import<'a> {
             failed: BTreeSet::new(),
             report: Report::new(options.diff),
         };
-        let wanted = import.prepare()?;
+        let desired = import.prepare()?;
 
-        let copied = import.copy_all(&wanted);
+        let copied = import.copy_all(&desired);
         let saved = import.save();
         copied.and(saved)?;
         Ok(import.report.finish())
@@ -92,9 +92,9 @@ impl<'a> Import<'a> {
 
     /// Reads both ends completely, so that anything hidden stops the import before its first write. Returns the items to copy.
     fn prepare(&mut self) -> Result<BTreeMap<Kind, Items>, ImportError> {
-        let mut wanted = BTreeMap::new();
+        let mut desired = BTreeMap::new();
         for kind in Kind::ALL {
-            wanted.insert(kind, read(self.source, kind)?);
+            desired.insert(kind, read(self.source, kind)?);
             self.existing.insert(kind, read(self.destination, kind)?);
         }
 
@@ -108,16 +108,16 @@ impl<'a> Import<'a> {
         }
         let has_read_only = self.existing[&Kind::Policy].values().any(|policy| policy.id == GLOBAL_READ_ONLY_ID);
         let (source, destination) = (self.source.datacenter.as_str(), self.destination.datacenter.as_str());
-        let remarks = adapt(&mut wanted, &Scope { source, destination, valid, has_read_only });
+        let remarks = adapt(&mut desired, &Scope { source, destination, valid, has_read_only });
         for note in &remarks.notes {
             eprintln!("{}", cell(note));
         }
         self.refused_tokens = remarks.refused_tokens;
 
         if self.destination.token.is_some() {
-            self.prepare_tokens(wanted.entry(Kind::Token).or_default())?;
+            self.prepare_tokens(desired.entry(Kind::Token).or_default())?;
         }
-        Ok(wanted)
+        Ok(desired)
     }
 
     /// Reads the secrets of new tokens, and removes from both ends those that the destination has under another accessor ID.
@@ -170,15 +170,15 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    fn copy_all(&mut self, wanted: &BTreeMap<Kind, Items>) -> Result<(), ImportError> {
+    fn copy_all(&mut self, desired: &BTreeMap<Kind, Items>) -> Result<(), ImportError> {
         let kinds = Kind::ALL.into_iter().filter(|kind| !kind.is_acl() || self.source.token.is_some());
         let kinds: Vec<Kind> = kinds.collect();
         for kind in kinds.iter().copied() {
-            self.copy(kind, &wanted[&kind])?;
+            self.copy(kind, &desired[&kind])?;
             self.save()?;
         }
         for kind in kinds.into_iter().rev() {
-            self.remove_extra(kind, &wanted[&kind])?;
+            self.remove_extra(kind, &desired[&kind])?;
         }
         Ok(())
     }
@@ -200,10 +200,10 @@ impl<'a> Import<'a> {
     }
 
     /// Writes the new and changed items of a kind.
-    fn copy(&mut self, kind: Kind, wanted: &Items) -> Result<(), ImportError> {
+    fn copy(&mut self, kind: Kind, desired: &Items) -> Result<(), ImportError> {
         self.report.counts(kind);
         if kind.is_acl() && self.destination.token.is_none() {
-            for item in wanted.values() {
+            for item in desired.values() {
                 self.report.refused(kind, &item.name, "access control is off at the destination");
             }
             return Ok(());
@@ -214,10 +214,10 @@ impl<'a> Import<'a> {
         }
 
         let existing = self.existing.remove(&kind).unwrap_or_default();
-        let anonymous = wanted.get(ANONYMOUS).zip(existing.get(ANONYMOUS)).filter(|_| kind == Kind::Token);
+        let anonymous = desired.get(ANONYMOUS).zip(existing.get(ANONYMOUS)).filter(|_| kind == Kind::Token);
         let anonymous = anonymous.map(|(source, destination)| merged_anonymous(source, destination));
         let mut writes = Vec::new();
-        for (key, item) in wanted {
+        for (key, item) in desired {
             let item = anonymous.as_ref().filter(|_| key == ANONYMOUS).unwrap_or(item);
             let write = Write { key, item, replaces: existing.get(key) };
             if self.admit(kind, &write) {
@@ -231,7 +231,7 @@ impl<'a> Import<'a> {
         let shown = if self.options.diff { None } else { self.write_all(kind, &writes)? };
         // Tokens with a twin are no longer in `existing`, and must not come back.
         let mut shown = shown.unwrap_or_else(|| existing.clone());
-        shown.retain(|key, _| existing.contains_key(key) || wanted.contains_key(key));
+        shown.retain(|key, _| existing.contains_key(key) || desired.contains_key(key));
         self.existing.insert(kind, shown);
         Ok(())
     }
@@ -325,23 +325,23 @@ impl<'a> Import<'a> {
     /// Reads the destination once it shows the written items. A secondary datacenter gets them from the primary with a delay.
     fn read_back(&self, kind: Kind, written: &[&Write<'_>]) -> Result<Items, ImportError> {
         let mut shown = read(self.destination, kind)?;
-        let reads = if self.is_federated && kind.is_shared() { REPLICATION_READS } else { 0 };
+        let reads = if self.is_federated && kind.is_shared() { MAX_REPLICATION_READS } else { 0 };
         for _ in 0..reads {
             if written.iter().all(|write| arrived(&shown, write).is_some()) {
                 break;
             }
-            self.destination.api.block_on(async { tokio::time::sleep(REPLICATION_PAUSE).await });
+            self.destination.api.block_on(async { tokio::time::sleep(REPLICATION_POLL_INTERVAL).await });
             shown = read(self.destination, kind)?;
         }
         Ok(shown)
     }
 
     /// Counts the items that only the destination has, and deletes them if `-delete` and the record allow it.
-    fn remove_extra(&mut self, kind: Kind, wanted: &Items) -> Result<(), ImportError> {
+    fn remove_extra(&mut self, kind: Kind, desired: &Items) -> Result<(), ImportError> {
         let mut existing = self.existing.remove(&kind).unwrap_or_default();
         // Built-in policies and the nodes of agents are not part of the copy.
         let is_extra = |(key, item): &(&String, &Item)| {
-            !wanted.contains_key(*key) && (item.protected.is_none() || kind == Kind::Key)
+            !desired.contains_key(*key) && (item.protected.is_none() || kind == Kind::Key)
         };
         let extra: Vec<(String, Item)> =
             existing.iter().filter(is_extra).map(|(key, item)| (key.clone(), item.clone())).collect();
@@ -349,7 +349,7 @@ impl<'a> Import<'a> {
 
         let users = if kind.is_acl() { self.references() } else { BTreeSet::new() };
         let own_token = self.destination.token.as_ref().map(|own| own.accessor_id.clone());
-        let mut kept = 0;
+        let mut retained = 0;
         for (key, item) in &extra {
             self.report.difference('-', kind, &item.name);
             if !self.options.delete {
@@ -360,14 +360,14 @@ impl<'a> Import<'a> {
             let written = self.record.get(kind, key);
             let is_infrastructure = kind.is_shared() && (kind.is_acl() || self.is_federated);
             if is_infrastructure && written.is_none() || kind == Kind::Token && own_token.as_ref() == Some(&item.id) {
-                kept += 1;
+                retained += 1;
                 continue;
             }
 
             let overwrite = self.may_overwrite(kind);
             let conflict = if users.contains(&(kind, key.clone())) {
                 Some(Conflict::Protected("a token, role or binding rule at the destination still refers to it"))
-            } else if kind == Kind::Key && wanted.is_empty() && !overwrite {
+            } else if kind == Kind::Key && desired.is_empty() && !overwrite {
                 Some(Conflict::Protected("the source has no keys at all"))
             } else {
                 obstacle(item, written, overwrite)
@@ -380,9 +380,9 @@ impl<'a> Import<'a> {
             }
         }
 
-        if kept > 0 {
+        if retained > 0 {
             eprintln!(
-                "{}: {kept} that only the destination has stay: it or its other datacenters may use them",
+                "{}: {retained} that only the destination has stay: it or its other datacenters may use them",
                 kind.name()
             );
         }

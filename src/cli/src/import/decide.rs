@@ -36,7 +36,7 @@ pub(super) fn obstacle(existing: &Item, written: Option<&Entry>, overwrite: bool
 
 /// Decides about an item of the source. `written`: the entry of imports in this direction; `returned`: that of the opposite direction.
 pub(super) fn decide(
-    wanted: &Item,
+    desired: &Item,
     existing: Option<&Item>,
     written: Option<&Entry>,
     returned: Option<&Entry>,
@@ -48,10 +48,10 @@ pub(super) fn decide(
 
     // The ends may show one item differently. It is still the same while neither has changed it.
     let is_same = match written.filter(|entry| entry.destination == existing.version) {
-        Some(entry) => entry.sent == digest(&wanted.body) || wanted.body == existing.body,
+        Some(entry) => entry.sent == digest(&desired.body) || desired.body == existing.body,
         None => {
-            let is_unchanged = |entry: &Entry| entry.source == existing.version && entry.destination == wanted.version;
-            wanted.equals(existing) || returned.is_some_and(is_unchanged)
+            let is_unchanged = |entry: &Entry| entry.source == existing.version && entry.destination == desired.version;
+            desired.equals(existing) || returned.is_some_and(is_unchanged)
         }
     };
     if is_same {
@@ -113,7 +113,7 @@ mod tests {
     fn an_adapted_item_is_not_copied_back_until_it_changes() {
         let (original, adapted) = (item(1), item(2));
         let returned = Entry { source: original.version.clone(), ..entry(&adapted) };
-        let back = |wanted: &Item| decide(wanted, Some(&original), None, Some(&returned), false);
+        let back = |desired: &Item| decide(desired, Some(&original), None, Some(&returned), false);
         assert_eq!(back(&adapted), Decision::Same);
         assert_eq!(back(&item(3)), Decision::Conflict(Conflict::NotImported));
     }

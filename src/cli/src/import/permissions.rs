@@ -216,14 +216,14 @@ mod tests {
         let valid = Some(vec!["dc3".to_owned()]);
         let remarks = adapt(&mut all, &Scope { source: "old", destination: "dc3", valid, has_read_only: true });
 
-        let wanted = json!({
+        let expected = json!({
             "Name": "t",
             "Policies": [{"Name": "both"}, {"Name": "dc3-global-management"}, {"Name": "legacy-t"}],
             "ServiceIdentities": [{"ServiceName": "web", "Datacenters": ["dc3"]}],
             "NodeIdentities": [{"NodeName": "a", "Datacenter": "dc3"}],
             "TemplatedPolicies": [{"TemplateName": "builtin/dns", "Datacenters": ["dc3"]}],
         });
-        assert_eq!((&all[&Kind::Token]["t"].body, &all[&Kind::Token]["l"].body), (&wanted, &local));
+        assert_eq!((&all[&Kind::Token]["t"].body, &all[&Kind::Token]["l"].body), (&expected, &local));
         assert_eq!(all[&Kind::Policy].len(), 3);
         assert!(all[&Kind::Policy].values().all(|policy| policy.body["Datacenters"] == json!(["dc3"])));
         assert_eq!(all[&Kind::Policy]["legacy-t"].body["Rules"], "key_prefix \"app/\" { policy = \"read\" }");

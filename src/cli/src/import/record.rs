@@ -69,7 +69,7 @@ impl Record {
             |(id, entry): (&String, &Entry)| format!("{id} {} {} {}\n", entry.source, entry.sent, entry.destination);
         let lines: Vec<String> = self.entries.iter().map(line).collect();
         let numbered = lines.chunks(ENTRIES_PER_KEY).enumerate();
-        let wanted: BTreeMap<_, _> =
+        let desired: BTreeMap<_, _> =
             numbered.map(|(n, lines)| (format!("{}{n}", self.prefix), lines.concat())).collect();
 
         let send = |method: &str, key: &str, value: &str| {
@@ -77,13 +77,13 @@ impl Record {
             let done = answer.and_then(|answer| answer.ok());
             done.map_err(|cause| ImportError::UnsavedRecord { key: key.to_owned(), cause })
         };
-        for (key, value) in wanted.iter().filter(|(key, value)| self.stored.get(*key) != Some(*value)) {
+        for (key, value) in desired.iter().filter(|(key, value)| self.stored.get(*key) != Some(*value)) {
             send("PUT", key, value)?;
         }
-        for key in self.stored.keys().filter(|key| !wanted.contains_key(*key)) {
+        for key in self.stored.keys().filter(|key| !desired.contains_key(*key)) {
             send("DELETE", key, "")?;
         }
-        self.stored = wanted;
+        self.stored = desired;
         Ok(())
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Write<'a> {
 /// Maximum operations in a transaction of Consul.
 pub(super) const MAX_OPERATIONS: usize = 64;
 /// Maximum bytes of values in a transaction; by default Consul accepts bodies of 512 KiB.
-const MAX_VALUES: usize = 384 << 10;
+const MAX_VALUE_BYTES: usize = 384 << 10;
 
 /// The path below which items of a kind are addressed by ID.
 fn collection(kind: Kind) -> &'static str {
@@ -55,7 +55,7 @@ fn flags(key: &Item) -> u64 {
 /// Writes keys in one transaction, with check-and-set. `false`: it was too large or refused, and changed nothing.
 pub(super) fn write_keys(to: &Api, writes: &[Write<'_>]) -> Result<bool, ApiError> {
     let size: usize = writes.iter().map(|write| text(&write.item.body, "Value").len() + write.item.id.len()).sum();
-    if size > MAX_VALUES {
+    if size > MAX_VALUE_BYTES {
         return Ok(false);
     }
 

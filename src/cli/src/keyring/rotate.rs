@@ -17,9 +17,9 @@ use crate::client::{Api, ApiError, escape};
 use crate::keygen;
 
 /// Maximum steps for a datacenter: three, and one for each remaining key of earlier changes.
-const STEPS: usize = 40;
+const MAX_STEPS: usize = 40;
 /// Number of members that relay a request to one that does not respond.
-const HELPERS: u32 = 3;
+const RELAY_FACTOR: u32 = 3;
 
 /// Next step in a datacenter.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,27 +47,27 @@ fn next(pool: &Keyring, new: &str) -> Step {
 }
 
 /// The new keys by datacenter. Missing ones are created and stored in the file before any member gets them.
-fn keys(path: &Path, sites: &[String]) -> Result<BTreeMap<String, String>, String> {
+fn keys(path: &Path, datacenters: &[String]) -> Result<BTreeMap<String, String>, String> {
     let shown = path.display();
     let mut keys: BTreeMap<String, String> = match std::fs::read(path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| format!("{shown} is no file of new keys: {e}"))?,
         Err(e) if e.kind() == ErrorKind::NotFound => BTreeMap::new(),
         Err(e) => return Err(format!("{shown}: {e}")),
     };
-    let missing: Vec<&String> = sites.iter().filter(|site| !keys.contains_key(*site)).collect();
+    let missing: Vec<&String> = datacenters.iter().filter(|datacenter| !keys.contains_key(*datacenter)).collect();
     if missing.is_empty() {
         return Ok(keys);
     }
-    for site in missing {
-        keys.insert(site.clone(), keygen::key()?);
+    for datacenter in missing {
+        keys.insert(datacenter.clone(), keygen::key()?);
     }
     files::replace(path, format!("{:#}\n", json!(keys)), files::PRIVATE)
         .map_err(|e| format!("{shown} cannot be written, so nothing was changed: {e}"))?;
     Ok(keys)
 }
 
-fn path(site: &str) -> String {
-    format!("{PATH}?dc={}&relay-factor={HELPERS}", escape(site, false))
+fn path(datacenter: &str) -> String {
+    format!("{PATH}?dc={}&relay-factor={RELAY_FACTOR}", escape(datacenter, false))
 }
 
 /// The agent's error text alone.
@@ -91,9 +91,9 @@ fn first_keyring(api: &Api, path: &str) -> Result<Keyring, ApiError> {
 }
 
 /// Switches a datacenter to its new key, and returns the number of its members.
-fn rotate(api: &Api, site: &str, new: &str) -> Result<u32, String> {
-    for _ in 0..STEPS {
-        let pool = first_keyring(api, &path(site)).map_err(reason)?;
+fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
+    for _ in 0..MAX_STEPS {
+        let pool = first_keyring(api, &path(datacenter)).map_err(reason)?;
         if !pool.error.is_empty() {
             let silent: String = pool.messages.iter().map(|(node, reason)| format!("\n  {node}: {reason}")).collect();
             return Err(format!("{}{silent}", pool.error));
@@ -106,16 +106,16 @@ fn rotate(api: &Api, site: &str, new: &str) -> Result<u32, String> {
             Step::Done => return Ok(pool.num_nodes),
         };
         if method != "POST" {
-            let critical = format!("/v1/health/state/critical?dc={}", escape(site, false));
+            let critical = format!("/v1/health/state/critical?dc={}", escape(datacenter, false));
             let away = away(&pool, &api.read::<Vec<Check>>(&critical).map_err(reason)?);
             if !away.is_empty() {
                 return Err(format!(
-                    "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {site}",
+                    "the old key stays in use for members that are down or have left, and could not come back without it: {}. Start them or, if they are gone for good, run `causeway force-leave -prune NAME` in {datacenter}",
                     away.into_iter().collect::<Vec<_>>().join(", ")
                 ));
             }
         }
-        let answer = api.request(method, &path(site), json!({ "Key": key }).to_string());
+        let answer = api.request(method, &path(datacenter), json!({ "Key": key }).to_string());
         answer.and_then(crate::client::Answer::ok).map_err(reason)?;
     }
     Err("its keys change at the same time by another hand".to_owned())
@@ -123,15 +123,17 @@ fn rotate(api: &Api, site: &str, new: &str) -> Result<u32, String> {
 
 /// Rotates the keys of the `named` datacenters, or of the agent's own. A failure does not affect the others.
 pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, ApiError> {
-    let sites = if named.is_empty() { own(api)? } else { named.to_vec() };
-    let keys = keys(Path::new(file), &sites).map_err(ApiError::Settings)?;
+    let datacenters = if named.is_empty() { own(api)? } else { named.to_vec() };
+    let keys = keys(Path::new(file), &datacenters).map_err(ApiError::Settings)?;
     let mut code = ExitCode::SUCCESS;
-    for site in &sites {
-        let Some(new) = keys.get(site) else { continue };
-        match rotate(api, site, new) {
-            Ok(members) => print_out(&format!("{site}: all {members} members use the new key, and have no other\n")),
+    for datacenter in &datacenters {
+        let Some(new) = keys.get(datacenter) else { continue };
+        match rotate(api, datacenter, new) {
+            Ok(members) => {
+                print_out(&format!("{datacenter}: all {members} members use the new key, and have no other\n"))
+            }
             Err(reason) => {
-                eprintln!("{site}: not done: {reason}");
+                eprintln!("{datacenter}: not done: {reason}");
                 code = ExitCode::FAILURE;
             }
         }
@@ -168,7 +170,7 @@ mod tests {
         let pool = |keys: Value, primary: Value| {
             document(&json!({"Keys": keys, "PrimaryKeys": primary, "NumNodes": 3})).unwrap()
         };
-        for (keys, primary, wanted) in [
+        for (keys, primary, expected) in [
             (json!({"old": 3}), json!({"old": 3}), Step::Install),
             (json!({"old": 3, "new": 2}), json!({"old": 3}), Step::Install),
             (json!({"old": 3, "new": 3}), json!({"old": 3}), Step::Use),
@@ -177,7 +179,7 @@ mod tests {
             (json!({"new": 3}), json!({"new": 3}), Step::Done),
             (json!({}), json!({}), Step::Install),
         ] {
-            assert_eq!(next(&pool(keys.clone(), primary), "new"), wanted, "{keys}");
+            assert_eq!(next(&pool(keys.clone(), primary), "new"), expected, "{keys}");
         }
     }
 
@@ -195,17 +197,17 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         let file = dir.join("keys.json");
-        let sites = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let first = keys(&file, &sites(&["dc1", "dc2"])).unwrap();
+        let datacenters = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let first = keys(&file, &datacenters(&["dc1", "dc2"])).unwrap();
         assert_ne!(first["dc1"], first["dc2"], "each site has its own");
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(keys(&file, &sites(&["dc1"])).unwrap(), first, "the same ones again");
-        let more = keys(&file, &sites(&["dc1", "dc3"])).unwrap();
+        assert_eq!(keys(&file, &datacenters(&["dc1"])).unwrap(), first, "the same ones again");
+        let more = keys(&file, &datacenters(&["dc1", "dc3"])).unwrap();
         assert!(more.len() == 3 && more["dc1"] == first["dc1"]);
         std::fs::write(&file, "[1]").unwrap();
         assert!(keys(&file, &[]).unwrap_err().contains("no file of new keys"));
         // A path that cannot be created.
         let nowhere = std::path::Path::new("/proc/no/such/place");
-        assert!(keys(nowhere, &sites(&["dc1"])).unwrap_err().contains("nothing was changed"));
+        assert!(keys(nowhere, &datacenters(&["dc1"])).unwrap_err().contains("nothing was changed"));
     }
 }

@@ -11,14 +11,14 @@ use crate::client::{Api, store};
 /// Flags of a lock's key; Consul's.
 pub const FLAGS: u64 = 3_304_740_253_564_472_344;
 /// Pause between attempts during the lock delay.
-const DELAYED: Duration = Duration::from_secs(5);
+const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Acquires the lock; `None`: timed out.
-pub async fn acquire(api: &Api, key: &str, session: &str, given: &LockOptions) -> Result<Option<()>, LockError> {
+pub async fn acquire(api: &Api, key: &str, session: &str, options: &LockOptions) -> Result<Option<()>, LockError> {
     let began = Instant::now();
     let mut index = 0;
     for attempt in 0_u64.. {
-        let Some(wait) = given.wait(attempt, began.elapsed()) else { return Ok(None) };
+        let Some(wait) = options.wait(attempt, began.elapsed()) else { return Ok(None) };
         let when = BlockingOptions { index, wait, consistent: false };
         let (pair, now) = store::get(api, key, when).await.map_err(|e| LockError::Api("read lock", e))?;
         if let Some(pair) = pair {
@@ -42,14 +42,14 @@ pub async fn acquire(api: &Api, key: &str, session: &str, given: &LockOptions) -
             continue;
         }
         index = 0;
-        let left = given.timeout.map_or(DELAYED, |timeout| timeout.saturating_sub(began.elapsed()));
-        sleep(left.min(DELAYED)).await;
+        let left = options.timeout.map_or(LOCK_DELAY_RETRY_INTERVAL, |timeout| timeout.saturating_sub(began.elapsed()));
+        sleep(left.min(LOCK_DELAY_RETRY_INTERVAL)).await;
     }
     Ok(None)
 }
 
 /// Whether the session holds the lock, and the index for the next blocking query.
-pub async fn look(api: &Api, key: &str, session: &str, when: BlockingOptions) -> Result<(bool, u64), LockError> {
+pub async fn check_held(api: &Api, key: &str, session: &str, when: BlockingOptions) -> Result<(bool, u64), LockError> {
     let (pair, index) = store::get(api, key, when).await.map_err(|e| LockError::Api("read lock", e))?;
     Ok((pair.is_some_and(|p| p.session == session), index))
 }

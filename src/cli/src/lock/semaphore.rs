@@ -60,7 +60,12 @@ impl SemaphoreState {
     }
 }
 
-async fn sight(api: &Api, prefix: &str, limit: u64, when: BlockingOptions) -> Result<(SemaphoreState, u64), LockError> {
+async fn read_state(
+    api: &Api,
+    prefix: &str,
+    limit: u64,
+    when: BlockingOptions,
+) -> Result<(SemaphoreState, u64), LockError> {
     let (pairs, index) = store::list(api, prefix, when).await.map_err(|e| LockError::Api("read prefix", e))?;
     Ok((SemaphoreState::of(&pairs, prefix, limit)?, index))
 }
@@ -71,7 +76,7 @@ pub async fn acquire(
     prefix: &str,
     limit: u64,
     session: &str,
-    given: &LockOptions,
+    options: &LockOptions,
 ) -> Result<Option<()>, LockError> {
     let began = Instant::now();
     let entry = join(&[prefix, session]);
@@ -82,17 +87,18 @@ pub async fn acquire(
     }
     let mut index = 0;
     for attempt in 0_u64.. {
-        let Some(wait) = given.wait(attempt, began.elapsed()) else { return Ok(None) };
-        let (mut sight, now) = sight(api, prefix, limit, BlockingOptions { index, wait, consistent: false }).await?;
-        if sight.slots.limit != limit {
-            return Err(LockError::Limit { theirs: sight.slots.limit, ours: limit });
+        let Some(wait) = options.wait(attempt, began.elapsed()) else { return Ok(None) };
+        let (mut state, now) =
+            read_state(api, prefix, limit, BlockingOptions { index, wait, consistent: false }).await?;
+        if state.slots.limit != limit {
+            return Err(LockError::Limit { theirs: state.slots.limit, ours: limit });
         }
-        if sight.full() {
+        if state.full() {
             index = now;
             continue;
         }
-        sight.slots.holders.insert(session.to_owned(), true);
-        if sight.write(api, prefix).await? {
+        state.slots.holders.insert(session.to_owned(), true);
+        if state.write(api, prefix).await? {
             return Ok(Some(()));
         }
         // Changed concurrently: retry at once.
@@ -102,22 +108,22 @@ pub async fn acquire(
 }
 
 /// Whether the session has a slot, and the index for the next blocking query.
-pub async fn look(
+pub async fn check_held(
     api: &Api,
     prefix: &str,
     limit: u64,
     session: &str,
     when: BlockingOptions,
 ) -> Result<(bool, u64), LockError> {
-    let (sight, index) = sight(api, prefix, limit, when).await?;
-    Ok((sight.slots.holders.contains_key(session), index))
+    let (state, index) = read_state(api, prefix, limit, when).await?;
+    Ok((state.slots.holders.contains_key(session), index))
 }
 
 /// Releases the slot.
 pub async fn release(api: &Api, prefix: &str, limit: u64, session: &str) -> Result<(), LockError> {
     loop {
-        let (mut sight, _) = sight(api, prefix, limit, BlockingOptions::default()).await?;
-        if sight.slots.holders.remove(session).is_none() || sight.write(api, prefix).await? {
+        let (mut state, _) = read_state(api, prefix, limit, BlockingOptions::default()).await?;
+        if state.slots.holders.remove(session).is_none() || state.write(api, prefix).await? {
             break;
         }
     }
@@ -127,14 +133,14 @@ pub async fn release(api: &Api, prefix: &str, limit: u64, session: &str) -> Resu
 
 /// Deletes `PREFIX/.lock` if it has no holders.
 pub async fn clean(api: &Api, prefix: &str, limit: u64) -> Result<(), LockError> {
-    let (sight, _) = sight(api, prefix, limit, BlockingOptions::default()).await?;
-    if sight.modified == 0 {
+    let (state, _) = read_state(api, prefix, limit, BlockingOptions::default()).await?;
+    if state.modified == 0 {
         return Ok(());
     }
-    if !sight.slots.holders.is_empty() {
+    if !state.slots.holders.is_empty() {
         return Err(LockError::InUse);
     }
-    let gone = store::delete(api, &join(&[prefix, super::KEY]), Some(sight.modified)).await;
+    let gone = store::delete(api, &join(&[prefix, super::KEY]), Some(state.modified)).await;
     match gone.map_err(|e| LockError::Api("remove semaphore", e))? {
         true => Ok(()),
         false => Err(LockError::InUse),
@@ -156,12 +162,12 @@ mod tests {
     fn holders_whose_session_is_gone_do_not_count() {
         let mut pairs =
             vec![pair("s/.lock", WRITTEN, FLAGS, ""), pair("s/a", "", FLAGS, "a"), pair("s/b", "", FLAGS, "b")];
-        let sight = SemaphoreState::of(&pairs, "s", 2).unwrap();
-        assert!(sight.full() && sight.modified == 5);
-        assert_eq!(serde_json::to_string(&sight.slots).unwrap(), WRITTEN);
+        let state = SemaphoreState::of(&pairs, "s", 2).unwrap();
+        assert!(state.full() && state.modified == 5);
+        assert_eq!(serde_json::to_string(&state.slots).unwrap(), WRITTEN);
         pairs.pop();
-        let sight = SemaphoreState::of(&pairs, "s", 2).unwrap();
-        assert!(!sight.full() && sight.slots.holders.contains_key("a"));
+        let state = SemaphoreState::of(&pairs, "s", 2).unwrap();
+        assert!(!state.full() && state.slots.holders.contains_key("a"));
     }
 
     #[test]

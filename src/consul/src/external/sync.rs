@@ -11,67 +11,68 @@ use causeway_util::percent::encode as escape;
 use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};
-use crate::client::{Answer, Consul, Query};
+use crate::client::{Consul, ConsulResponse, Query};
 
 /// Interval of comparisons, which read local views and send no queries.
-const EVERY: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which Consul's catalog is read again, since others may change it.
-const READ_EVERY: Duration = Duration::from_secs(60);
+const CATALOG_READ_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the first view of a service.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps the instances of these services registered in Consul's catalog, and removes earlier registrations of others. Ends only if there
 /// is nothing to do.
-pub async fn keep(consul: Consul, views: Views, wanted: Vec<Remote>) {
-    let mut held: Option<(Instant, Entries)> = None;
-    let mut complaint = String::new();
+// rename-later: run
+pub async fn keep(consul: Consul, views: Views, services: Vec<Remote>) {
+    let mut current: Option<(Instant, Entries)> = None;
+    let mut last_error = String::new();
     loop {
-        let known = held.take().filter(|(read, _)| read.elapsed() < READ_EVERY);
-        match round(&consul, &views, &wanted, known).await {
-            Ok(_) if wanted.is_empty() => return,
+        let known = current.take().filter(|(read, _)| read.elapsed() < CATALOG_READ_INTERVAL);
+        match sync_once(&consul, &views, &services, known).await {
+            Ok(_) if services.is_empty() => return,
             Ok(now) => {
-                held = Some(now);
-                complaint.clear();
+                current = Some(now);
+                last_error.clear();
             }
-            Err(error) if wanted.is_empty() || error.message() == complaint => {}
+            Err(error) if services.is_empty() || error.message() == last_error => {}
             Err(error) => {
-                complaint = error.message().to_owned();
+                last_error = error.message().to_owned();
                 tracing::warn!(
-                    error = complaint,
+                    error = last_error,
                     "Consul's catalog does not hold all of gateway.consul_services; gateway.consul_token needs node:write and service:write"
                 );
             }
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
 
-async fn round(
+async fn sync_once(
     consul: &Consul,
     views: &Views,
-    wanted: &[Remote],
+    services: &[Remote],
     known: Option<(Instant, Entries)>,
 ) -> Result<(Instant, Entries), Status> {
-    let (read, held) = match known {
+    let (read, current) = match known {
         Some(known) => known,
         None => (Instant::now(), read(consul).await?),
     };
     let mut entries = Entries::new();
-    for Remote { service, datacenter } in wanted {
-        match views.service(Some(datacenter), service, Instant::now() + PATIENCE).await {
+    for Remote { service, datacenter } in services {
+        match views.service(Some(datacenter), service, Instant::now() + FIRST_VIEW_TIMEOUT).await {
             Ok(view) => entries.extend(view.value.instances.iter().filter_map(|i| entry(datacenter, i))),
             // Currently unknown: keeps the registered instances.
             Err(error) => {
                 tracing::debug!(service, datacenter, %error, "no view of an external service");
                 let is_it = |name: &str| name.eq_ignore_ascii_case(service);
-                let same = held.iter().filter(|(_, entry)| {
+                let same = current.iter().filter(|(_, entry)| {
                     entry.datacenter == *datacenter && entry.service.as_ref().is_some_and(|s| is_it(&s.name))
                 });
                 entries.extend(same.map(|(key, entry)| (key.clone(), entry.clone())));
             }
         }
     }
-    for (path, body) in changes(&held, &entries) {
+    for (path, body) in changes(&current, &entries) {
         consul.put(path, &body).await?;
         tracing::info!(path, node = %body["Node"], "changed an external service in Consul's catalog");
     }
@@ -81,13 +82,13 @@ async fn round(
 /// Reads the entries registered earlier.
 async fn read(consul: &Consul) -> Result<Entries, Status> {
     let ours = Query::default().add("node-meta", &format!("{}:{}", SOURCE.0, SOURCE.1));
-    let nodes: Answer<Vec<Node>> = consul.get("/v1/catalog/nodes", ours, &Meta::default()).await?;
-    let mut held = Entries::new();
-    for node in nodes.is.into_iter().map(catalog::Node::from) {
+    let nodes: ConsulResponse<Vec<Node>> = consul.get("/v1/catalog/nodes", ours, &Meta::default()).await?;
+    let mut current = Entries::new();
+    for node in nodes.content.into_iter().map(catalog::Node::from) {
         let path = format!("/v1/catalog/node/{}", escape(&node.name, false));
-        let found: Answer<NodeServices> = consul.get(&path, Query::default(), &Meta::default()).await?;
-        let services: Vec<catalog::Service> = found.is.services.into_values().map(Into::into).collect();
-        held.extend(registered(&node, &services));
+        let found: ConsulResponse<NodeServices> = consul.get(&path, Query::default(), &Meta::default()).await?;
+        let services: Vec<catalog::Service> = found.content.services.into_values().map(Into::into).collect();
+        current.extend(registered(&node, &services));
     }
-    Ok(held)
+    Ok(current)
 }

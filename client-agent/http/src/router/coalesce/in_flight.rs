@@ -18,8 +18,8 @@ use crate::message::reply::{BufferedReply, Reply};
 /// Retries after a response that came early and without a change: their number, the first and the longest pause, and the time that must be
 /// left for one.
 const MAX_RETRIES: u32 = 4;
-const FIRST_PAUSE: Duration = Duration::from_millis(150);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(150);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MIN_TIME_LEFT: Duration = Duration::from_secs(1);
 
 /// A response shared by all waiters.
@@ -34,7 +34,7 @@ struct InFlight {
     /// Waiters that have ever joined. Their numbers start at 1.
     joined: AtomicU64,
     /// Value of `joined` when the last leader asked.
-    asked: AtomicU64,
+    joined_at_last_query: AtomicU64,
     /// Waiters now. Changed only while the table is locked.
     waiting: AtomicUsize,
     /// Held by the leader, which asks the servers.
@@ -96,7 +96,7 @@ impl Coalescer {
             None => {
                 let in_flight = InFlight {
                     joined: AtomicU64::new(0),
-                    asked: AtomicU64::new(0),
+                    joined_at_last_query: AtomicU64::new(0),
                     waiting: AtomicUsize::new(0),
                     leadership: tokio::sync::Mutex::default(),
                     response: watch::Sender::new((0, None)),
@@ -119,7 +119,7 @@ impl Waiter<'_> {
         let mut response = self.in_flight.response.subscribe();
         let timed_out = async {
             tokio::time::sleep_until(self.deadline.into()).await;
-            if self.is_small && self.in_flight.asked.load(Ordering::SeqCst) >= self.number {
+            if self.is_small && self.in_flight.joined_at_last_query.load(Ordering::SeqCst) >= self.number {
                 std::future::pending().await
             }
         };
@@ -133,7 +133,7 @@ impl Waiter<'_> {
             },
             guard = self.in_flight.leadership.lock() => {
                 let joined = self.in_flight.joined.load(Ordering::SeqCst);
-                self.in_flight.asked.store(joined, Ordering::SeqCst);
+                self.in_flight.joined_at_last_query.store(joined, Ordering::SeqCst);
                 Next::Lead(Leader { waiter: self, joined, _guard: guard })
             }
             () = timed_out => Next::TimedOut,
@@ -142,11 +142,11 @@ impl Waiter<'_> {
 
     /// The pause before a retry; `None`: the response is final. A server that shuts down ends blocking queries early, without a change, and
     /// another server takes over. After [`MAX_RETRIES`] retries such a response is final, unless it is a stored one of an unreachable datacenter.
-    pub(crate) fn retry_pause(&self, answer: &Result<Reply, Failure>, tries: u32) -> Option<Duration> {
+    pub(crate) fn retry_delay(&self, answer: &Result<Reply, Failure>, tries: u32) -> Option<Duration> {
         let is_stored = answer.as_ref().is_ok_and(|reply| !reply.is_current());
         let early =
             (is_stored || tries < MAX_RETRIES) && self.left() > MIN_TIME_LEFT && !self.key.has_change(answer, false);
-        early.then(|| backoff::pause(FIRST_PAUSE, MAX_PAUSE, tries.saturating_add(1), rand::random()))
+        early.then(|| backoff::pause(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, tries.saturating_add(1), rand::random()))
     }
 
     /// Whether this is a blocking query.
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use crate::message::params::Params;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn key(index: u64) -> QueryKey {
         QueryKey { index, ..QueryKey::test("/v1/kv/", "k", Params::default()) }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     async fn turn<'a>(waiter: &'a Waiter<'_>) -> Leader<'a> {
-        match tokio::time::timeout(crate::PATIENCE, waiter.next()).await {
+        match tokio::time::timeout(crate::TEST_TIMEOUT, waiter.next()).await {
             Ok(Next::Lead(turn)) => turn,
             Ok(Next::Response(answer)) => panic!("told {answer:?}"),
             Ok(Next::TimedOut) | Err(_) => panic!("neither told nor asked to ask"),
@@ -212,13 +212,13 @@ mod tests {
     #[tokio::test]
     async fn an_answer_is_for_those_who_were_there_when_it_was_asked_for() {
         let coalescer = Coalescer::default();
-        let first = coalescer.join(key(5), LONG);
+        let first = coalescer.join(key(5), LONG_TIMEOUT);
         let asks = turn(&first).await;
-        let (second, third) = (coalescer.join(key(5), LONG), coalescer.join(key(5), LONG));
+        let (second, third) = (coalescer.join(key(5), LONG_TIMEOUT), coalescer.join(key(5), LONG_TIMEOUT));
         // The response may be older than what these clients know.
         asks.publish(&answer(6));
         let asks = turn(&second).await;
-        let fourth = coalescer.join(key(5), LONG);
+        let fourth = coalescer.join(key(5), LONG_TIMEOUT);
         asks.publish(&answer(7));
         assert!(matches!(third.next().await, Next::Response(Ok(reply)) if reply.index() == Some(7)));
         drop(turn(&fourth).await);
@@ -243,19 +243,19 @@ mod tests {
     #[test]
     fn an_answer_without_news_before_its_time_is_none() {
         let coalescer = Coalescer::default();
-        let patient = coalescer.join(key(5), LONG);
-        assert!(patient.retry_pause(&answer(5), 0).is_some());
-        assert!(patient.retry_pause(&answer(6), 0).is_none());
-        assert!(patient.retry_pause(&Err(Failure::internal("no")), 0).is_none());
-        assert!(patient.retry_pause(&answer(5), MAX_RETRIES).is_none(), "it has an end");
-        assert!(coalescer.join(key(5), MIN_TIME_LEFT / 2).retry_pause(&answer(5), 0).is_none());
+        let patient = coalescer.join(key(5), LONG_TIMEOUT);
+        assert!(patient.retry_delay(&answer(5), 0).is_some());
+        assert!(patient.retry_delay(&answer(6), 0).is_none());
+        assert!(patient.retry_delay(&Err(Failure::internal("no")), 0).is_none());
+        assert!(patient.retry_delay(&answer(5), MAX_RETRIES).is_none(), "it has an end");
+        assert!(coalescer.join(key(5), MIN_TIME_LEFT / 2).retry_delay(&answer(5), 0).is_none());
     }
 
     /// A read survives a leader that disconnects or times out.
     #[tokio::test]
     async fn another_asks_where_the_first_has_enough() {
         let coalescer = Coalescer::default();
-        let members: Vec<_> = (0..3).map(|_| coalescer.join(key(5), LONG)).collect();
+        let members: Vec<_> = (0..3).map(|_| coalescer.join(key(5), LONG_TIMEOUT)).collect();
         drop(turn(&members[0]).await);
         turn(&members[1]).await.publish(&answer(5));
         turn(&members[2]).await.publish(&Err(Failure::internal("no")));

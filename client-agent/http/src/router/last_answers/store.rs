@@ -34,8 +34,8 @@ impl LastAnswers {
                 let stored = call.ctx.acls.as_ref().and_then(|_| answers().peek(&read));
                 let is_repeated = stored.is_some_and(|stored| stored.has_same_body(&whole));
                 let max_age = if is_repeated { Duration::MAX } else { Duration::ZERO };
-                if let Ok(who) = permissions(call, &read, max_age).await {
-                    answers().keep(Instant::now(), read, whole, who);
+                if let Ok(permissions) = current_permissions(call, &read, max_age).await {
+                    answers().keep(Instant::now(), read, whole, permissions);
                 }
                 Ok(reply)
             }
@@ -43,9 +43,11 @@ impl LastAnswers {
                 if answers().peek(&read).is_none() {
                     return Err(failure);
                 }
-                let Ok(who) = permissions(call, &read, Duration::ZERO).await else { return Err(failure) };
+                let Ok(permissions) = current_permissions(call, &read, Duration::ZERO).await else {
+                    return Err(failure);
+                };
                 let limit = call.ctx.views.as_ref().map_or(Duration::ZERO, |views| views.stale_limit());
-                let last = answers().get(Instant::now(), &read, who.as_ref(), oldest.min(limit));
+                let last = answers().get(Instant::now(), &read, permissions.as_ref(), oldest.min(limit));
                 last.map_or(Err(failure), |(whole, age)| Ok(view::aged(whole.into(), age)))
             }
             refused => refused,
@@ -54,7 +56,11 @@ impl LastAnswers {
 }
 
 /// The permissions of a read's token, as of at most `max_age` ago; `None`: access control is off.
-async fn permissions(call: &Call<'_>, read: &QueryKey, max_age: Duration) -> Result<Option<Permissions>, AclError> {
+async fn current_permissions(
+    call: &Call<'_>,
+    read: &QueryKey,
+    max_age: Duration,
+) -> Result<Option<Permissions>, AclError> {
     let Some(acls) = &call.ctx.acls else { return Ok(None) };
     // Boxed to keep the future of every request small.
     Box::pin(acls.permissions(read.token(), max_age)).await.map(Some)

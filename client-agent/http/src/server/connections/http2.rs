@@ -211,7 +211,7 @@ mod tests {
         let response = sender.send_request(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
 
-        timeout(crate::PATIENCE, server).await.expect("the connection is closed").unwrap();
+        timeout(crate::TEST_TIMEOUT, server).await.expect("the connection is closed").unwrap();
     }
 
     #[tokio::test]

@@ -12,8 +12,8 @@ use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 /// Digest of an item, by which clients notice changes. It differs from Consul's, which clients cannot recompute either.
-fn hash(said: &impl Message) -> String {
-    STANDARD.encode(digest(&SHA256, &said.encode_to_vec()))
+fn hash(contents: &impl Message) -> String {
+    STANDARD.encode(digest(&SHA256, &contents.encode_to_vec()))
 }
 
 /// The variables of a templated policy; `None` if the template has no variable.
@@ -61,7 +61,7 @@ pub(super) enum TokenDetail {
 }
 
 pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::Token {
-    let said = Token { create_index: 0, modify_index: 0, secret_id: String::new(), ..token.clone() };
+    let contents = Token { create_index: 0, modify_index: 0, secret_id: String::new(), ..token.clone() };
     documents::Token {
         id: (shown == TokenDetail::First).then(|| token.secret_id.clone()),
         name: token.name.clone(),
@@ -81,7 +81,7 @@ pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::To
         expiration_time: (token.expiration_time_ms > 0)
             .then(|| time::format(token.expiration_time_ms.saturating_mul(1_000_000))),
         create_time: time::format(token.create_time_ns),
-        hash: hash(&said),
+        hash: hash(&contents),
         create_index: token.create_index,
         modify_index: token.modify_index,
     }
@@ -89,7 +89,7 @@ pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::To
 
 /// `listed`: in a list, without the rules.
 pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Policy {
-    let said = Policy { create_index: 0, modify_index: 0, ..policy.clone() };
+    let contents = Policy { create_index: 0, modify_index: 0, ..policy.clone() };
     let datacenters = Some(policy.datacenters.clone()).filter(|list| !list.is_empty());
     documents::Policy {
         id: policy.id.clone(),
@@ -98,14 +98,14 @@ pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Polic
         rules: (!listed).then(|| policy.rules.clone()),
         // As in Consul: `null` in a list, absent in a single policy.
         datacenters: if listed { Some(datacenters) } else { datacenters.map(Some) },
-        hash: hash(&said),
+        hash: hash(&contents),
         create_index: policy.create_index,
         modify_index: policy.modify_index,
     }
 }
 
 pub(super) fn role_document(role: &Role) -> documents::Role {
-    let said = Role { create_index: 0, modify_index: 0, ..role.clone() };
+    let contents = Role { create_index: 0, modify_index: 0, ..role.clone() };
     documents::Role {
         id: role.id.clone(),
         name: role.name.clone(),
@@ -114,7 +114,7 @@ pub(super) fn role_document(role: &Role) -> documents::Role {
         service_identities: services(&role.service_identities),
         node_identities: nodes(&role.node_identities),
         templated_policies: templated(&role.templated_policies),
-        hash: hash(&said),
+        hash: hash(&contents),
         create_index: role.create_index,
         modify_index: role.modify_index,
     }

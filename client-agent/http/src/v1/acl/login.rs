@@ -11,7 +11,7 @@ use http::StatusCode;
 use serde_json::Value;
 
 use super::json::{read_variable, variables_document};
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
@@ -153,7 +153,7 @@ pub(super) async fn login(call: &Call<'_>) -> Result<causeway_proto::acl::Item, 
     let request = decode::parse(&call.body).and_then(|value| request(&value)).map_err(refused)?;
     // The JWT authenticates the client, which has no token yet.
     let meta = Meta { token: None, ..call.meta()? };
-    let (reply, _) = ask!(call, meta, AclClient<_>, login, request)?;
+    let (reply, _) = call_once!(call, meta, AclClient<_>, login, request)?;
     Ok(reply.item.unwrap_or_default())
 }
 
@@ -162,6 +162,6 @@ pub(super) async fn logout(call: &Call<'_>) -> Result<Reply, Failure> {
     if meta.token.is_none() {
         return Err(Failure::new(StatusCode::FORBIDDEN, causeway_proto::access::NOT_FOUND));
     }
-    ask!(call, meta, AclClient<_>, logout, LogoutRequest::default())?;
+    call_once!(call, meta, AclClient<_>, logout, LogoutRequest::default())?;
     call.json(&true)
 }

@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn paths() {
-        for (path, wanted) in [
+        for (path, expected) in [
             ("bootstrap", AclRequest::Bootstrap),
             ("token/self", AclRequest::Own),
             ("token/x/clone", AclRequest::Clone("x")),
@@ -101,7 +101,7 @@ mod tests {
             ("auth-method/name/x", AclRequest::One(Kind::AuthMethod, "name/x")),
             ("binding-rules", AclRequest::All(Kind::BindingRule)),
         ] {
-            assert_eq!(find(path).map(|(asked, _)| asked), Some(wanted), "{path}");
+            assert_eq!(find(path).map(|(route, _)| route), Some(expected), "{path}");
         }
         for path in ["", "nope", "tokens/x", "bootstrap/x", "self", "policies/x"] {
             assert_eq!(find(path), None, "{path}");
@@ -110,7 +110,7 @@ mod tests {
     /// Recorded from Consul 1.8.7.
     #[test]
     fn methods_are_those_of_consul() {
-        for (wanted, paths) in [
+        for (expected, paths) in [
             (
                 "PUT",
                 &[
@@ -164,7 +164,7 @@ mod tests {
         ] {
             for path in paths {
                 let found: Vec<_> = methods(path).unwrap().to_vec();
-                assert_eq!(found.join(","), wanted, "{path}");
+                assert_eq!(found.join(","), expected, "{path}");
             }
         }
         // Escapes make no difference.

@@ -15,7 +15,7 @@ use crate::message::reply::Reply;
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let local = call.ctx.registry.snapshot();
-    let seen = |check: &Check| call.may(|who| may(call, who, check, Access::Read));
+    let seen = |check: &Check| call.may(|authorizer| may(call, authorizer, check, Access::Read));
     let left_out = local.checks.values().any(|local| !seen(&local.check));
     let entries = local.checks.iter().map(|(id, local)| (id, &local.check));
     let entries = entries.filter(|(_, check)| seen(check)).map(|(id, check)| (id, CheckJson::new(check)));
@@ -23,18 +23,18 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         None => call.json(&Object(entries)),
         Some(filter) => {
             filter.check(&filter_fields::CHECK)?;
-            let kept = filtered_by_name(entries, filter)?;
-            call.json(&Object(kept.iter().map(|(id, value)| (id, value))))
+            let matching = filtered_by_name(entries, filter)?;
+            call.json(&Object(matching.iter().map(|(id, value)| (id, value))))
         }
     }
     .map(|reply| reply.filtered(left_out))
 }
 
 /// Whether the token has this access to the check's service, or to this node if it belongs to none.
-fn may(call: &Call<'_>, who: &Authorizer, check: &Check, access: Access) -> bool {
+fn may(call: &Call<'_>, authorizer: &Authorizer, check: &Check, access: Access) -> bool {
     match check.service_name.as_str() {
-        "" => who.node(&call.ctx.info.node_name, access),
-        service => who.service(service, access),
+        "" => authorizer.node(&call.ctx.info.node_name, access),
+        service => authorizer.service(service, access),
     }
 }
 
@@ -43,7 +43,7 @@ pub(super) fn may_change(call: &Call<'_>, id: &str) -> Result<(), Failure> {
     match call.ctx.registry.snapshot().checks.get(id) {
         Some(local) if local.check.service_name.is_empty() => call.must_write_node(),
         Some(local) => call.must_write_service(&local.check.service_name),
-        None if call.who.is_some() => Err(Failure::internal(format!("Unknown check {id:?}"))),
+        None if call.identity.is_some() => Err(Failure::internal(format!("Unknown check {id:?}"))),
         None => Ok(()),
     }
 }
@@ -127,8 +127,8 @@ fn cut(output: String) -> String {
         return output;
     }
     let end = (0..=DEFAULT_OUTPUT_MAX_SIZE).rev().find(|at| output.is_char_boundary(*at)).unwrap_or(0);
-    let kept = output.get(..end).unwrap_or_default();
-    format!("{kept} ... (captured {} of {total} bytes)", kept.len())
+    let truncated = output.get(..end).unwrap_or_default();
+    format!("{truncated} ... (captured {} of {total} bytes)", truncated.len())
 }
 
 pub(crate) async fn update(call: &Call<'_>) -> Result<Reply, Failure> {

@@ -11,14 +11,14 @@ use causeway_proto::federation::directory_client::DirectoryClient;
 use causeway_proto::federation::{GatewayRecord, Server, SiteState, SiteStatus, SitesReply, SitesRequest};
 use causeway_proto::member::{Member, MemberStatus, tag};
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::filter::Filter;
 use crate::message::params;
 use crate::message::reply::{NOTICE, Reply};
 
 /// Timeout for joining.
-const JOIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member as JSON. `addr`: its IP address as text.
 pub(crate) fn shown<'a>(member: &'a Member, addr: &'a str) -> MemberJson<'a> {
@@ -40,7 +40,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         return wan(call, filter.as_ref()).await;
     }
     let members = call.ctx.members.members();
-    let seen = |name: &str| call.may(|who| who.node(name, Access::Read));
+    let seen = |name: &str| call.may(|authorizer| authorizer.node(name, Access::Read));
     let left_out = members.iter().any(|member| !seen(&member.name));
     let members: Vec<_> = members.iter().filter(|member| seen(&member.name)).collect();
     let addrs: Vec<String> = members.iter().map(|member| member.ip().to_string()).collect();
@@ -64,7 +64,7 @@ struct WanMember {
 fn wan_members(reply: &SitesReply) -> Vec<WanMember> {
     let mut all: Vec<WanMember> = Vec::new();
     for status in &reply.sites {
-        let Some(site) = &status.site else { continue };
+        let Some(record) = &status.site else { continue };
         let alive = match status.state() {
             _ if status.local => MemberStatus::Alive,
             SiteState::Unreachable => MemberStatus::Failed,
@@ -73,16 +73,16 @@ fn wan_members(reply: &SitesReply) -> Vec<WanMember> {
         };
         let linked = !status.local && status.state() == SiteState::Linked;
         let skew = linked.then(|| status.clock_skew_ms.to_string());
-        for server in &site.servers {
+        for server in &record.servers {
             let (addr, port) = match server.address.parse::<SocketAddr>() {
                 Ok(addr) => (addr.ip().to_string(), addr.port()),
                 Err(_) => (server.address.clone(), 0),
             };
             all.push(WanMember {
-                name: format!("{}.{}", server.name, site.datacenter),
+                name: format!("{}.{}", server.name, record.datacenter),
                 addr,
                 port,
-                datacenter: site.datacenter.clone(),
+                datacenter: record.datacenter.clone(),
                 status: alive,
                 clock_skew_ms: skew.clone(),
             });
@@ -97,10 +97,10 @@ fn own_site(members: &[Member], datacenter: &str) -> SitesReply {
     let servers = members
         .iter()
         .filter_map(|member| Some(Server { name: member.name.clone(), address: member.rpc_addr()?.to_string() }));
-    let site =
+    let record =
         GatewayRecord { datacenter: datacenter.to_owned(), servers: servers.collect(), ..GatewayRecord::default() };
     SitesReply {
-        sites: vec![SiteStatus { site: Some(site), local: true, ..SiteStatus::default() }],
+        sites: vec![SiteStatus { site: Some(record), local: true, ..SiteStatus::default() }],
         ..SitesReply::default()
     }
 }
@@ -131,13 +131,13 @@ async fn wan(call: &Call<'_>, filter: Option<&Filter>) -> Result<Reply, Failure>
     let known = call.ctx.members.members();
     let reply = if known.iter().any(|member| member.gateway_addr().is_some()) {
         let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-        ask!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0
+        call_once!(call, meta, DirectoryClient<_>, sites, SitesRequest::default())?.0
     } else {
         own_site(&known, &call.ctx.info.datacenter)
     };
     let mut members = wan_members(&reply);
     let all = members.len();
-    members.retain(|member| call.may(|who| who.node(&member.name, Access::Read)));
+    members.retain(|member| call.may(|authorizer| authorizer.node(&member.name, Access::Read)));
     let left_out = members.len() < all;
     let build = format!("{}:", call.ctx.info.version);
     let acls = if call.ctx.acls.is_some() { "1" } else { "0" };
@@ -160,7 +160,7 @@ pub(crate) async fn join(call: &Call<'_>) -> Result<Reply, Failure> {
         ));
     }
     let address = call.named("Missing address to join")?.to_owned();
-    call.ctx.members.join(vec![address], JOIN).await?;
+    call.ctx.members.join(vec![address], JOIN_TIMEOUT).await?;
     Ok(Reply::empty())
 }
 
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn sites_as_wan_members() {
-        let site = |dc: &str, state: SiteState, local: bool| SiteStatus {
+        let record = |dc: &str, state: SiteState, local: bool| SiteStatus {
             site: Some(GatewayRecord {
                 datacenter: dc.into(),
                 servers: vec![Server { name: "s1".into(), address: "10.0.0.1:8300".into() }],
@@ -198,9 +198,9 @@ mod tests {
         };
         let reply = SitesReply {
             sites: vec![
-                site("dc3", SiteState::Linked, false),
-                site("dc2", SiteState::Unreachable, false),
-                site("dc1", SiteState::Linked, true),
+                record("dc3", SiteState::Linked, false),
+                record("dc2", SiteState::Unreachable, false),
+                record("dc1", SiteState::Linked, true),
             ],
             ..SitesReply::default()
         };

@@ -20,7 +20,7 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Timeout for statistics from the servers. Without them, `agent/self` shows only the agent's own.
-const STATS: Duration = Duration::from_millis(500);
+const STATS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -40,7 +40,7 @@ async fn server_stats(call: &Call<'_>, meta: &Meta) -> (StatsReply, String) {
         stats.stats(meta.request(StatsRequest {})),
         leader.leader(meta.request(LeaderRequest {})),
     );
-    match tokio::time::timeout(STATS, both).await {
+    match tokio::time::timeout(STATS_TIMEOUT, both).await {
         Ok((stats, leader)) => (
             stats.map(tonic::Response::into_inner).unwrap_or_default(),
             leader.map(|l| l.into_inner().address).unwrap_or_default(),
@@ -69,7 +69,7 @@ async fn known_sites(call: &Call<'_>, meta: &Meta, gateways: bool) -> usize {
         return 1;
     }
     let mut catalog = CatalogClient::new(call.channel());
-    match tokio::time::timeout(STATS, catalog.datacenters(meta.request(DatacentersRequest {}))).await {
+    match tokio::time::timeout(STATS_TIMEOUT, catalog.datacenters(meta.request(DatacentersRequest {}))).await {
         Ok(Ok(reply)) => reply.into_inner().datacenters.len().max(1),
         _ => 1,
     }

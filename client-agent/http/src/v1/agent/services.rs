@@ -23,7 +23,7 @@ const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash")
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let local = call.ctx.registry.snapshot();
-    let seen = |name: &str| call.may(|who| who.service(name, Access::Read));
+    let seen = |name: &str| call.may(|authorizer| authorizer.service(name, Access::Read));
     let left_out = local.services.values().any(|local| !seen(&local.service.name));
     let entries = local
         .services
@@ -35,8 +35,8 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         None => call.json(&Object(entries)),
         Some(filter) => {
             filter.check(&filter_fields::SERVICE)?;
-            let kept = filtered_by_name(entries, filter)?;
-            call.json(&Object(kept.iter().map(|(id, value)| (id, value))))
+            let matching = filtered_by_name(entries, filter)?;
+            call.json(&Object(matching.iter().map(|(id, value)| (id, value))))
         }
     }
     .map(|reply| reply.filtered(left_out))
@@ -65,21 +65,22 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         }
     };
     let registry = &call.ctx.registry;
-    let read = |who: &Authorizer, name: &str| allowed(who, Permission::Of(Kind::Service, name, Access::Read));
-    let seen = |who: &Authorizer| match registry.snapshot().services.get(&call.rest) {
-        Some(local) => read(who, &local.service.name),
+    let read =
+        |authorizer: &Authorizer, name: &str| allowed(authorizer, Permission::Of(Kind::Service, name, Access::Read));
+    let seen = |authorizer: &Authorizer| match registry.snapshot().services.get(&call.rest) {
+        Some(local) => read(authorizer, &local.service.name),
         None => Ok(()),
     };
-    if let Some(who) = &call.who {
-        seen(&who.authorizer)?;
+    if let Some(identity) = &call.identity {
+        seen(&identity.authorizer)?;
     }
-    let (found, who) = call.while_allowed(tokio::time::timeout(wait, look), seen).await?;
+    let (found, identity) = call.while_allowed(tokio::time::timeout(wait, look), seen).await?;
     let (service, hash) = found.unwrap_or_else(|_| hashed(call));
     match service {
         Some(local) => {
             let service = &local.service;
-            if let Some(who) = who {
-                read(&who.authorizer, &service.name)?;
+            if let Some(identity) = identity {
+                read(&identity.authorizer, &service.name)?;
             }
             let datacenter = &call.ctx.info.datacenter;
             Ok(call.json(&AgentServiceJson { service, hash: Some(&hash), datacenter })?.header(CONTENT_HASH, &hash))
@@ -92,7 +93,7 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
 fn may_change(call: &Call<'_>, id: &str) -> Result<(), Failure> {
     match call.ctx.registry.snapshot().services.get(id) {
         Some(local) => call.must_write_service(&local.service.name),
-        None if call.who.is_some() => Err(Failure::internal(format!("Unknown service {id:?}"))),
+        None if call.identity.is_some() => Err(Failure::internal(format!("Unknown service {id:?}"))),
         None => Ok(()),
     }
 }

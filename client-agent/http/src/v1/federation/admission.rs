@@ -10,7 +10,7 @@ use causeway_proto::acl::{ResolveReply, ResolveRequest};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 
 /// Refuses a token that may not write ACLs in this datacenter.
@@ -38,7 +38,7 @@ pub(super) async fn must_certify(call: &Call<'_>, datacenter: &str) -> Result<()
     }
 
     let meta = Meta { datacenter: None, ..call.meta()? };
-    let (token, _) = ask!(call, meta, AclClient<_>, resolve, ResolveRequest::default())?;
+    let (token, _) = call_once!(call, meta, AclClient<_>, resolve, ResolveRequest::default())?;
     if writes_acls_in(&primary, &token) {
         return Ok(());
     }

@@ -6,10 +6,12 @@ use causeway_agent::tunnel::ListenerStatus;
 
 use crate::call::backend::Finding;
 
-/// One finding for each datacenter that programs of this machine connect to, or only for the one in `wanted`.
-pub(super) fn findings(own: &str, listed: &[ListenerStatus], wanted: Option<&str>) -> Vec<Finding> {
+/// One finding for each datacenter that programs of this machine connect to, or only for the one in `selected`.
+pub(super) fn findings(own: &str, listed: &[ListenerStatus], selected: Option<&str>) -> Vec<Finding> {
     let mut datacenters: BTreeMap<&str, Vec<&ListenerStatus>> = BTreeMap::new();
-    for of in listed.iter().filter(|of| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(&of.host.datacenter))) {
+    for of in
+        listed.iter().filter(|of| selected.is_none_or(|selected| selected.eq_ignore_ascii_case(&of.host.datacenter)))
+    {
         datacenters.entry(&of.host.datacenter).or_default().push(of);
     }
     let finding = |verdict, subject: &str, found, advice: &str| Finding {

@@ -63,7 +63,7 @@ async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
 
 fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
     let with =
-        |wanted| answers.iter().filter(|(_, key)| *key == wanted).map(|(name, _)| name.as_str()).collect::<Vec<_>>();
+        |has_key| answers.iter().filter(|(_, key)| *key == has_key).map(|(name, _)| name.as_str()).collect::<Vec<_>>();
     let (holders, silent) = (with(CaKey::Present), with(CaKey::Unknown));
 
     let (verdict, found, advice) = match (holders.first(), silent.is_empty()) {

@@ -12,10 +12,10 @@ use causeway_proto::meta::AnswerMeta;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
-use crate::call::{Call, MAX_RESPONSE, allowed, current};
+use crate::call::{Call, MAX_RESPONSE_BYTES, allowed, current};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
-use crate::v1::federation::{shown, state};
+use crate::v1::federation::{state, status_document};
 
 /// The status of the federation, with the history if it was requested.
 #[derive(Serialize)]
@@ -103,28 +103,29 @@ fn link(l: &LinkStatus) -> Link {
 }
 
 fn with_links(status: &SiteStatus) -> Option<DatacenterLinks> {
-    Some(DatacenterLinks { status: shown(status)?, links: status.links.iter().map(link).collect() })
+    Some(DatacenterLinks { status: status_document(status)?, links: status.links.iter().map(link).collect() })
 }
 
 /// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway instead.
 fn is_of(reply: &SitesReply, datacenter: &str) -> bool {
     let own = reply.sites.iter().filter(|status| status.local).filter_map(|status| status.site.as_ref());
-    own.into_iter().any(|site| site.datacenter.eq_ignore_ascii_case(datacenter))
+    own.into_iter().any(|record| record.datacenter.eq_ignore_ascii_case(datacenter))
 }
 
 /// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The gateway in this process answers if there is
 /// one.
-pub(crate) async fn ask(call: &Call<'_>, changes: u32) -> Result<(SitesReply, AnswerMeta), Failure> {
+pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(SitesReply, AnswerMeta), Failure> {
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
     let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());
     let channel = gateway.unwrap_or_else(|| call.channel());
-    let asked = current(&mut options, |meta| {
-        let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE);
+    let pending = current(&mut options, |meta| {
+        let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let request = meta.request(SitesRequest { links: true, changes });
         async move { client.sites(request).await }
     });
-    let (answer, _) = call.while_allowed(asked, |who| allowed(who, Permission::Operator(Access::Read))).await?;
+    let (answer, _) =
+        call.while_allowed(pending, |authorizer| allowed(authorizer, Permission::Operator(Access::Read))).await?;
     let (reply, answer) = answer?;
     if let Some(datacenter) = datacenter.filter(|datacenter| !is_of(&reply, datacenter)) {
         return Err(Failure::internal(format!(
@@ -139,7 +140,7 @@ pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
         "" => 0,
         text => text.parse().map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
     };
-    let (reply, answer) = ask(call, changes).await?;
+    let (reply, answer) = query_gateway(call, changes).await?;
     let datacenters = reply.sites.iter().filter_map(with_links).collect();
     let status = FederationStatus { gateway: reply.gateway.clone(), datacenters };
     let history = (changes > 0).then_some(HistoryJson(&reply));
@@ -192,24 +193,24 @@ mod tests {
             ..SiteChange::default()
         };
         let reply = SitesReply { changes: vec![change], changes_since_ms: 1000, ..SitesReply::default() };
-        let wanted = serde_json::json!({
+        let expected = serde_json::json!({
             "Since": "1970-01-01T00:00:01Z",
             "Changes": [{
                 "Time": "1970-01-01T00:00:02Z", "Datacenter": "dc2", "Was": "", "WasPath": "", "State": "unreachable",
                 "Path": "", "Reason": "connection refused",
             }],
         });
-        assert_eq!(serde_json::to_value(HistoryJson(&reply)).unwrap(), wanted);
+        assert_eq!(serde_json::to_value(HistoryJson(&reply)).unwrap(), expected);
     }
 
     #[test]
     fn another_datacenter_is_not_taken_for_the_one_that_was_asked() {
-        let site = |datacenter: &str, local| SiteStatus {
+        let record = |datacenter: &str, local| SiteStatus {
             site: Some(GatewayRecord { datacenter: datacenter.into(), ..GatewayRecord::default() }),
             local,
             ..SiteStatus::default()
         };
-        let reply = SitesReply { sites: vec![site("dc1", true), site("dc2", false)], ..SitesReply::default() };
+        let reply = SitesReply { sites: vec![record("dc1", true), record("dc2", false)], ..SitesReply::default() };
         assert!(is_of(&reply, "DC1") && !is_of(&reply, "dc2"));
     }
 }

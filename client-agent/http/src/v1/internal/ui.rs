@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_api::filter_fields;
 use causeway_api::filter_fields::Shape;
-use causeway_api::render::{CheckJson, Seq, ServiceHealthJson, ServiceJson, Site};
+use causeway_api::render::{CheckJson, Rendering, Seq, ServiceHealthJson, ServiceJson};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
 use causeway_proto::meta::AnswerMeta;
@@ -45,7 +45,7 @@ struct UiNode<'a> {
     checks: Vec<CheckJson<'a>>,
 }
 
-fn ui_node<'a>(all: &'a NodeInventory, site: Site<'a>) -> Option<UiNode<'a>> {
+fn ui_node<'a>(all: &'a NodeInventory, rendering: Rendering<'a>) -> Option<UiNode<'a>> {
     let node = all.node.as_ref()?;
     Some(UiNode {
         id: &node.id,
@@ -53,7 +53,7 @@ fn ui_node<'a>(all: &'a NodeInventory, site: Site<'a>) -> Option<UiNode<'a>> {
         address: &node.address,
         tagged_addresses: Some(&node.tagged_addresses).filter(|map| !map.is_empty()),
         meta: Some(&node.meta).filter(|map| !map.is_empty()),
-        services: all.services.iter().map(|service| ServiceJson { service, site, tags_null: true }).collect(),
+        services: all.services.iter().map(|service| ServiceJson { service, rendering, tags_null: true }).collect(),
         checks: all.checks.iter().map(|check| CheckJson { check, tags_null: true }).collect(),
     })
 }
@@ -71,8 +71,8 @@ const UI_NODE: Shape = Shape::Fields(&[
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let catalog = catalog(call, &mut options, "").await?;
-    let site = call.site(&options.meta);
-    let entries = catalog.nodes.iter().filter_map(|node| ui_node(node, site));
+    let rendering = call.rendering(&options.meta);
+    let entries = catalog.nodes.iter().filter_map(|node| ui_node(node, rendering));
     Ok(call.list(entries, options.filter.as_ref(), &UI_NODE)?.meta(&catalog.answer))
 }
 
@@ -80,8 +80,8 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let name = call.named("Missing node name")?;
     let catalog = catalog(call, &mut options, name).await?;
-    let site = call.site(&options.meta);
-    match catalog.nodes.first().and_then(|node| ui_node(node, site)) {
+    let rendering = call.rendering(&options.meta);
+    match catalog.nodes.first().and_then(|node| ui_node(node, rendering)) {
         Some(node) => Ok(call.json(&node)?.meta(&catalog.answer)),
         None => Ok(Reply::empty().status(http::StatusCode::NOT_FOUND)),
     }
@@ -158,14 +158,14 @@ fn null_if_none<S: Serializer>(values: &BTreeSet<&str>, s: S) -> Result<S::Ok, S
 type InstanceFilter<'a> = dyn Fn(&Node, &Service, &[&Check]) -> Result<bool, Failure> + 'a;
 
 /// As in Consul, each check of an instance counts, including those of its node.
-fn summaries<'a>(catalog: &'a Catalog, wanted: &InstanceFilter<'_>) -> Result<Vec<Summary<'a>>, Failure> {
+fn summaries<'a>(catalog: &'a Catalog, selection: &InstanceFilter<'_>) -> Result<Vec<Summary<'a>>, Failure> {
     let mut all: BTreeMap<&str, Summary<'_>> = BTreeMap::new();
     for on in &catalog.nodes {
         let Some(node) = &on.node else { continue };
         for service in &on.services {
             let bears = |check: &&Check| check.service_id.is_empty() || check.service_id == service.id;
             let checks: Vec<&Check> = on.checks.iter().filter(bears).collect();
-            if !wanted(node, service, &checks)? {
+            if !selection(node, service, &checks)? {
                 continue;
             }
             let summary = all.entry(&service.name).or_default();
@@ -200,13 +200,13 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         return Ok(call.json(&Seq(counts.services.iter().map(Summary::of)))?.meta(&answer));
     }
     let catalog = Catalog { nodes: reply.nodes, answer };
-    let site = call.site(&options.meta);
+    let rendering = call.rendering(&options.meta);
     // As on `health/service`, a filter selects instances.
     let all = summaries(&catalog, &|node, service, checks| {
         let Some(filter) = &options.filter else { return Ok(true) };
         let checks = checks.iter().map(|check| (*check).clone()).collect();
         let entry = ServiceHealth { node: Some(node.clone()), service: Some(service.clone()), checks };
-        let shown = serde_json::to_value(ServiceHealthJson::new(&entry, site));
+        let shown = serde_json::to_value(ServiceHealthJson::new(&entry, rendering));
         Ok(filter.matches(&shown.map_err(|e| Failure::internal(e.to_string()))?))
     })?;
     Ok(call.json(&all)?.meta(&catalog.answer))

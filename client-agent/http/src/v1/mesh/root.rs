@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 /// Validity of the root, in days.
-const DAYS: u32 = 3650;
+const VALIDITY_DAYS: u32 = 3650;
 
 /// The root as clients see it.
 pub(super) struct Root {
@@ -35,7 +35,7 @@ pub(super) fn root() -> Result<&'static Root, IssueError> {
 }
 
 fn make(now: SystemTime) -> Result<Root, IssueError> {
-    let authority = Authority::create(DAYS, &[], now)?;
+    let authority = Authority::create(VALIDITY_DAYS, &[], now)?;
     let certificate = authority.cert_pem().to_owned();
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|error| IssueError(error.to_string()))?;
     let id: Vec<_> = digest(&SHA1_FOR_LEGACY_USE_ONLY, &der).as_ref().iter().map(|b| format!("{b:02x}")).collect();

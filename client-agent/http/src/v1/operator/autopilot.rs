@@ -16,7 +16,7 @@ use causeway_util::{duration, time};
 use http::{Method, StatusCode, header};
 use serde::Serialize;
 
-use crate::call::{Call, ask, read};
+use crate::call::{Call, call_once, read};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 use crate::v1::no_effect;
@@ -25,7 +25,7 @@ fn nanos(ns: u64) -> String {
     duration::format(Duration::from_nanos(ns))
 }
 
-pub(crate) fn decoded(body: &[u8]) -> Result<Autopilot, DecodeError> {
+pub(crate) fn decode_body(body: &[u8]) -> Result<Autopilot, DecodeError> {
     let value = decode::parse(body)?;
     let f = Fields::of(&value, false)?;
     f.only(&[
@@ -57,7 +57,7 @@ pub(crate) fn decoded(body: &[u8]) -> Result<Autopilot, DecodeError> {
 /// `/v1/operator/autopilot/configuration`.
 pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::PUT {
-        let config = decoded(&call.body)
+        let config = decode_body(&call.body)
             .map_err(|e| Failure::bad(format!("Bad request: Error parsing autopilot config: {e}")))?;
         let cas_index = call
             .params
@@ -66,7 +66,7 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
         let meta = call.meta()?;
         let notice = no_effect::of_autopilot(&config);
         let request = SetAutopilotRequest { config: Some(config), cas_index };
-        let (reply, _) = ask!(call, meta, OperatorClient<_>, set_autopilot, request)?;
+        let (reply, _) = call_once!(call, meta, OperatorClient<_>, set_autopilot, request)?;
         return Ok(no_effect::report(call.json(&reply.done)?, "autopilot", notice.filter(|_| reply.done)));
     }
     let mut options = call.options()?;
@@ -85,9 +85,9 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
     })
 }
 
-async fn ask_health(call: &Call<'_>) -> Result<HealthReply, Failure> {
+async fn query_health(call: &Call<'_>) -> Result<HealthReply, Failure> {
     let meta = call.meta()?;
-    Ok(ask!(call, meta, OperatorClient<_>, health, HealthRequest {})?.0)
+    Ok(call_once!(call, meta, OperatorClient<_>, health, HealthRequest {})?.0)
 }
 
 /// `/v1/operator/feature-level`: the feature level of the log, and the one that each server supports.
@@ -97,10 +97,10 @@ pub(crate) async fn feature_level(call: &Call<'_>) -> Result<Reply, Failure> {
         let level = u32::try_from(level).map_err(|_| Failure::bad("Bad request: there is no such feature level"))?;
         let meta = call.meta()?;
         let request = RaiseFeatureLevelRequest { level };
-        let (reply, _) = ask!(call, meta, OperatorClient<_>, raise_feature_level, request)?;
+        let (reply, _) = call_once!(call, meta, OperatorClient<_>, raise_feature_level, request)?;
         return call.json(&serde_json::json!({"FeatureLevel": reply.level}));
     }
-    let reply = ask_health(call).await?;
+    let reply = query_health(call).await?;
     let servers = reply.servers.iter().map(|s| ServerFeatureLevel {
         id: s.id.clone(),
         name: s.name.clone(),
@@ -167,7 +167,7 @@ fn server(s: &ServerHealth) -> ServerJson<'_> {
 
 /// `/v1/operator/autopilot/health`: 429 if a server is unhealthy.
 pub(crate) async fn health(call: &Call<'_>) -> Result<Reply, Failure> {
-    let reply = ask_health(call).await?;
+    let reply = query_health(call).await?;
     let healthy = reply.healthy && !reply.servers.is_empty();
     let servers: Vec<_> = reply.servers.iter().map(server).collect();
     let shown = HealthJson {
@@ -185,7 +185,7 @@ pub(crate) async fn health(call: &Call<'_>) -> Result<Reply, Failure> {
 
 /// `/v1/operator/autopilot/state`, as in later releases of Consul.
 pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
-    let reply = ask_health(call).await?;
+    let reply = query_health(call).await?;
     let servers = reply.servers.iter().map(|s| {
         let status = match (s.leader, s.voter) {
             (true, _) => "leader",
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn configurations_are_read() {
         let body = br#"{"CleanupDeadServers":true,"LastContactThreshold":"1m30s","ServerStabilizationTime":5000,"MinQuorum":3}"#;
-        let config = decoded(body).unwrap();
+        let config = decode_body(body).unwrap();
         assert!(config.cleanup_dead_servers);
         assert_eq!((config.last_contact_threshold_ns, config.server_stabilization_time_ns), (90_000_000_000, 5000));
         assert_eq!((config.min_quorum, config.max_trailing_logs), (3, 0));
@@ -248,7 +248,7 @@ mod tests {
             (r#"{"Foo":1}"#, "json: unknown field \"Foo\""),
             (r#"{"LastContactThreshold":"x"}"#, "time: invalid duration \"x\""),
         ] {
-            assert_eq!(decoded(body.as_bytes()).unwrap_err().to_string(), text);
+            assert_eq!(decode_body(body.as_bytes()).unwrap_err().to_string(), text);
         }
     }
 }

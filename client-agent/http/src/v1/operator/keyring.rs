@@ -18,7 +18,7 @@ use causeway_proto::meta::Meta;
 use causeway_util::boolean;
 use http::Method;
 
-use crate::call::{Call, ask};
+use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::params::Params;
 use crate::message::reply::Reply;
@@ -77,7 +77,7 @@ fn key(body: &[u8]) -> Result<String, DecodeError> {
 async fn of_datacenter(call: &Call<'_>, meta: Meta, request: OperateRequest, named: bool) -> Option<OperateReply> {
     let foreign = meta.datacenter.is_some();
     let datacenter = meta.datacenter.clone().unwrap_or_else(|| call.ctx.info.datacenter.clone());
-    match ask!(call, meta, KeyringsClient<_>, operate, request) {
+    match call_once!(call, meta, KeyringsClient<_>, operate, request) {
         Ok((reply, _)) => Some(reply),
         Err(failure) if foreign && !named && failure.not_exported => {
             tracing::info!(datacenter, "skipped a datacenter that does not export its gossip keyring");
@@ -98,19 +98,19 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
     let malformed = |error| Failure::bad(format!("Bad request: Request decode failed: {error}"));
     let key = if verb == Verb::List { String::new() } else { key(&call.body).map_err(malformed)? };
     let relay_factor = relay_factor(&call.params)?;
-    let asked = call.meta()?;
-    let own = Meta { datacenter: None, ..asked.clone() };
+    let requested = call.meta()?;
+    let own = Meta { datacenter: None, ..requested.clone() };
     // A request that names a datacenter covers only that one, and reports a refusal.
     let named = call.params.has("dc");
-    let mut metas = vec![if named { asked } else { own.clone() }];
+    let mut metas = vec![if named { requested } else { own.clone() }];
     if !local_only(&call.params, verb)? && !named && verb == Verb::List && own.token.is_none() {
-        let (all, _) = ask!(call, own, CatalogClient<_>, datacenters, DatacentersRequest {})?;
+        let (all, _) = call_once!(call, own, CatalogClient<_>, datacenters, DatacentersRequest {})?;
         let others = all.datacenters.into_iter().filter(|dc| *dc != call.ctx.info.datacenter);
         metas.extend(others.map(|dc| Meta { datacenter: Some(dc), ..own.clone() }));
     }
     let request = OperateRequest { verb: verb.into(), key, relay_factor, authority: None };
-    let asked = metas.into_iter().map(|meta| of_datacenter(call, meta, request.clone(), named));
-    let replies: Vec<_> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let pending = metas.into_iter().map(|meta| of_datacenter(call, meta, request.clone(), named));
+    let replies: Vec<_> = futures::future::join_all(pending).await.into_iter().flatten().collect();
     let nothing = replies.iter().all(|reply| reply.keys.is_empty());
     if let Some(text) = errors(&replies).filter(|_| verb != Verb::List || nothing) {
         return Err(Failure::internal(text));
@@ -151,8 +151,8 @@ mod tests {
             messages: [("n1".to_owned(), "Removing the primary key is not allowed".to_owned())].into(),
             ..OperateReply::default()
         };
-        let wanted = "2 errors occurred:\n\t* dc2 (LAN) error: 1/2 nodes reported failure\n\t* n1: Removing the primary key is not allowed\n\n";
-        assert_eq!(errors(&[good, bad.clone()]).as_deref(), Some(wanted));
+        let expected = "2 errors occurred:\n\t* dc2 (LAN) error: 1/2 nodes reported failure\n\t* n1: Removing the primary key is not allowed\n\n";
+        assert_eq!(errors(&[good, bad.clone()]).as_deref(), Some(expected));
         let alone = OperateReply { messages: BTreeMap::new(), ..bad };
         assert!(errors(&[alone]).unwrap().starts_with("1 error occurred:\n"));
     }

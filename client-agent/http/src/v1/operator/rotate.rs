@@ -13,12 +13,12 @@ use http::StatusCode;
 use prost::Message;
 use tonic::{Code, Response, Status};
 
-use crate::call::{Call, MAX_RESPONSE, once};
+use crate::call::{Call, MAX_RESPONSE_BYTES, once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 /// Number of members that relay a request to a member that does not answer.
-const HELPERS: u32 = 3;
+const RELAY_FACTOR: u32 = 3;
 
 fn secrets(body: &[u8]) -> Result<ReplaceRequest, DecodeError> {
     let value = decode::parse(body)?;
@@ -49,33 +49,33 @@ fn failed(reply: &OperateReply) -> Failure {
 /// `/v1/operator/rotate/`.
 pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let mut client = KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE);
+    let mut client = KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let mut is_earlier = false;
-    let mut heard = |reply: Result<Response<OperateReply>, Status>| {
+    let mut note_release = |reply: Result<Response<OperateReply>, Status>| {
         is_earlier = reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
         reply
     };
-    let asked = match call.rest.as_str() {
+    let result = match call.rest.as_str() {
         "gossip" => {
-            let request = meta.request(RotateRequest { relay_factor: HELPERS });
-            once(&meta, async { heard(client.rotate(request).await) }).await
+            let request = meta.request(RotateRequest { relay_factor: RELAY_FACTOR });
+            once(&meta, async { note_release(client.rotate(request).await) }).await
         }
         "authority" => {
             let change =
                 authority(&call.body).ok_or_else(|| Failure::bad("the body is no signed change of authority"))?;
             let request = OperateRequest {
                 verb: Verb::Authority.into(),
-                relay_factor: HELPERS,
+                relay_factor: RELAY_FACTOR,
                 authority: Some(change),
                 ..OperateRequest::default()
             };
             let request = meta.request(request);
-            once(&meta, async { heard(client.operate(request).await) }).await
+            once(&meta, async { note_release(client.operate(request).await) }).await
         }
         "secrets" => {
             let secrets = secrets(&call.body).map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
             let request = meta.request(secrets);
-            once(&meta, async { heard(client.replace(request).await) }).await
+            once(&meta, async { note_release(client.replace(request).await) }).await
         }
         _ => return Err(Failure::new(StatusCode::NOT_FOUND, "rotate gossip, secrets or authority")),
     };
@@ -83,7 +83,7 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
         let text = "its servers or gateways run an earlier release, which cannot take part: upgrade them";
         return Err(Failure::new(StatusCode::CONFLICT, text));
     }
-    let (reply, _) = asked?;
+    let (reply, _) = result?;
     if !reply.error.is_empty() {
         return Err(failed(&reply));
     }

@@ -1,4 +1,4 @@
-//! Joins as a new datacenter: writes its folder, and separate settings for each role.
+//! Joins as a new datacenter: writes its directory, and separate settings for each role.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use causeway_gateway::Access;
 use causeway_gateway::federation::join::{JoinGrant, Keys, Kind};
 use serde_json::json;
 
-use super::super::folder::{self, Secrets, Site, Tokens, beside};
+use super::super::directory::{self, Datacenter, Secrets, Tokens, beside};
 use super::super::{FederationError, disk, write};
 use super::{Machine, command_line};
 
@@ -20,11 +20,11 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     }
     let (keys, granted) = machine.redeem()?;
     let secrets = Secrets::new(tokens(&granted))?;
-    own_folder(&machine.site(servers, &granted), machine, &keys, &granted, &secrets)?;
+    own_folder(&machine.datacenter(servers, &granted), machine, &keys, &granted, &secrets)?;
     settle(machine, &keys, &granted, &secrets.gossip)?;
     let name = &machine.name;
     let access = granted.access.as_ref().filter(|_| secrets.tokens.is_none());
-    let access = access.map(|access| wanted(name, access)).unwrap_or_default();
+    let access = access.map(|access| token_instructions(name, access)).unwrap_or_default();
     let (out, issuer) = (machine.out.display(), &machine.token.issuer);
     let done = format!(
         "{name} has joined the federation of {issuer}. Start it, and use the command line there:\n\n\
@@ -45,31 +45,31 @@ fn tokens(granted: &JoinGrant) -> Option<Tokens> {
     Some(Tokens { operators, agent, replication })
 }
 
-/// Writes the folder of the datacenter.
+/// Writes the directory of the datacenter.
 fn own_folder(
-    site: &Site,
+    datacenter: &Datacenter,
     machine: &Machine<'_>,
     keys: &Keys,
     granted: &JoinGrant,
     own: &Secrets,
 ) -> Result<(), FederationError> {
-    let dir = Path::new(&site.dir).join(&site.name);
+    let dir = Path::new(&datacenter.dir).join(&datacenter.name);
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
         // Agents get their certificates from the servers.
         if *kind != Kind::Agent {
-            let [cert, private] = site.pair(kind.as_str());
+            let [cert, private] = datacenter.pair(kind.as_str());
             write(&dir.join(cert), certificate)?;
             write(&dir.join(private), &key.key_pem)?;
         }
     }
-    for (file, pem) in site.pair("cli").iter().zip(command_line(keys, granted).into_iter().flatten()) {
+    for (file, pem) in datacenter.pair("cli").iter().zip(command_line(keys, granted).into_iter().flatten()) {
         write(&dir.join(file), pem)?;
     }
-    let mut settings = site.config(own);
+    let mut settings = datacenter.config(own);
     if let Some(dir) = &machine.data_dir {
         settings["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);
     }
-    site.write(&dir, &granted.authorities, own, &settings)
+    datacenter.write(&dir, &granted.authorities, own, &settings)
 }
 
 /// The servers' addresses, with the port of their gateways.
@@ -77,7 +77,7 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
     let port = machine.listen.parse().map_or(443, |listen: std::net::SocketAddr| listen.port());
     match machine.servers {
         Some(text) => {
-            let all = folder::addresses(text).map_err(|e| FederationError::Usage(format!("-servers: {e}")))?;
+            let all = directory::addresses(text).map_err(|e| FederationError::Usage(format!("-servers: {e}")))?;
             Ok(all.into_iter().map(|(host, _)| (host, port)).collect())
         }
         // If the address is ambiguous, the agent reports it at startup.
@@ -87,7 +87,7 @@ fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError>
 
 /// Instructions if access control is on and the response has no tokens, as from older releases: the new datacenter may not read the
 /// tokens of others.
-fn wanted(name: &str, access: &Access) -> String {
+fn token_instructions(name: &str, access: &Access) -> String {
     let Access { primary, default_policy } = access;
     let token = |of: &str, rules: &str| {
         format!(
@@ -95,9 +95,9 @@ fn wanted(name: &str, access: &Access) -> String {
              \x20 causeway acl token create -description {name}-{of} -policy-name {name}-{of}\n"
         )
     };
-    let servers = token("servers", folder::AGENT);
+    let servers = token("servers", directory::AGENT);
     // Older releases replicate tokens with their secrets.
-    let copies = token("replication", &folder::REPLICATION.replace("acl = \"read\"", "acl = \"write\""));
+    let copies = token("replication", &directory::REPLICATION.replace("acl = \"read\"", "acl = \"write\""));
     format!(
         "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the tokens, and made none for {name}. There:\n\n\
          {servers}{copies}\n\
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_came_without_tokens_is_told_of_two_with_what_each_needs() {
-        let text = wanted("dc3", &Access { primary: "dc1".to_owned(), default_policy: "deny".to_owned() });
+        let text = token_instructions("dc3", &Access { primary: "dc1".to_owned(), default_policy: "deny".to_owned() });
         let rules = |of: &str| text.lines().find(|line| line.contains(&format!("create -name dc3-{of} "))).unwrap();
         assert!(rules("servers").contains("node_prefix") && !rules("servers").contains("acl = "), "{text}");
         assert!(rules("replication").contains("acl = \"write\"") && !rules("replication").contains("node"), "{text}");

@@ -9,7 +9,7 @@ use causeway_gateway::federation::join::{JoinGrant, Kind};
 use causeway_util::files;
 use serde_json::{Value, json};
 
-use super::super::folder::{self, Site, beside};
+use super::super::directory::{self, Datacenter, beside};
 use super::super::{FederationError, disk, write};
 use super::Machine;
 
@@ -45,7 +45,7 @@ impl Neighbour {
             return Err(format!("these are settings of {other}, and the token is for {name}"));
         }
         let servers = match servers {
-            Some(text) => folder::addresses(text)?.into_iter().map(|(host, _)| host).collect(),
+            Some(text) => directory::addresses(text)?.into_iter().map(|(host, _)| host).collect(),
             None => [&t::RETRY_JOIN, &t::START_JOIN].into_iter().flat_map(|def| settings.list(def)).collect::<Vec<_>>(),
         };
         if servers.is_empty() {
@@ -66,7 +66,7 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
         return Err(FederationError::Exists(there));
     }
     let (keys, granted) = machine.redeem()?;
-    let site = machine.site(Vec::new(), &granted);
+    let datacenter = machine.datacenter(Vec::new(), &granted);
     let mut pairs: Vec<[String; 2]> = Vec::new();
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
         let kind = match kind {
@@ -75,13 +75,13 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
             // A gateway alone runs no server.
             Kind::Server => continue,
         };
-        let pair = site.pair(kind);
+        let pair = datacenter.pair(kind);
         write(&dir.join(&pair[0]), certificate)?;
         write(&dir.join(&pair[1]), &key.key_pem)?;
         pairs.push(pair.map(|file| beside(&file)));
     }
-    write(&dir.join(site.ca()), &granted.authorities)?;
-    if let Some(unit) = site.unit() {
+    write(&dir.join(datacenter.ca()), &granted.authorities)?;
+    if let Some(unit) = datacenter.unit() {
         let path = dir.join("causeway.service");
         files::replace(&path, unit, files::PUBLIC).map_err(disk(&path))?;
     }
@@ -90,8 +90,8 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
         None => beside("data"),
     };
     let token = granted.tokens.first().map_or(neighbour.token.as_str(), |token| token.0.as_str());
-    let mut config = config(&site, &neighbour, token);
-    (config["ca_file"], config["data_dir"]) = (json!(beside(&site.ca())), json!(data));
+    let mut config = config(&datacenter, &neighbour, token);
+    (config["ca_file"], config["data_dir"]) = (json!(beside(&datacenter.ca())), json!(data));
     if let [[gateway, gateway_key], [client, client_key]] = pairs.as_slice() {
         (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!(gateway), json!(gateway_key));
         // The agent in this process uses an agent's certificate: servers do not forward a gateway's calls to other datacenters.
@@ -100,7 +100,8 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
     let file = dir.join("gateway.json");
     write(&file, &format!("{config:#}\n"))?;
     let (name, servers) = (&machine.name, neighbour.servers.join(", "));
-    let access = if granted.access.is_some() && token.is_empty() { wanted(name, &file) } else { String::new() };
+    let access =
+        if granted.access.is_some() && token.is_empty() { token_instructions(name, &file) } else { String::new() };
     let done = format!(
         "This machine can be another gateway of {name}. Start it:\n\n\
          \x20 causeway agent -config-dir {}\n\n\
@@ -111,41 +112,41 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
 }
 
 /// Settings of the gateway, without file paths.
-fn config(site: &Site, neighbour: &Neighbour, token: &str) -> Value {
+fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value {
     let mut config = json!({
-        "datacenter": site.name, "retry_join": neighbour.servers, "verify_incoming_rpc": true,
+        "datacenter": datacenter.name, "retry_join": neighbour.servers, "verify_incoming_rpc": true,
         "gateway": {
-            "listen": site.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()), "peers": site.peers,
+            "listen": datacenter.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()), "peers": datacenter.peers,
         },
     });
     if !neighbour.gossip.is_empty() {
         config["encrypt"] = json!(neighbour.gossip);
     }
-    if site.domain != "consul" {
-        config["domain"] = json!(site.domain);
+    if datacenter.domain != "consul" {
+        config["domain"] = json!(datacenter.domain);
     }
-    if let Some(Access { primary, default_policy }) = &site.access {
+    if let Some(Access { primary, default_policy }) = &datacenter.access {
         config["primary_datacenter"] = json!(primary);
         config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": token } });
     }
-    if site.public.is_some() {
-        config["gateway"]["advertise"] = json!(site.gateways());
+    if datacenter.public.is_some() {
+        config["gateway"]["advertise"] = json!(datacenter.gateways());
     }
-    if let Some(proxy) = &site.proxy {
+    if let Some(proxy) = &datacenter.proxy {
         config["gateway"]["proxy"] = json!(proxy);
     }
     config
 }
 
 /// Instructions for creating an ACL token if the response had none.
-fn wanted(name: &str, file: &Path) -> String {
+fn token_instructions(name: &str, file: &Path) -> String {
     format!(
         "\nIt needs a token of access control, and none came with the join token. Where you may write ACLs:\n\n\
          \x20 causeway acl token create -description {name}-servers -policy-name {name}-servers\n\n\
          Its SecretID goes into {}: \"acl\": {{ \"tokens\": {{ \"agent\": \"...\" }} }}. If there is no such policy, create it first:\n\n\
          \x20 causeway acl policy create -name {name}-servers -rules '{}'\n\n",
         file.display(),
-        folder::AGENT
+        directory::AGENT
     )
 }
 
@@ -182,12 +183,13 @@ mod tests {
     fn its_settings_join_the_servers_that_there_are() {
         let access = Some(Access { primary: "dc1".to_owned(), default_policy: "deny".to_owned() });
         let listen = "0.0.0.0:443".parse().ok();
-        let site = Site { name: "dc3".to_owned(), domain: "consul".to_owned(), listen, access, ..Site::default() };
+        let datacenter =
+            Datacenter { name: "dc3".to_owned(), domain: "consul".to_owned(), listen, access, ..Datacenter::default() };
         let gossip = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=".to_owned();
         let neighbour =
             Neighbour { gossip: gossip.clone(), servers: vec!["10.3.0.1".to_owned()], token: String::new() };
         let token = "9f2b7c1e-0000-4000-8000-000000000001";
-        let mut config = config(&site, &neighbour, token);
+        let mut config = config(&datacenter, &neighbour, token);
         assert_eq!((&config["encrypt"], &config["acl"]["tokens"]["agent"]), (&json!(gossip), &json!(token)));
         for pair in [["cert_file", "key_file"], ["ca_file", "data_dir"]] {
             pair.iter().for_each(|key| config[*key] = json!(format!("/x/{key}")));

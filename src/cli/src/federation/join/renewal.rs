@@ -5,26 +5,26 @@ use std::path::{Path, PathBuf};
 use causeway_gateway::federation::join::{JoinGrant, Kind};
 use causeway_util::files;
 
-use super::super::folder::Site;
+use super::super::directory::Datacenter;
 use super::super::{FederationError, disk, write};
 use super::{Machine, command_line};
 
 /// Possible paths of a certificate and its key.
-fn places(out: &Path, site: &Site, kind: Kind) -> [[PathBuf; 2]; 3] {
-    let pair = site.pair(if kind == Kind::Agent { "client" } else { kind.as_str() });
+fn places(out: &Path, datacenter: &Datacenter, kind: Kind) -> [[PathBuf; 2]; 3] {
+    let pair = datacenter.pair(if kind == Kind::Agent { "client" } else { kind.as_str() });
     let alone = if kind == Kind::Gateway { out.to_owned() } else { out.join(kind.as_str()) };
     [
-        pair.each_ref().map(|file| out.join(&site.name).join(file)),
-        // If the output directory is the datacenter's folder itself.
+        pair.each_ref().map(|file| out.join(&datacenter.name).join(file)),
+        // If the output directory is the datacenter's directory itself.
         pair.each_ref().map(|file| out.join(file)),
         ["", "-key"].map(|suffix| alone.join(format!("{}{suffix}.pem", kind.as_str()))),
     ]
 }
 
 /// Adds the authority to all CA files that lack it, and keeps their other contents.
-fn trust(out: &Path, site: &Site, authorities: &str) -> Result<(), FederationError> {
-    let of_site =
-        [out.join(&site.name), out.join(&site.name).join("agent"), out.to_owned()].map(|dir| dir.join(site.ca()));
+fn trust(out: &Path, datacenter: &Datacenter, authorities: &str) -> Result<(), FederationError> {
+    let of_site = [out.join(&datacenter.name), out.join(&datacenter.name).join("agent"), out.to_owned()]
+        .map(|dir| dir.join(datacenter.ca()));
     let alone = [out.to_owned(), out.join("server"), out.join("agent")].map(|dir| dir.join("ca.pem"));
     for path in of_site.into_iter().chain(alone).filter(|path| path.exists()) {
         let there = std::fs::read_to_string(&path).map_err(disk(&path))?;
@@ -37,8 +37,8 @@ fn trust(out: &Path, site: &Site, authorities: &str) -> Result<(), FederationErr
 }
 
 /// Writes the command line's certificate and key into a directory, and returns the line to print.
-fn write_command_line(dir: &Path, site: &Site, pair: [&str; 2]) -> Result<String, FederationError> {
-    let paths = site.pair("cli").map(|file| dir.join(file));
+fn write_command_line(dir: &Path, datacenter: &Datacenter, pair: [&str; 2]) -> Result<String, FederationError> {
+    let paths = datacenter.pair("cli").map(|file| dir.join(file));
     for (path, pem) in paths.iter().zip(pair) {
         if path.exists() {
             files::update(path, pem).map_err(disk(path))?;
@@ -53,11 +53,11 @@ fn write_command_line(dir: &Path, site: &Site, pair: [&str; 2]) -> Result<String
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {
     let (out, name) = (&machine.out, &machine.name);
     let (keys, granted) = machine.redeem()?;
-    let site = machine.site(Vec::new(), &granted);
-    trust(out, &site, &granted.authorities)?;
+    let datacenter = machine.datacenter(Vec::new(), &granted);
+    trust(out, &datacenter, &granted.authorities)?;
     let mut replaced = Vec::new();
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
-        for [cert, private] in places(out, &site, *kind).into_iter().filter(|[cert, _]| cert.exists()) {
+        for [cert, private] in places(out, &datacenter, *kind).into_iter().filter(|[cert, _]| cert.exists()) {
             files::update(&private, &key.key_pem).map_err(disk(&private))?;
             files::update(&cert, certificate).map_err(disk(&cert))?;
             replaced.push(format!("  {} and {}\n", cert.display(), private.display()));
@@ -65,9 +65,9 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     }
     let cli = command_line(&keys, &granted);
     // Directories of release 0.2.0 have none for the command line yet, and get one beside that of the servers.
-    let needs_cli = |dir: &PathBuf| ["cli", "server"].iter().any(|kind| dir.join(&site.pair(kind)[0]).exists());
+    let needs_cli = |dir: &PathBuf| ["cli", "server"].iter().any(|kind| dir.join(&datacenter.pair(kind)[0]).exists());
     for dir in [out.join(name), out.clone()].into_iter().filter(needs_cli) {
-        replaced.extend(cli.map(|pair| write_command_line(&dir, &site, pair)).transpose()?);
+        replaced.extend(cli.map(|pair| write_command_line(&dir, &datacenter, pair)).transpose()?);
     }
     let loaded = "Running agents load them within 10 s, without a restart";
     if !replaced.is_empty() {
@@ -78,14 +78,14 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
         return Ok((done, granted));
     }
     let dir = out.join(name);
-    write(&dir.join(site.ca()), &granted.authorities)?;
+    write(&dir.join(datacenter.ca()), &granted.authorities)?;
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
-        let [[cert, private], ..] = places(out, &site, *kind);
+        let [[cert, private], ..] = places(out, &datacenter, *kind);
         write(&cert, certificate)?;
         write(&private, &key.key_pem)?;
     }
     if let Some(pair) = cli {
-        write_command_line(&dir, &site, pair)?;
+        write_command_line(&dir, &datacenter, pair)?;
     }
     let done = format!(
         "New certificates and keys for {name} are in {}. Copy them to its machines, over the files that \"cert_file\" and \"key_file\" name there:\n\

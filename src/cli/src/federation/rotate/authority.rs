@@ -13,13 +13,13 @@ use causeway_proto::keyring::{AuthorityChange, Step};
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::retries::{Retries, is_passing};
-use super::{RotationError, ask};
+use super::retries::{Retries, is_transient};
+use super::{RotationError, request_rotation};
 use crate::args::{Input, print_out};
 use crate::client::{Api, ApiError, text};
 
 /// Lifetime of the new authority in days, as in `tls ca create`.
-const DAYS: u32 = 1825;
+const VALIDITY_DAYS: u32 = 1825;
 
 /// Both authorities, stored beside the old key until the rotation is complete.
 struct Succession {
@@ -54,8 +54,8 @@ impl Succession {
             Authority::from_pem(cert.as_bytes(), key.as_bytes()).map_err(|e| settings(&file, e))
         };
         if file.exists() {
-            let kept: Value = serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
-            let [old_pem, old_key, new, new_key] = ["Old", "OldKey", "New", "NewKey"].map(|name| text(&kept, name));
+            let stored: Value = serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
+            let [old_pem, old_key, new, new_key] = ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
             let (old, new) = (authority(&old_pem, &old_key)?, authority(&new, &new_key)?);
             return Ok(Self { old, old_pem, old_key, new, file });
         }
@@ -68,9 +68,9 @@ impl Succession {
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes()).map_err(|e| settings(ca, e))?;
         let old_pem = succession::part(&trusted, &old.der().into()).unwrap_or_default().to_owned();
         let permitted = old.permitted().map_err(|e| settings(ca, e))?;
-        let new = Authority::create(DAYS, &permitted, SystemTime::now()).map_err(|e| settings(key, e))?;
-        let kept = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
-        super::super::write(&file, &kept.to_string()).map_err(|e| ApiError::Settings(e.to_string()))?;
+        let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now()).map_err(|e| settings(key, e))?;
+        let stored = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
+        super::super::write(&file, &stored.to_string()).map_err(|e| ApiError::Settings(e.to_string()))?;
         Ok(Self { old, old_pem, old_key, new, file })
     }
 
@@ -141,7 +141,7 @@ fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], both: &Successio
     let failed = retries.everywhere(all, &|datacenter| {
         // Agents switch to certificates of the new authority during the rotation.
         api.reload_certificates();
-        match ask(api, "authority", datacenter, both.step(step, datacenter)?) {
+        match request_rotation(api, "authority", datacenter, both.step(step, datacenter)?) {
             Err(RotationError::ByHand(text)) if !asks_for_its_own(all, datacenter, &text) => {
                 let reason = "its nodes ask for more than certificates of their own: make none before you know whether somebody broke in there";
                 Err(RotationError::Refused(reason.to_owned()))
@@ -175,7 +175,7 @@ pub(super) fn rotate(
     }
     let (ca, key) = named(input)?;
     // The agent's own datacenter is last, since it may refuse this command's certificate afterwards.
-    let own = retries.retry("the own datacenter", is_passing, || api.agent_config())?.datacenter;
+    let own = retries.retry("the own datacenter", is_transient, || api.agent_config())?.datacenter;
     let mut datacenters = datacenters.to_vec();
     datacenters.sort_by_key(|datacenter| *datacenter == own);
     let datacenters = datacenters.as_slice();
@@ -197,7 +197,7 @@ pub(super) fn rotate(
     let secrets = sealed(&both.old_key, both.new.key_pem())
         .ok_or_else(|| settings(&both.file, "holds no private key that can be replaced"))?;
     let failed = retries.everywhere(std::slice::from_ref(&own), &|own| {
-        let nodes = ask(api, "secrets", own, secrets.clone())?;
+        let nodes = request_rotation(api, "secrets", own, secrets.clone())?;
         Ok(format!("{nodes} servers and gateways have the new authority's key, if they had the old one"))
     });
     if !failed.is_empty() {

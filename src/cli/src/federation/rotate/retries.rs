@@ -9,20 +9,20 @@ use super::{RotationError, tell};
 use crate::client::{Api, ApiError};
 
 /// Pause between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Shorter delays are not reported: certificates are being renewed, or a leader is elected.
-const QUIET: Duration = Duration::from_secs(10);
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
 /// Retries each step for a limited time, and reports the reason.
 pub(super) struct Retries<'a> {
     api: &'a Api,
     time: Duration,
     /// Last report for each step or datacenter, without digits, to avoid repetitions that differ only in times.
-    said: RefCell<BTreeMap<String, String>>,
+    reported: RefCell<BTreeMap<String, String>>,
 }
 
 /// Whether a retry may succeed.
-pub(super) fn is_passing(error: &ApiError) -> bool {
+pub(super) fn is_transient(error: &ApiError) -> bool {
     match error {
         ApiError::Unreachable { .. } => true,
         ApiError::Refused { code, .. } => *code == 429 || *code >= 500,
@@ -32,31 +32,31 @@ pub(super) fn is_passing(error: &ApiError) -> bool {
 
 impl<'a> Retries<'a> {
     pub(super) fn new(api: &'a Api, time: Duration) -> Self {
-        Self { api, time, said: RefCell::default() }
+        Self { api, time, reported: RefCell::default() }
     }
 
     /// Report for operators, unless it would repeat the last one; `left`: remaining time.
-    fn news(&self, what: &str, reason: &dyn Display, left: Duration) -> Option<String> {
-        if self.time.saturating_sub(left) < QUIET {
+    fn progress_message(&self, what: &str, reason: &dyn Display, left: Duration) -> Option<String> {
+        if self.time.saturating_sub(left) < QUIET_PERIOD {
             return None;
         }
         let gist: String = reason.to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
-        let mut said = self.said.borrow_mut();
-        if said.get(what) == Some(&gist) {
+        let mut reported = self.reported.borrow_mut();
+        if reported.get(what) == Some(&gist) {
             return None;
         }
-        said.insert(what.to_owned(), gist);
+        reported.insert(what.to_owned(), gist);
         Some(format!("{what}: not yet: {reason}\n  Trying again for up to {} s", left.as_secs().max(1)))
     }
 
-    fn say(&self, what: &str, reason: &dyn Display, left: Duration) {
-        if let Some(news) = self.news(what, reason, left) {
-            eprintln!("{news}");
+    fn report(&self, what: &str, reason: &dyn Display, left: Duration) {
+        if let Some(progress_message) = self.progress_message(what, reason, left) {
+            eprintln!("{progress_message}");
         }
     }
 
-    fn pause(&self) {
-        self.api.block_on(async { tokio::time::sleep(PAUSE).await });
+    fn wait_before_retry(&self) {
+        self.api.block_on(async { tokio::time::sleep(RETRY_DELAY).await });
     }
 
     /// Retries an idempotent request until it succeeds, fails permanently or times out.
@@ -64,16 +64,16 @@ impl<'a> Retries<'a> {
         &self,
         what: &str,
         passes: impl Fn(&ApiError) -> bool,
-        ask: impl Fn() -> Result<T, ApiError>,
+        request_rotation: impl Fn() -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let end = Instant::now() + self.time;
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            match ask() {
-                Err(error) if passes(&error) && !left.is_zero() => self.say(what, &error, left),
+            match request_rotation() {
+                Err(error) if passes(&error) && !left.is_zero() => self.report(what, &error, left),
                 outcome => return outcome,
             }
-            self.pause();
+            self.wait_before_retry();
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a> Retries<'a> {
                 let left = end.saturating_duration_since(Instant::now());
                 match part(&datacenter) {
                     Err(RotationError::Failed(reason)) if !left.is_zero() => {
-                        self.say(&datacenter, &reason, left);
+                        self.report(&datacenter, &reason, left);
                         later.push(datacenter);
                     }
                     outcome => {
@@ -105,7 +105,7 @@ impl<'a> Retries<'a> {
                 return failed;
             }
             waiting = later;
-            self.pause();
+            self.wait_before_retry();
         }
     }
 }
@@ -119,9 +119,9 @@ mod tests {
     fn what_passes_is_told_from_what_does_not() {
         let refused = |code| ApiError::Refused { code, body: String::new() };
         for (code, passes) in [(429, true), (500, true), (503, true), (400, false), (403, false), (409, false)] {
-            assert_eq!(is_passing(&refused(code)), passes, "{code}");
+            assert_eq!(is_transient(&refused(code)), passes, "{code}");
         }
-        assert!(!is_passing(&ApiError::Settings(String::new())));
+        assert!(!is_transient(&ApiError::Settings(String::new())));
     }
 
     /// Nothing is reported for the second or two in which a healthy rotation renews certificates.
@@ -130,22 +130,23 @@ mod tests {
         let api = Api::new(&Input::default()).unwrap();
         let (time, second) = (Duration::from_secs(300), Duration::from_secs(1));
         let retries = Retries::new(&api, time);
-        let news = |reason: &str, after: u32| retries.news("dc2", &reason, time - second * after);
-        assert_eq!(news("its certificate is not renewed yet", 2), None);
-        let told = news("no link for 11 s", 11).unwrap();
-        assert_eq!(told, "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s");
-        assert_eq!(news("no link for 12 s", 12), None);
-        assert!(news("No cluster leader", 13).is_some());
+        let progress_message =
+            |reason: &str, after: u32| retries.progress_message("dc2", &reason, time - second * after);
+        assert_eq!(progress_message("its certificate is not renewed yet", 2), None);
+        let message = progress_message("no link for 11 s", 11).unwrap();
+        assert_eq!(message, "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s");
+        assert_eq!(progress_message("no link for 12 s", 12), None);
+        assert!(progress_message("No cluster leader", 13).is_some());
     }
 
     /// A busy datacenter does not delay the others, and permanent errors are not retried.
     #[test]
     fn each_datacenter_is_asked_until_it_did_its_part() {
         let api = Api::new(&Input::default()).unwrap();
-        let asked = RefCell::new(Vec::new());
+        let attempts = RefCell::new(Vec::new());
         let part = |datacenter: &str| {
-            asked.borrow_mut().push(datacenter.to_owned());
-            let times = asked.borrow().iter().filter(|name| *name == datacenter).count();
+            attempts.borrow_mut().push(datacenter.to_owned());
+            let times = attempts.borrow().iter().filter(|name| *name == datacenter).count();
             match datacenter {
                 "busy" if times < 3 => Err(RotationError::Failed("No cluster leader".to_owned())),
                 "old" => Err(RotationError::ByHand("upgrade it".to_owned())),
@@ -155,10 +156,10 @@ mod tests {
         let all = ["busy", "old", "well"].map(str::to_owned);
         let failed = Retries::new(&api, Duration::from_secs(600)).everywhere(&all, &part);
         assert_eq!(failed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["old"]);
-        assert_eq!(*asked.borrow(), ["busy", "old", "well", "busy", "busy"]);
+        assert_eq!(*attempts.borrow(), ["busy", "old", "well", "busy", "busy"]);
         // Without time there are no retries.
-        asked.borrow_mut().clear();
+        attempts.borrow_mut().clear();
         let failed = Retries::new(&api, Duration::ZERO).everywhere(&all, &part);
-        assert_eq!((failed.len(), asked.borrow().len()), (2, 3));
+        assert_eq!((failed.len(), attempts.borrow().len()), (2, 3));
     }
 }

@@ -9,8 +9,8 @@ use causeway_api::documents::agent::AgentConfig;
 use causeway_util::uuid;
 use serde_json::{Value, json};
 
-use super::retries::{Retries, is_passing};
-use super::{RotationError, ask};
+use super::retries::{Retries, is_transient};
+use super::{RotationError, request_rotation};
 use crate::args::Input;
 use crate::client::{Api, ApiError, text};
 
@@ -44,12 +44,12 @@ fn marked(name: &str, successor: &str) -> String {
 fn matching<'a>(tokens: &'a [Value], name: &str) -> Matches<'a> {
     let mut found = Matches::default();
     for token in tokens.iter().filter(|token| text(token, "ExpirationTime").is_empty()) {
-        let said = text(token, "Description");
-        let successor = tokens.iter().find(|new| said == marked(name, &text(new, "AccessorID")));
+        let description = text(token, "Description");
+        let successor = tokens.iter().find(|new| description == marked(name, &text(new, "AccessorID")));
         match successor {
             Some(new) => found.replaced.push([token, new]),
             // Includes tokens whose successor was deleted.
-            None if said == name || said.starts_with(&marked(name, "")) => found.current.push(token),
+            None if description == name || description.starts_with(&marked(name, "")) => found.current.push(token),
             None => {}
         }
     }
@@ -70,8 +70,8 @@ fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
 }
 
 /// A new token with the same permissions.
-fn like(token: &Value) -> Value {
-    const KEPT: [&str; 8] = [
+fn with_same_grants(token: &Value) -> Value {
+    const COPIED_FIELDS: [&str; 8] = [
         "Description",
         "Name",
         "Local",
@@ -81,8 +81,8 @@ fn like(token: &Value) -> Value {
         "NodeIdentities",
         "TemplatedPolicies",
     ];
-    let kept = KEPT.into_iter().filter(|key| !token[*key].is_null());
-    kept.map(|key| (key.to_owned(), token[key].clone())).collect()
+    let present = COPIED_FIELDS.into_iter().filter(|key| !token[*key].is_null());
+    present.map(|key| (key.to_owned(), token[key].clone())).collect()
 }
 
 /// Accessor ID of a token's successor: recorded by an earlier attempt, or new.
@@ -95,11 +95,11 @@ fn successor(token: &Value, name: &str) -> String {
 /// unknown token.
 fn succeed(api: &Api, token: &Value, name: &str) -> Result<String, ApiError> {
     let accessor = successor(token, name);
-    let mut wanted = like(token);
-    wanted["Description"] = marked(name, &accessor).into();
-    api.put(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")), wanted.to_string())?;
-    (wanted["Description"], wanted["AccessorID"]) = (name.into(), accessor.into());
-    let made = api.put("/v1/acl/token?dc=", wanted.to_string())?;
+    let mut body = with_same_grants(token);
+    body["Description"] = marked(name, &accessor).into();
+    api.put(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")), body.to_string())?;
+    (body["Description"], body["AccessorID"]) = (name.into(), accessor.into());
+    let made = api.put("/v1/acl/token?dc=", body.to_string())?;
     let new: Value = serde_json::from_slice(&made).map_err(|e| ApiError::Unreadable(e.to_string()))?;
     secret(api, &new)
 }
@@ -131,7 +131,7 @@ fn successors(api: &Api, own: &str, tokens: &[Value], names: &[String]) -> Resul
 fn delete(api: &Api, retries: &Retries<'_>, own: &str, successors: &Successors) -> Result<(), ApiError> {
     let own = successors.secrets.get(own).map_or(own, String::as_str);
     // Some servers may not have the new token yet.
-    let passes = |error: &ApiError| is_passing(error) || matches!(error, ApiError::Refused { code: 403, .. });
+    let passes = |error: &ApiError| is_transient(error) || matches!(error, ApiError::Refused { code: 403, .. });
     for accessor in &successors.old {
         let path = format!("/v1/acl/token/{accessor}?dc=");
         retries.retry("the old tokens", passes, || api.request_as(own, "DELETE", &path)?.ok())?;
@@ -140,7 +140,7 @@ fn delete(api: &Api, retries: &Retries<'_>, own: &str, successors: &Successors) 
 }
 
 /// Replaces the token in the file given by flags or environment, unless a server already did. Also if `-token` was used instead.
-fn keep(input: &Input, successors: &Successors) -> Result<(), ApiError> {
+fn update_token_file(input: &Input, successors: &Successors) -> Result<(), ApiError> {
     let named = input.value("token-file").map(str::to_owned);
     let Some(path) = named.or_else(|| std::env::var("CONSUL_HTTP_TOKEN_FILE").ok()).filter(|path| !path.is_empty())
     else {
@@ -189,13 +189,13 @@ fn replace(
     }
     let body = json!({ "Secrets": found.secrets }).to_string();
     let valid = |reason: RotationError| reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"));
-    let servers = ask(api, "secrets", datacenter, body.clone()).map_err(valid)?;
+    let servers = request_rotation(api, "secrets", datacenter, body.clone()).map_err(valid)?;
     // The configuration of the primary datacenter contains all tokens (`acl.initial_tokens`).
     if datacenter != primary {
         let there = |reason: RotationError| valid(reason.with(|reason| format!("{primary} keeps them, too: {reason}")));
-        ask(api, "secrets", primary, body).map_err(there)?;
+        request_rotation(api, "secrets", primary, body).map_err(there)?;
     } else {
-        keep(input, &found)?;
+        update_token_file(input, &found)?;
     }
     let deleted = delete(api, retries, own, &found).map_err(RotationError::from);
     deleted.map_err(|reason| reason.with(|reason| format!("the old tokens are still valid: {reason}")))?;
@@ -209,7 +209,7 @@ pub(super) fn rotate(
     datacenters: &[String],
     retries: &Retries<'_>,
 ) -> Result<bool, ApiError> {
-    let primary = retries.retry("the primary datacenter", is_passing, || primary(api))?;
+    let primary = retries.retry("the primary datacenter", is_transient, || primary(api))?;
     let (first, others): (Vec<_>, Vec<_>) = datacenters.iter().cloned().partition(|datacenter| *datacenter == primary);
     let part = |datacenter: &str| replace(api, input, retries, &primary, datacenter);
     let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn a_successor_that_was_noted_is_the_one_that_is_made() {
         let noted = "9f2b7c1e-0000-4000-8000-000000000001";
-        let token = |said: String| json!({ "AccessorID": "a", "Description": said });
+        let token = |description: String| json!({ "AccessorID": "a", "Description": description });
         assert_eq!(successor(&token(marked("dc1-servers", noted)), "dc1-servers"), noted);
         for other in ["dc1-servers".to_owned(), marked("dc1-servers", "gone")] {
             let made = successor(&token(other), "dc1-servers");
@@ -257,7 +257,7 @@ mod tests {
             "Description": "dc1-servers", "Local": false, "Policies": [{ "ID": "p" }], "Roles": [{ "ID": "r" }],
             "ServiceIdentities": [{ "ServiceName": "web" }], "AccessorID": "a", "SecretID": "s", "CreateIndex": 4,
         });
-        let made = like(&token);
+        let made = with_same_grants(&token);
         for own in ["AccessorID", "SecretID", "CreateIndex"] {
             token.as_object_mut().unwrap().remove(own);
         }

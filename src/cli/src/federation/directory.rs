@@ -1,4 +1,4 @@
-//! Writes the folder of a datacenter: settings, certificates, tokens and a service unit for its machines. `federation create` writes one
+//! Writes the directory of a datacenter: settings, certificates, tokens and a service unit for its machines. `federation create` writes one
 //! for each datacenter, `federation join` for its own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,16 +16,16 @@ use super::{FederationError, disk, write};
 use crate::keygen;
 
 /// Port of HTTPS; Consul's.
-const HTTPS: u16 = 8501;
+const HTTPS_PORT: u16 = 8501;
 
-/// Path of a file relative to the settings that name it, so that the folder can be copied anywhere.
+/// Path of a file relative to the settings that name it, so that the directory can be copied anywhere.
 pub(super) fn beside(file: &str) -> String {
     format!("{CONFIG_DIR}/{file}")
 }
 
 /// A datacenter.
 #[derive(Default)]
-pub(super) struct Site {
+pub(super) struct Datacenter {
     pub(super) name: String,
     /// Domain of the federation.
     pub(super) domain: String,
@@ -33,7 +33,7 @@ pub(super) struct Site {
     pub(super) machines: Vec<(String, u16)>,
     /// Host and port shared by all its gateways: a load balancer or port forwarding.
     pub(super) public: Option<(String, u16)>,
-    /// Location of its folder on these machines, with a trailing slash, for the command line and systemd, which cannot derive it. Empty:
+    /// Location of its directory on these machines, with a trailing slash, for the command line and systemd, which cannot derive it. Empty:
     /// wherever `env` lies, and the settings directory of the systemd unit.
     pub(super) dir: String,
     /// Listener of its gateways for links; `None`: they only dial out.
@@ -48,15 +48,16 @@ pub(super) struct Site {
     pub(super) authority: bool,
 }
 
-impl Site {
+impl Datacenter {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let (name, machines) = text.split_once('=').ok_or_else(|| format!("{text:?}: write dc1=10.1.0.1"))?;
         let name = name::own_datacenter(name).map_err(|e| e.to_string())?;
-        let mut site = Self { name, domain: "consul".to_owned(), machines: addresses(machines)?, ..Self::default() };
-        let (host, port) = site.machines.first().map_or(("", 443), |(host, port)| (host.as_str(), *port));
+        let mut datacenter =
+            Self { name, domain: "consul".to_owned(), machines: addresses(machines)?, ..Self::default() };
+        let (host, port) = datacenter.machines.first().map_or(("", 443), |(host, port)| (host.as_str(), *port));
         let any: IpAddr = if host.contains(':') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        site.listen = Some(SocketAddr::new(site.loopback().unwrap_or(any), port));
-        Ok(site)
+        datacenter.listen = Some(SocketAddr::new(datacenter.loopback().unwrap_or(any), port));
+        Ok(datacenter)
     }
 
     /// File name of the trusted authorities.
@@ -105,7 +106,7 @@ impl Site {
             "datacenter": self.name, "data_dir": beside("data"),
             "server": true, "bootstrap_expect": self.machines.len().max(1),
             "encrypt": own.gossip, "ca_file": beside(&self.ca()), "cert_file": beside(&server), "key_file": beside(&server_key),
-            "verify_incoming": true, "auto_encrypt": { "allow_tls": true }, "ports": { "http": -1, "https": HTTPS },
+            "verify_incoming": true, "auto_encrypt": { "allow_tls": true }, "ports": { "http": -1, "https": HTTPS_PORT },
             "gateway": {
                 "listen": self.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()),
                 "peers": self.peers, "cert_file": beside(&gateway), "key_file": beside(&gateway_key),
@@ -164,7 +165,7 @@ impl Site {
 
     /// Environment variables for the command line. The servers renew its certificate, which they find beside their own.
     pub(super) fn env(&self) -> String {
-        let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS);
+        let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS_PORT);
         let mut place = format!("{}{}", self.dir, self.name);
         for special in ["\\", "\"", "$", "`"] {
             place = place.replace(special, &format!("\\{special}"));
@@ -193,7 +194,7 @@ impl Site {
         )
     }
 
-    /// The packaged service unit, adapted to this folder. `None`: its path cannot be written in a unit.
+    /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in a unit.
     pub(super) fn unit(&self) -> Option<String> {
         let unit = include_str!("../../../packaging/causeway.service");
         let dir = if self.dir.is_empty() { "/etc/causeway/" } else { self.dir.as_str() };
@@ -202,7 +203,7 @@ impl Site {
             .then(|| unit.replace("/usr/bin/causeway agent", "causeway agent").replace("/etc/causeway", &place))
     }
 
-    /// Writes all files except certificates into `dir`. The settings are last: their presence means that the folder is complete.
+    /// Writes all files except certificates into `dir`. The settings are last: their presence means that the directory is complete.
     pub(super) fn write(
         &self,
         dir: &Path,
@@ -298,7 +299,7 @@ impl Tokens {
     }
 
     /// All tokens, that of the operators first.
-    pub(super) fn wanted(&self, datacenter: &str) -> [TokenSpec<'_>; 3] {
+    pub(super) fn specs(&self, datacenter: &str) -> [TokenSpec<'_>; 3] {
         let own = || vec![datacenter.to_owned()];
         let token = |of: &str, secret, rules, datacenters| TokenSpec {
             name: format!("{datacenter}-{of}"),
