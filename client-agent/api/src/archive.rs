@@ -104,7 +104,9 @@ impl ArchiveFile {
     /// Reads at most `max_bytes` bytes and one more piece; without `keep`, only their checksum. Memory grows with the data, regardless of the
     /// size in the header.
     fn read(mut from: impl Read, max_bytes: u64, keep: bool) -> std::io::Result<Self> {
-        let (mut context, mut bytes, mut length) = (Context::new(&SHA256), Vec::new(), 0);
+        let mut context = Context::new(&SHA256);
+        let mut bytes = Vec::new();
+        let mut length = 0;
         let mut buffer = vec![0; 64 << 10];
         while length <= max_bytes {
             let read = match from.read(&mut buffer) {
@@ -147,7 +149,10 @@ pub fn unpack(archive: impl Read) -> Result<(Meta, Vec<u8>), ArchiveError> {
 fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError> {
     let unreadable = |e: std::io::Error| ArchiveError::Unreadable(e.to_string());
     let mut tar = tar::Archive::new(MultiGzDecoder::new(archive));
-    let (mut meta, mut state, mut sums) = (None, None, None);
+    let mut meta = None;
+    let mut state = None;
+    let mut sums = None;
+
     // Raw entries, since the library reads long names and extended headers into memory, however large they are. Snapshots have none.
     for entry in tar.entries().map_err(unreadable)?.raw(true) {
         let entry = entry.map_err(unreadable)?;
@@ -158,6 +163,7 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
             SUMS => (&mut sums, MAX_FILE_BYTES),
             _ => return Err(ArchiveError::Unexpected(name)),
         };
+
         let declared_size = entry.size();
         let found = ArchiveFile::read(entry, max_bytes, keep || name != STATE).map_err(unreadable)?;
         if found.length > max_bytes {
@@ -170,11 +176,13 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
             return Err(ArchiveError::Unexpected(format!("{name} (twice)")));
         }
     }
+
     // Reads to the end, since the checksum of the compression comes last.
     std::io::copy(&mut tar.into_inner().take(MAX_FILE_BYTES), &mut std::io::sink()).map_err(unreadable)?;
     let meta = meta.ok_or(ArchiveError::Missing(META))?;
     let state = state.ok_or(ArchiveError::Missing(STATE))?;
     let sums = sums.ok_or(ArchiveError::Missing(SUMS))?;
+
     let sums = String::from_utf8_lossy(&sums.bytes);
     for (name, found) in [(META, &meta), (STATE, &state)] {
         let recorded_sum =
@@ -183,6 +191,7 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
             return Err(ArchiveError::Altered(name));
         }
     }
+
     let meta: Meta = serde_json::from_slice(&meta.bytes)
         .map_err(|e| ArchiveError::Unreadable(format!("{META} says nothing sensible: {e}")))?;
     Ok((meta, state.bytes))

@@ -24,6 +24,7 @@ const UNCHANGED_FIELDS: &[&str] = &["Meta", "RequestTimeout", "LoadBalancer", "P
 fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
     let own = ["Kind", "Name", "Failover", "ConnectTimeout", "Hysteresis", "OnlyPassing", "CreateIndex", "ModifyIndex"];
     known(f, &[&own, UNCHANGED_FIELDS].concat())?;
+
     let mut failover = None;
     if let Some(value) = f.get("Failover") {
         let Value::Object(subsets) = value else {
@@ -50,6 +51,7 @@ fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
             failover = Some(Failover { datacenters, nearest: f.flag("Nearest")? });
         }
     }
+
     Ok(ServiceResolver {
         connect_timeout: f.text("ConnectTimeout")?,
         failover,

@@ -44,8 +44,10 @@ fn object(name: &str, fields: &[(&str, u64)]) -> u64 {
 /// The hash of a service of this agent.
 pub fn content_hash(service: &Service) -> String {
     // Absent objects hash as the number 0.
-    let (nothing, none) = (number(0), text(""));
+    let nothing = number(0);
+    let none = text("");
     let port = |port: i32| number(port.into());
+
     let ports = service.ports.iter().map(|of| {
         object("ServicePort", &[("Name", text(&of.name)), ("Port", port(of.port)), ("Default", flag(of.default))])
     });
@@ -54,6 +56,7 @@ pub fn content_hash(service: &Service) -> String {
     });
     let (passing, warning) = service.weights.as_ref().map_or((1, 1), |weights| (weights.passing, weights.warning));
     let weights = object("AgentWeights", &[("Passing", number(passing.into())), ("Warning", number(warning.into()))]);
+
     let hash = object(
         "AgentService",
         &[

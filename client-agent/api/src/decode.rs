@@ -56,7 +56,9 @@ fn offending(text: &str, line: usize, column: usize) -> Option<(&str, char)> {
 
 /// Nesting depth at the end of a text.
 fn depth(text: &str) -> usize {
-    let (mut depth, mut is_quoted, mut is_escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for byte in text.bytes() {
         match byte {
             _ if is_escaped => is_escaped = false,

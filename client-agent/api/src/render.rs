@@ -227,6 +227,7 @@ impl Serialize for ServiceJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let service = self.service;
         let (address, port) = service_address(service, self.rendering.translate);
+
         let mut out = s.serialize_struct("Service", 14)?;
         if !service.kind.is_empty() {
             out.serialize_field("Kind", &service.kind)?;
@@ -239,6 +240,7 @@ impl Serialize for ServiceJson<'_> {
         if !tagged.is_empty() {
             out.serialize_field("TaggedAddresses", &AddressesJson(&tagged))?;
         }
+
         out.serialize_field("Meta", &nullable(&service.meta))?;
         out.serialize_field("Port", &port)?;
         if !service.ports.is_empty() {
@@ -248,6 +250,7 @@ impl Serialize for ServiceJson<'_> {
             out.serialize_field("SocketPath", &service.socket_path)?;
         }
         locality(&mut out, "Locality", service.locality.as_deref())?;
+
         out.serialize_field("Weights", &weights(service))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("Proxy", &NoProxy)?;
@@ -273,6 +276,7 @@ impl Serialize for ServiceNodeJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let Self(node, service, rendering) = self;
         let (address, port) = service_address(service, rendering.translate);
+
         let mut out = s.serialize_struct("ServiceNode", 19)?;
         out.serialize_field("ID", &node.id)?;
         out.serialize_field("Node", &node.name)?;
@@ -280,6 +284,7 @@ impl Serialize for ServiceNodeJson<'_> {
         out.serialize_field("Datacenter", rendering.datacenter)?;
         out.serialize_field("TaggedAddresses", &nullable(&node.tagged_addresses))?;
         out.serialize_field("NodeMeta", &nullable(&node.meta))?;
+
         out.serialize_field("ServiceKind", &service.kind)?;
         out.serialize_field("ServiceID", &service.id)?;
         out.serialize_field("ServiceName", &service.name)?;
@@ -289,6 +294,7 @@ impl Serialize for ServiceNodeJson<'_> {
         if !tagged.is_empty() {
             out.serialize_field("ServiceTaggedAddresses", &AddressesJson(&tagged))?;
         }
+
         out.serialize_field("ServiceWeights", &weights(service))?;
         out.serialize_field("ServiceMeta", &service.meta)?;
         out.serialize_field("ServicePort", &port)?;
@@ -299,6 +305,7 @@ impl Serialize for ServiceNodeJson<'_> {
             out.serialize_field("ServiceSocketPath", &service.socket_path)?;
         }
         locality(&mut out, "ServiceLocality", service.locality.as_deref())?;
+
         out.serialize_field("ServiceEnableTagOverride", &service.enable_tag_override)?;
         out.serialize_field("ServiceProxy", &NoProxy)?;
         out.serialize_field("ServiceConnect", &Empty)?;
@@ -361,6 +368,7 @@ impl Serialize for DefinitionJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let d = self.0;
         let mut out = s.serialize_map(None)?;
+
         for (name, millis) in [
             ("Interval", d.interval_ms),
             ("Timeout", d.timeout_ms),
@@ -370,6 +378,7 @@ impl Serialize for DefinitionJson<'_> {
                 out.serialize_entry(name, &duration::format(Duration::from_millis(millis)))?;
             }
         }
+
         let texts = [
             ("HTTP", &d.http),
             ("Method", &d.method),
@@ -386,11 +395,13 @@ impl Serialize for DefinitionJson<'_> {
                 out.serialize_entry(name, text)?;
             }
         }
+
         let flags =
             [("TLSSkipVerify", d.tls_skip_verify), ("TCPUseTLS", d.tcp_use_tls), ("GRPCUseTLS", d.grpc_use_tls)];
         for (name, _) in flags.into_iter().filter(|(_, on)| *on) {
             out.serialize_entry(name, &true)?;
         }
+
         if !d.header.is_empty() {
             out.serialize_entry("Header", &Object(d.header.iter().map(|(name, list)| (name, &list.values))))?;
         }
@@ -439,6 +450,7 @@ pub struct AgentServiceJson<'a> {
 impl Serialize for AgentServiceJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let service = self.service;
+
         let mut out = s.serialize_struct("AgentService", 12)?;
         if !service.kind.is_empty() {
             out.serialize_field("Kind", &service.kind)?;
@@ -451,6 +463,7 @@ impl Serialize for AgentServiceJson<'_> {
         if !service.ports.is_empty() {
             out.serialize_field("Ports", &PortsJson(&service.ports))?;
         }
+
         out.serialize_field("Address", &service.address)?;
         if !service.socket_path.is_empty() {
             out.serialize_field("SocketPath", &service.socket_path)?;
@@ -459,8 +472,10 @@ impl Serialize for AgentServiceJson<'_> {
             out.serialize_field("TaggedAddresses", &AddressesJson(&service.tagged_addresses))?;
         }
         locality(&mut out, "Locality", service.locality.as_deref())?;
+
         out.serialize_field("Weights", &weights(service))?;
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
+
         // Clients expect it for every proxy or gateway.
         if ["-proxy", "-gateway"].iter().any(|of_mesh| service.kind.ends_with(of_mesh)) {
             out.serialize_field("Proxy", &NoProxy)?;

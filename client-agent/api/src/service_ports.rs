@@ -22,7 +22,9 @@ pub fn answers_to(service: &Service, tag: &str) -> bool {
 /// # Errors
 /// The first invalid port and the reason.
 pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, String> {
-    let (mut default, mut names) = (None, BTreeSet::new());
+    let mut default = None;
+    let mut names = BTreeSet::new();
+
     for one in ports {
         if one.name.trim().is_empty() {
             return Err("Ports.Name cannot be empty".to_owned());
@@ -37,6 +39,7 @@ pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, String> {
             return Err("only one port can be marked as default".to_owned());
         }
     }
+
     match default {
         _ if ports.is_empty() => Ok(port),
         None => Err("one of the Ports must be marked as Default".to_owned()),
@@ -82,7 +85,8 @@ mod tests {
 
     #[test]
     fn one_port_is_the_default() {
-        let (http, grpc) = (port("http", 80, true), port("grpc", 81, false));
+        let http = port("http", 80, true);
+        let grpc = port("grpc", 81, false);
         for (own, ports, expected) in [
             (7, vec![], Ok(7)),
             (0, vec![http.clone(), grpc.clone()], Ok(80)),

@@ -150,6 +150,7 @@ impl Watch {
         if type_name.starts_with("connect_") || type_name == "agent_service" {
             return Err(PlanError::Connect(type_name));
         }
+
         let (kind, own): (Kind, &[&str]) = match type_name.as_str() {
             "" => return invalid("Watch type must be specified"),
             "key" => (Kind::Key(keys.needed("key", "key")?), &["key", "stale"]),
@@ -162,7 +163,8 @@ impl Watch {
                 (kind, &["service", "tag", "passingonly", "filter", "stale"])
             }
             "checks" => {
-                let (service, mut state) = (keys.text("service")?, keys.text("state")?);
+                let service = keys.text("service")?;
+                let mut state = keys.text("state")?;
                 if !service.is_empty() && !state.is_empty() {
                     return invalid("Cannot specify service and state");
                 }
@@ -174,11 +176,13 @@ impl Watch {
             "event" => (Kind::Event(keys.text("name")?), &["name"]),
             other => return invalid(format!("Unsupported watch type: {other}")),
         };
+
         let left: Vec<&str> =
             object.keys().map(String::as_str).filter(|k| !COMMON_KEYS.contains(k) && !own.contains(k)).collect();
         if !left.is_empty() {
             return invalid(format!("Invalid parameters: [{}]", left.join(" ")));
         }
+
         Ok(Self {
             kind,
             datacenter: keys.text("datacenter")?,
@@ -217,6 +221,7 @@ impl Watch {
                 "/v1/event/list".to_owned()
             }
         };
+
         if !self.datacenter.is_empty() && !matches!(self.kind, Kind::Event(_)) {
             query.push(format!("dc={}", encode(&self.datacenter, true)));
         }
@@ -226,6 +231,7 @@ impl Watch {
         if !self.filter.is_empty() {
             query.push(format!("filter={}", encode(&self.filter, true)));
         }
+
         query.push(format!("index={index}&wait={}s", wait.as_secs()));
         path.push('?');
         path.push_str(&query.join("&"));
@@ -271,14 +277,18 @@ impl Plan {
             Some(Value::String(text)) => return invalid(format!("Handler type '{text}' not recognized")),
             Some(other) => return invalid(format!("Handler type '{other}' not recognized")),
         };
+
         let watch = Watch::parse(object)?;
-        let (line, args) = (object.get("handler"), object.get("args"));
+
+        let line = object.get("handler");
+        let args = object.get("args");
         if line.is_some_and(|v| !v.is_string()) {
             return invalid("Watch handler must be a string");
         }
         if [line.is_some(), args.is_some(), http].iter().filter(|on| **on).count() > 1 {
             return invalid("Only one watch handler allowed");
         }
+
         let handler = if http {
             http_handler(object.get("http_handler_config"))?
         } else if let Some(args) = args {
@@ -312,12 +322,14 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         Some(Value::Object(object)) => object,
         Some(_) => return invalid("Failed to parse 'http_handler_config': it must be an object"),
     };
+
     let keys = Keys(object);
     if let Some(key) =
         object.keys().find(|k| !["path", "method", "timeout", "header", "tls_skip_verify"].contains(&k.as_str()))
     {
         return invalid(format!("Failed to parse 'http_handler_config': invalid key {key:?}"));
     }
+
     let url = keys.text("path")?;
     if url.is_empty() {
         return invalid("Requires 'path' to be set");
@@ -329,6 +341,7 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
             _ => return invalid(format!("Failed to parse 'http_handler_config': time: invalid duration {text:?}")),
         },
     };
+
     let mut header = BTreeMap::new();
     match object.get("header") {
         None | Some(Value::Null) => {}
@@ -339,6 +352,7 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         }
         Some(_) => return invalid("Failed to parse 'http_handler_config': header must be an object of lists"),
     }
+
     let method = match keys.text("method")? {
         text if text.is_empty() => "POST".to_owned(),
         text => text,

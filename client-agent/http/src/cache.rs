@@ -133,7 +133,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "any instant will do")]
     fn answers_are_kept_for_a_moment_and_not_without_end() {
-        let (entries, now) = (Entries::default(), Instant::now());
+        let entries = Entries::default();
+        let now = Instant::now();
         entries.put("a".into(), now, 1);
         let later = now + Duration::from_secs(2);
         assert_eq!(entries.get("a", later, RESPONSE_TTL).map(|(v, age)| (*v, age)), Some((1, Duration::from_secs(2))));

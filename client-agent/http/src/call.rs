@@ -235,12 +235,17 @@ impl Call<'_> {
         ctx: Arc<Context>,
         handler: Handler,
     ) -> impl Future<Output = Result<Reply, Failure>> + Send + use<> {
-        let (method, headers) = (self.method.clone(), self.headers.clone());
-        let (params, rest, body, identity) =
-            (self.params.clone(), self.rest.clone(), self.body.clone(), self.identity.clone());
+        let method = self.method.clone();
+        let headers = self.headers.clone();
+        let params = self.params.clone();
+        let rest = self.rest.clone();
+        let body = self.body.clone();
+        let identity = self.identity.clone();
         let Call { now, trace, from, discovery, left, .. } = *self;
         async move {
-            let (ctx, method, headers) = (&*ctx, &method, &headers);
+            let ctx = &*ctx;
+            let method = &method;
+            let headers = &headers;
             let call = Call { ctx, method, headers, params, rest, body, now, trace, from, identity, discovery, left };
             handler.run(&call).await
         }

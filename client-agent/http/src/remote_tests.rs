@@ -42,7 +42,8 @@ async fn send_request(api: &Api, method: &str, path: &str) -> Answer {
 fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Channel {
     let channel = servers.channel();
     Channel::from_fn(move |mut request| {
-        let (channel, cut) = (channel.clone(), cut.clone());
+        let channel = channel.clone();
+        let cut = cut.clone();
         async move {
             let meta = Meta::read(request.headers());
             if meta.datacenter.is_some() {
@@ -58,7 +59,8 @@ fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Channel {
 
 #[tokio::test]
 async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
-    let (servers, cut) = (Servers::new(), Arc::new(AtomicBool::new(false)));
+    let servers = Servers::new();
+    let cut = Arc::new(AtomicBool::new(false));
     let (mut context, _) = context(&servers);
     context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
@@ -84,7 +86,8 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
     assert!(began.elapsed() >= Duration::from_millis(400), "it did not wait: {:?}", began.elapsed());
 
     // It returns with the change once the datacenter is reachable again.
-    let (reader, path) = (api.clone(), waits("60s"));
+    let reader = api.clone();
+    let path = waits("60s");
     let reader = tokio::spawn(async move { send_request(&reader, "GET", &path).await });
     send_request(&api, "PUT", "/v1/kv/k").await;
     cut.store(false, Ordering::SeqCst);
@@ -96,7 +99,8 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
 /// Regardless of the reader and of its consistency.
 #[tokio::test]
 async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_that_is_cut_off() {
-    let (servers, cut) = (Servers::new(), Arc::new(AtomicBool::new(false)));
+    let servers = Servers::new();
+    let cut = Arc::new(AtomicBool::new(false));
     let (mut context, _) = context(&servers);
     context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
@@ -118,11 +122,14 @@ async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_tha
 
 #[tokio::test]
 async fn equal_large_reads_at_once_are_made_once() {
-    let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
+    let servers = Servers::new();
+    let go = Arc::new(Notify::new());
     let (mut context, _) = context(&servers);
-    let (channel, release) = (servers.channel(), go.clone());
+    let channel = servers.channel();
+    let release = go.clone();
     context.channel = Channel::from_fn(move |request| {
-        let (channel, release) = (channel.clone(), release.clone());
+        let channel = channel.clone();
+        let release = release.clone();
         async move {
             release.notified().await;
             channel.call(request).await
@@ -158,10 +165,12 @@ async fn equal_large_reads_at_once_are_made_once() {
 fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
     let (mut context, _) = context(servers);
     Arc::get_mut(&mut context.info).unwrap().server = false;
-    let (channel, first) = (servers.channel(), Arc::new(AtomicBool::new(true)));
+    let channel = servers.channel();
+    let first = Arc::new(AtomicBool::new(true));
     context.channel = Channel::from_fn(move |request| {
         let is_delayed = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
-        let (channel, go) = (channel.clone(), go.clone());
+        let channel = channel.clone();
+        let go = go.clone();
         async move {
             let response = channel.call(request).await;
             if is_delayed {
@@ -175,7 +184,8 @@ fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
 
 #[tokio::test(start_paused = true)]
 async fn equal_small_reads_share_a_call_that_is_made_after_they_arrived() {
-    let (servers, go) = (Servers::new(), Arc::new(Notify::new()));
+    let servers = Servers::new();
+    let go = Arc::new(Notify::new());
     let api = with_first_read_held(&servers, go.clone());
     let mut first = Box::pin(send_request(&api, "GET", "/v1/kv/k?raw"));
     assert!(futures::poll!(&mut first).is_pending());

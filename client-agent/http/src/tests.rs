@@ -602,7 +602,8 @@ async fn the_table_is_true_of_modes_and_namespaces() {
 async fn who_follows_links_waits_for_a_gateway() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
-    let (members, requests) = (Arc::new(FakeMembers::new(true)), Arc::new(AtomicUsize::new(0)));
+    let members = Arc::new(FakeMembers::new(true));
+    let requests = Arc::new(AtomicUsize::new(0));
     context.members = members.clone();
     let count = requests.clone();
     context.channel = Channel::from_fn(move |_| {
@@ -672,7 +673,8 @@ async fn places_of_nodes_and_services() {
         "Service":{"Service":"web","Locality":{"Region":"us","Zone":"us-1"}}}"#;
     assert_eq!(agent.request("PUT", "/v1/catalog/register", body).await.code, StatusCode::OK);
     let request = agent.servers.registered.lock().unwrap().pop().unwrap();
-    let (node, service) = (request.node.unwrap(), request.service.unwrap());
+    let node = request.node.unwrap();
+    let service = request.service.unwrap();
     let rendering = Rendering { datacenter: "dc1", translate: false, virtual_address: None };
     let there = json!({ "Region": "us", "Zone": "us-1" });
     let shown = serde_json::to_value(NodeJson(&node, rendering)).unwrap();

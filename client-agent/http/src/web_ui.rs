@@ -196,6 +196,7 @@ impl WebUi {
             }
             PageRequest::Below(rest) => rest,
         };
+
         Some(match &self.source {
             Source::BuiltIn { page, directory_name, files } => {
                 let reply = if is_file(rest) {

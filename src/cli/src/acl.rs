@@ -277,12 +277,16 @@ fn token_create(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return fail(&e),
     };
-    let (policies, roles, services) = (links(input, "policy"), links(input, "role"), services(input));
+
+    let policies = links(input, "policy");
+    let roles = links(input, "role");
+    let services = services(input);
     if [&policies, &roles, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
         return fail(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
         );
     }
+
     let mut body = json!({
         "Description": input.value("description").unwrap_or_default(), "Local": input.bool("local"), "Policies": policies,
         "Roles": roles, "ServiceIdentities": services, "NodeIdentities": nodes, "TemplatedPolicies": templated,
@@ -292,6 +296,7 @@ fn token_create(input: &Input) -> ExitCode {
             body[key] = json!(value);
         }
     }
+
     client::run(input, "Failed to create new token", |api| put::<Token>(input, api, "", &body))
 }
 
@@ -332,6 +337,7 @@ fn token_update(input: &Input) -> ExitCode {
     if input.bool("upgrade-legacy") {
         return fail("Can't use -upgrade-legacy on a non-legacy token");
     }
+
     let nodes = match nodes(input) {
         Ok(nodes) => nodes,
         Err(e) => return fail(&e),
@@ -340,6 +346,7 @@ fn token_update(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return fail(&e),
     };
+
     with_object::<Token>(input, "Failed to update token", |api, id| {
         let mut it = api.get(&format!("/v1/acl/token/{}", escape(id, false)))?;
         if let Some(text) = input.value("description") {
@@ -426,7 +433,8 @@ fn role_create(input: &Input) -> ExitCode {
         Ok(templated) => templated,
         Err(e) => return fail(&e),
     };
-    let (policies, services) = (links(input, "policy"), services(input));
+    let policies = links(input, "policy");
+    let services = services(input);
     if [&policies, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
         return fail(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",

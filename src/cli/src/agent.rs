@@ -42,7 +42,8 @@ fn sources(input: &Input) -> Result<Sources, ConfigError> {
             flags.extend(values.iter().map(|v| (name, v.clone())));
         }
     }
-    let (format, fragments) = (config_format(input)?, input.values("hcl").to_vec());
+    let format = config_format(input)?;
+    let fragments = input.values("hcl").to_vec();
     Ok(Sources { paths, format, pieces: fragments, flags, partial: false })
 }
 
@@ -78,11 +79,13 @@ mod tests {
     #[test]
     fn later_files_and_directories_win() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, directory) = (dir.path().join("own.json"), dir.path().join("common"));
+        let file = dir.path().join("own.json");
+        let directory = dir.path().join("common");
         std::fs::create_dir(&directory).unwrap();
         std::fs::write(&file, r#"{"datacenter":"of-file"}"#).unwrap();
         std::fs::write(directory.join("a.json"), r#"{"datacenter":"of-folder"}"#).unwrap();
-        let (file, directory) = (file.display().to_string(), directory.display().to_string());
+        let file = file.display().to_string();
+        let directory = directory.display().to_string();
         for (flags, expected) in [
             ([("config-dir", directory.as_str()), ("config-file", file.as_str())], "of-file"),
             ([("config-file", file.as_str()), ("config-dir", directory.as_str())], "of-folder"),

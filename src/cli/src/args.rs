@@ -236,6 +236,7 @@ pub(super) fn parse(known: &FlagLookup<'_>, rest: Rest, args: &[String]) -> Resu
             input.operands.extend(args.cloned());
             break;
         }
+
         let body = body.strip_prefix('-').unwrap_or(body);
         let (name, value) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -244,6 +245,7 @@ pub(super) fn parse(known: &FlagLookup<'_>, rest: Rest, args: &[String]) -> Resu
         if matches!(name, "h" | "help") {
             return Err(UsageError::Help);
         }
+
         let Some((name, is_switch)) = known(name) else {
             if rest == Rest::Refused || rest == Rest::Data && !input.operands.is_empty() {
                 input.operands.push(arg.clone());
@@ -261,6 +263,7 @@ pub(super) fn parse(known: &FlagLookup<'_>, rest: Rest, args: &[String]) -> Resu
         }
         input.push(name, value);
     }
+
     Ok(input)
 }
 
@@ -279,7 +282,8 @@ mod tests {
             "token" => Some(("token", false)),
             _ => None,
         };
-        let (flags, child) = (Rest::Flags, Rest::Child);
+        let flags = Rest::Flags;
+        let child = Rest::Child;
         let input = parse(&known, flags, &words("-wan --token=a -token b key -- -x")).ok().unwrap();
         assert!(input.bool("wan"));
         assert_eq!(input.values("token"), ["a", "b"]);

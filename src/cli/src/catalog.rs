@@ -103,7 +103,8 @@ fn nodes(input: &Input) -> ExitCode {
             return Ok(ExitCode::SUCCESS);
         }
 
-        let (detailed, changes) = (input.bool("detailed"), input.bool("changes"));
+        let detailed = input.bool("detailed");
+        let changes = input.bool("changes");
         let mut rows = vec![["Node", "ID", "Address", "DC"].map(str::to_owned).to_vec()];
         if detailed {
             rows[0].extend(["TaggedAddresses".to_owned(), "Meta".to_owned()]);

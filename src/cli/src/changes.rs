@@ -44,6 +44,7 @@ fn run(input: &Input) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let kinds = input.values("kind");
     let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
     let mut queries = Vec::new();
@@ -54,9 +55,11 @@ fn run(input: &Input) -> ExitCode {
     if kinds.is_empty() || !links.is_empty() {
         queries.push("&kind=link".to_owned());
     }
+
     client::run(input, "Error reading changes", |api| {
         api.block_on(async {
-            let (mut followed, mut changes) = (Vec::new(), Vec::new());
+            let mut followed = Vec::new();
+            let mut changes = Vec::new();
             for query in queries {
                 match read(api, &format!("limit={limit}{query}"), 0).await {
                     Ok((index, found)) => {
@@ -74,11 +77,13 @@ fn run(input: &Input) -> ExitCode {
                     Err(error) => return Err(error),
                 }
             }
+
             let changes = merge_by_time(changes);
             // 0: unlimited.
             let max_changes = usize::try_from(limit).ok().filter(|max_changes| *max_changes > 0).unwrap_or(usize::MAX);
             let older = changes.len().saturating_sub(max_changes);
             print_out(&columns(&changes.iter().skip(older).map(row).collect::<Vec<_>>()));
+
             if !input.bool("follow") {
                 return Ok(ExitCode::SUCCESS);
             }
@@ -118,13 +123,15 @@ fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
 /// Prints new changes until a request is refused. Retries during outages. `limit`: number of changes to start with, as long as there is
 /// no index.
 async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError {
-    let (mut failures, mut none) = (0_u32, 0_u32);
+    let mut failures = 0_u32;
+    let mut none = 0_u32;
     loop {
         // Without an index, waits for a gateway that keeps a history.
         let from = match index {
             0 => format!("wait={MAX_QUERY_WAIT}&index=1&limit={limit}"),
             _ => format!("wait={MAX_QUERY_WAIT}&index={index}"),
         };
+
         let started = Instant::now();
         match read(api, &format!("{from}{kinds}"), index).await {
             Ok((next, changes)) => {

@@ -168,6 +168,7 @@ impl Api {
         let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
         let choose = |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
         let addr = choose("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
+
         let token = match TokenSource::of(input, env) {
             Some(TokenSource::File(path)) => Some(
                 std::fs::read_to_string(&path)
@@ -182,6 +183,7 @@ impl Api {
             use base64::Engine;
             format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
         });
+
         let mut query = String::new();
         if let Some(dc) = input.value("datacenter") {
             query.push_str(&format!("&dc={}", escape(dc, false)));
@@ -192,6 +194,7 @@ impl Api {
         if let Some(name) = choose("namespace", "CONSUL_NAMESPACE").filter(|n| !n.is_empty()) {
             query.push_str(&format!("&ns={}", escape(&name, false)));
         }
+
         Ok(Self { auth, query, ..Self::other(input, &addr, token)? })
     }
 
@@ -205,8 +208,11 @@ impl Api {
                 .ok_or_else(|| ApiError::Settings(format!("{name} is {text:?}; it must be true or false"))),
             None => Ok(None),
         };
+
         let target = Target::parse(addr, switch("CONSUL_HTTP_SSL")?.unwrap_or(false))?;
-        let (mut notice, mut trusted) = (None, None);
+
+        let mut notice = None;
+        let mut trusted = None;
         let tls = match &target {
             Target::Tcp { host, tls: true } => {
                 let ca = [choose("ca-file", "CONSUL_CACERT"), choose("ca-path", "CONSUL_CAPATH")];
@@ -236,6 +242,7 @@ impl Api {
             }
             _ => None,
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()

@@ -89,6 +89,7 @@ fn write(input: &Input) -> ExitCode {
     let [file] = input.operands.as_slice() else {
         return fail("Must provide exactly one positional argument to specify the config entry to write");
     };
+
     let data = match file.as_str() {
         "-" => {
             let mut data = Vec::new();
@@ -100,6 +101,7 @@ fn write(input: &Input) -> ExitCode {
         Ok(data) => data,
         Err(e) => return fail(&format!("Failed to load data: {file}: {e}")),
     };
+
     let value = match text::decode(&data).map_err(|e| format!("{file} {e}")).and_then(entry) {
         Ok(value) => value,
         Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
@@ -108,6 +110,7 @@ fn write(input: &Input) -> ExitCode {
         Ok(entry) => (entry.kind, entry.name),
         Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
+
     let words = format!("Error writing config entry {kind}/{name}");
     client::run(input, &words, |api| {
         let cas = match input.bool("cas") {

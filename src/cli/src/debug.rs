@@ -76,11 +76,10 @@ struct DebugOptions {
 impl DebugOptions {
     fn read(input: &Input, now: u64) -> Result<Self, DebugError> {
         let invalid = |text: String| DebugError::Invalid(text);
-        let (duration, interval) = (
-            input.duration("duration", 120 * SECOND).map_err(invalid)?,
-            input.duration("interval", 30 * SECOND).map_err(invalid)?,
-        );
+        let duration = input.duration("duration", 120 * SECOND).map_err(invalid)?;
+        let interval = input.duration("interval", 30 * SECOND).map_err(invalid)?;
         let as_go = |nanos: i64| go(Duration::from_nanos(nanos.unsigned_abs()));
+
         // Consul's error says 10 s for both.
         if duration < 10 * SECOND {
             return Err(invalid("duration must be longer than 10s".to_owned()));
@@ -92,6 +91,7 @@ impl DebugOptions {
             let text = format!("duration ({}) must be longer than interval ({})", as_go(duration), as_go(interval));
             return Err(invalid(text));
         }
+
         let capture = match input.values("capture") {
             [] => ALL_TARGETS.map(str::to_owned).to_vec(),
             some => some.to_vec(),
@@ -99,6 +99,7 @@ impl DebugOptions {
         if let Some(other) = capture.iter().find(|c| !ALL_TARGETS.contains(&c.as_str())) {
             return Err(invalid(format!("target not found: {other}")));
         }
+
         let output = input.value("output").map_or_else(|| format!("consul-debug-{now}"), str::to_owned);
         Ok(Self {
             duration: Duration::from_nanos(duration.unsigned_abs()),
@@ -151,11 +152,13 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
     let (agent, own) = response.map_err(|e| {
         DebugError::Invalid(format!("error querying target agent: {e}. verify connectivity and agent address"))
     })?;
+
     let profiles = options.captures("pprof").then(|| profiled(api, &agent));
     if let Some(Err(reason)) = profiles {
         options.capture.retain(|c| c != "pprof");
         eprintln!("[WARN] Unable to capture pprof. {reason}");
     }
+
     // The directory must be new, so that no other files are overwritten or archived.
     if options.output.exists() {
         let text = format!("output directory already exists: {}", options.output.display());
@@ -167,6 +170,7 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         .mode(0o700)
         .create(&options.output)
         .map_err(|e| DebugError::Invalid(format!("could not create output directory: {e}")))?;
+
     let version = agent.config.version;
     print_out(&format!(
         "==> Starting debugger and capturing static information...\n     Agent Version: '{version}'\n          Interval: '{}'\n          Duration: '{}'\n            Output: '{}'\n           Capture: '{}'\n",
@@ -175,6 +179,7 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         options.target(),
         options.capture.join(", "),
     ));
+
     let recorder = Recorder { api, options: &options, scrub: Scrub::new(api.secrets()) };
     recorder.record_static(own);
     if ["metrics", "logs", "pprof"].iter().any(|w| options.captures(w)) {
@@ -185,6 +190,7 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
             }
         });
     }
+
     let index = json!({
         "Version": LAYOUT_VERSION, "AgentVersion": version, "Interval": go(options.interval), "Duration": go(options.duration),
         "Targets": options.capture,

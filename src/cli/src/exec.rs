@@ -68,8 +68,11 @@ impl Job {
             Ok::<_, String>(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
         };
         let (wait, replication) = (time("wait", 2_000_000_000)?, time("wait-repl", 200_000_000)?);
+
         let shell = input.value("shell").is_none() || input.bool("shell");
-        let (mut command, mut args, mut script) = (input.operands.join(" "), Vec::new(), Vec::new());
+        let mut command = input.operands.join(" ");
+        let mut args = Vec::new();
+        let mut script = Vec::new();
         if command == "-" {
             if !shell {
                 return Err("Cannot configure -shell=false when reading from stdin".to_owned());
@@ -83,6 +86,7 @@ impl Job {
         if command.is_empty() && script.is_empty() && args.is_empty() {
             return Err(format!("Must specify a command to execute\n\n{}", help(&COMMAND)));
         }
+
         Ok(Self {
             prefix: input.value("prefix").unwrap_or(EVENT).to_owned(),
             command,
@@ -157,7 +161,8 @@ fn parse_key(key: &str) -> JobEvent<'_> {
 
 /// Formats lines of a node as Consul does: its output indented, our messages with an arrow.
 fn lines(node: &str, arrow: bool, text: &str) -> String {
-    let (mark, node) = (if arrow { "==>" } else { "   " }, cell(node));
+    let mark = if arrow { "==>" } else { "   " };
+    let node = cell(node);
     let all: String = text.split('\n').map(|line| format!("{mark} {node}: {line}\n")).collect();
     format!("{}\n", all.trim_end())
 }
@@ -167,6 +172,7 @@ fn run(input: &Input) -> ExitCode {
         Ok(job) => job,
         Err(text) => return fail(&text),
     };
+
     let api = match Api::new(input) {
         Ok(api) => api,
         Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
@@ -176,6 +182,7 @@ fn run(input: &Input) -> ExitCode {
         Err(e) => return fail(&format!("Error querying Consul agent: {e}")),
     };
     let elsewhere = input.value("datacenter").filter(|dc| !dc.is_empty() && own.datacenter != **dc);
+
     api.block_on(async {
         let mut signals = match Signals::listen() {
             Ok(signals) => signals,
@@ -188,12 +195,14 @@ fn run(input: &Input) -> ExitCode {
         if job.verbose {
             print_out(&format!("Created remote execution session: {session}\n"));
         }
+
         let renewed = store::keep_session(&api, &session);
         let outcome = tokio::select! {
             outcome = run_job(&api, &job, &session) => outcome,
             lost = renewed => Err(format!("Session renew failed: {lost}")),
             _ = signals.next() => Ok(ExitCode::FAILURE),
         };
+
         // The session first: without it agents can no longer write keys.
         let _ = timeout(CLEANUP_TIMEOUT, store::destroy_session(&api, &session)).await;
         let _ = timeout(CLEANUP_TIMEOUT, store::delete_tree(&api, &join(&[&job.prefix, &session]))).await;
@@ -262,9 +271,11 @@ struct Tally {
 /// Prints results until no node has reported any for the configured time.
 async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<(), String> {
     let began = Instant::now();
-    let (mut index, mut seen) = (0, BTreeSet::new());
+    let mut index = 0;
+    let mut seen = BTreeSet::new();
     let mut last = Instant::now();
     let dir = format!("{dir}/");
+
     loop {
         // Waits longer while nodes are still running the job.
         let limit = if tally.taken > tally.ended { job.wait * 2 } else { job.wait };
@@ -274,6 +285,7 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
             () = sleep_until(last + limit) => break,
         };
         let (keys, now) = keys.map_err(|e| format!("Failed to read results: {e}"))?;
+
         if now == index {
             continue;
         }
@@ -286,6 +298,7 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
             }
         }
     }
+
     print_out(&format!("{} / {} node(s) completed / acknowledged\n", tally.ended, tally.taken));
     if job.verbose {
         print_out(&format!("Completed in {:.2} seconds\n", began.elapsed().as_secs_f64()));
@@ -311,6 +324,7 @@ async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut 
             None
         }
     };
+
     match parse_key(short) {
         JobEvent::Job => false,
         JobEvent::Acknowledged(node) => {

@@ -165,6 +165,7 @@ fn token(input: &Input) -> ExitCode {
         Ok(name) => name,
         Err(error) => return fail(&format!("Error creating the token: {error}")),
     };
+
     let purpose = match (input.bool("gateway"), input.bool("renew")) {
         (false, false) => "",
         (true, false) => "gateway",
@@ -174,6 +175,7 @@ fn token(input: &Input) -> ExitCode {
     if input.bool("forgotten") && purpose.is_empty() {
         return fail("-forgotten goes with -gateway or -renew");
     }
+
     client::run(input, "Error creating the token", |api| {
         let without = |error: client::ApiError| {
             eprintln!(
@@ -192,6 +194,7 @@ fn token(input: &Input) -> ExitCode {
             let answer = api.put("/v1/federation/token?dc=", body.to_string())?;
             serde_json::from_slice::<Value>(&answer).map_err(|e| client::ApiError::Unreadable(e.to_string()))
         };
+
         let own = match purpose {
             "renewal" => Ok(None),
             _ => TokenPlan::new(api, &datacenter, purpose == "gateway"),
@@ -200,6 +203,7 @@ fn token(input: &Input) -> ExitCode {
             without(error);
             None
         });
+
         // The join token first, since the gateway may refuse it: then no ACL tokens are created.
         let mut made = request_token(&own.as_ref().map(TokenPlan::secrets).unwrap_or_default())?;
         if let Some(Err(error)) = own.map(|own| own.make(api)) {
@@ -207,6 +211,7 @@ fn token(input: &Input) -> ExitCode {
             // Replaces the first join token, which contains them and was never printed.
             made = request_token(&[])?;
         }
+
         if wants_json(input) {
             return Ok(print_json(&made));
         }
@@ -391,15 +396,18 @@ fn remove(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else {
         return fail("Usage: causeway federation remove [-undo [-old-certificates]] DATACENTER");
     };
-    let (undo, old) = (input.bool("undo"), input.bool("old-certificates"));
+    let undo = input.bool("undo");
+    let old = input.bool("old-certificates");
     if old && !undo {
         return fail("-old-certificates goes with -undo");
     }
+
     client::run(input, "Error changing the federation", |api| {
         let verb = if undo { "readmit" } else { "remove" };
         let which = if old { "?old-certificates" } else { "" };
         let answer = api.put(&format!("/v1/federation/{verb}/{}{which}", client::escape(name, false)), "")?;
         let answer: MembershipChange = serde_json::from_slice(&answer).unwrap_or_default();
+
         let done = if undo { "is admitted again" } else { "is removed" };
         let everywhere = answer.everywhere;
         let scope = if everywhere {
@@ -409,12 +417,14 @@ fn remove(input: &Input) -> ExitCode {
         };
         let scope = if undo { scope.replacen("from the federation", "to the federation", 1) } else { scope.to_owned() };
         print_out(&format!("{name} {done} {scope}\n"));
+
         match (everywhere, undo) {
             // For the other gateways it is still a member, and needs its tokens.
             (false, _) => {}
             (true, true) => readmit_tokens(api, name),
             (true, false) => remove_tokens(api, name),
         }
+
         let since = answer.issued_after.map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
         let renew = format!("causeway federation token create -renew -datacenter {name}");
         match since {
@@ -520,6 +530,7 @@ fn checkup(all: &[Finding]) -> String {
             ends.push(at);
         }
     }
+
     let mut out = String::new();
     for (i, end) in ends.iter().enumerate() {
         let side = if i == 0 { "this end" } else { "the far end" };
@@ -538,6 +549,7 @@ fn checkup(all: &[Finding]) -> String {
         out.push_str(&columns(&rows));
         out.push('\n');
     }
+
     // The summary is last, since a terminal shows the end of a long text.
     let count = |verdict: &str| all.iter().filter(|finding| finding.verdict == verdict).count();
     out.push_str(&match (count("FAIL"), count("WARN")) {

@@ -93,6 +93,7 @@ fn run(input: &Input) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let factor = input.value("relay-factor").unwrap_or("0");
     match factor.parse::<i64>() {
         Ok(0..=5) => {}
@@ -103,10 +104,12 @@ fn run(input: &Input) -> ExitCode {
     if input.bool("local-only") && !lists {
         return fail("Error validating local-only: local-only can only be set for list requests");
     }
+
     if action == "rotate" {
         print_out("==> Rotating gossip encryption keys...\n");
         return client::run(input, "error", |api| rotate::run(api, &key, input.values("datacenter")));
     }
+
     let (words, method) = match action {
         "install" => ("Installing new gossip encryption key...", "POST"),
         "use" => ("Changing primary gossip encryption key...", "PUT"),
@@ -117,6 +120,7 @@ fn run(input: &Input) -> ExitCode {
     print_out(&format!("==> {words}\n"));
     let local = if input.bool("local-only") { "&local-only=true" } else { "" };
     let path = format!("{PATH}?relay-factor={}{local}", escape(factor, false));
+
     client::run(input, "error", |api| {
         let body = if lists { String::new() } else { json!({ "Key": key }).to_string() };
         let answer = api.request(method, &path, body)?;

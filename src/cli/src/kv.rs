@@ -181,6 +181,7 @@ fn listed(entries: &[Entry], form: &Form) -> Vec<u8> {
             }
             continue;
         }
+
         if form.with_key {
             out.extend_from_slice(format!("{}:", name(&entry.key, form.on_terminal)).as_bytes());
         }
@@ -211,7 +212,10 @@ fn put(input: &Input) -> ExitCode {
     if input.operands.len() > 2 {
         return misuse(&format!("Too many arguments (expected 1 or 2, got {})", input.operands.len()));
     }
-    let (cas, acquire, release) = (input.bool("cas"), input.bool("acquire"), input.bool("release"));
+
+    let cas = input.bool("cas");
+    let acquire = input.bool("acquire");
+    let release = input.bool("release");
     let session = input.value("session").unwrap_or_default();
     if (acquire || release) && session.is_empty() {
         return misuse("Missing -session (required with -acquire and -release)");
@@ -219,6 +223,7 @@ fn put(input: &Input) -> ExitCode {
     if cas && input.value("modify-index").is_none() {
         return misuse("Must specify -modify-index with -cas!");
     }
+
     let mut data = match read_data(input.operands.get(1).map_or("", String::as_str)) {
         Ok(data) => data,
         Err(e) => return misuse(&e),
@@ -229,6 +234,7 @@ fn put(input: &Input) -> ExitCode {
             Err(e) => return misuse(&format!("Cannot base 64 decode data: {e}")),
         };
     }
+
     client::run(input, "Error! Failed writing data", |api| {
         let mut path = format!("/v1/kv/{}?", escape(key, true));
         if let Some(flags) = input.value("flags") {
@@ -243,6 +249,7 @@ fn put(input: &Input) -> ExitCode {
         if release {
             path.push_str(&format!("&release={}", escape(session, false)));
         }
+
         let done = api.put(&path, data)?.starts_with(b"true");
         Ok(match (done, cas, acquire, release) {
             (true, _, true, _) => success(&format!("Lock acquired on: {key}")),
@@ -271,6 +278,7 @@ fn delete(input: &Input) -> ExitCode {
     if key.is_empty() && !(recurse && input.operands.len() == 1) {
         return misuse("Missing KEY argument");
     }
+
     client::run(input, "Error! Failed deleting key", |api| {
         let mut path = format!("/v1/kv/{}?", escape(key, true));
         if recurse {
@@ -338,6 +346,7 @@ impl ImportedKey {
         {
             return Err(format!("unknown field {field:?}: an entry has \"key\", \"flags\" and \"value\""));
         }
+
         let field = |name: &str| {
             fields
                 .iter()
@@ -347,6 +356,7 @@ impl ImportedKey {
         };
         let wrong =
             |name: &str, value: &Value, expected: &str| format!("field {name:?} is {value}; it must be {expected}");
+
         let key = match field("key") {
             Some(Value::String(key)) if !key.is_empty() => key.clone(),
             Some(other) => return Err(wrong("key", other, "a text that is not empty")),
@@ -356,6 +366,7 @@ impl ImportedKey {
         if key.starts_with('/') {
             return Err(format!("Invalid key. Key must not begin with a '/': {key}"));
         }
+
         let flags = match field("flags") {
             None => 0,
             Some(value) => value.as_u64().ok_or_else(|| wrong("flags", value, "a whole number"))?,

@@ -177,6 +177,7 @@ pub fn main(args: &[String]) -> ExitCode {
     if let Some(code) = completion::answer(COMMANDS) {
         return code;
     }
+
     let first = args.first().map(String::as_str).unwrap_or_default();
     match first {
         "-autocomplete-install" | "--autocomplete-install" if args.len() == 1 => return completion::install(true),
@@ -188,6 +189,7 @@ pub fn main(args: &[String]) -> ExitCode {
         "-v" | "-version" | "--version" => return (version::COMMAND.run)(&Input::default()),
         _ => {}
     }
+
     let named = |words: usize| args.get(..words).map(|words| words.join(" "));
     let found = (1..=3_usize).rev().find_map(|words| {
         let name = named(words)?;
@@ -211,6 +213,7 @@ pub fn main(args: &[String]) -> ExitCode {
         eprint!("{hint}{}", args::overview(COMMANDS));
         return ExitCode::from(127);
     };
+
     match args::parse(&|name| command.find_flag(name), command.rest, &args[words..]) {
         Ok(mut input) => {
             if let Err(refused) = command.check_durations(&input) {

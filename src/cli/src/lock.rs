@@ -101,6 +101,7 @@ impl LockOptions {
             0 => input.duration("try", 0)?,
             timeout => timeout,
         };
+
         if limit <= 0 {
             return Err("Lock holder limit must be positive".to_owned());
         }
@@ -110,12 +111,14 @@ impl LockOptions {
         if child.is_empty() {
             return Err("Key prefix and child command must be specified".to_owned());
         }
+
         let timeout = u64::try_from(timeout).map_err(|_| "Timeout must be positive".to_owned())?;
         let prefix = prefix.strip_prefix('/').unwrap_or(prefix).to_owned();
         let name = match input.value("name").filter(|n| !n.is_empty()) {
             Some(name) => name.to_owned(),
             None => format!("Consul lock for '{}' at '{prefix}'", child.join(" ")),
         };
+
         Ok(Self {
             limit: limit.unsigned_abs(),
             retries: u64::try_from(retries).map_err(|_| "Number for 'monitor-retry' must be >= 0".to_owned())?,
@@ -190,7 +193,8 @@ impl<'a> Lock<'a> {
     }
 
     async fn acquire(&self) -> Result<Option<()>, LockError> {
-        let (api, options) = (self.api, self.options);
+        let api = self.api;
+        let options = self.options;
         match self.single() {
             true => mutex::acquire(api, &self.key, &self.session, options).await,
             false => semaphore::acquire(api, &options.prefix, options.limit, &self.session, options).await,
@@ -208,7 +212,8 @@ impl<'a> Lock<'a> {
 
     /// Returns when the lock is lost, or its state unknown for too long.
     async fn watch(&self) {
-        let (mut index, mut retries) = (0, self.options.retries);
+        let mut index = 0;
+        let mut retries = self.options.retries;
         loop {
             match self.check_held(BlockingOptions { index, wait: MONITOR_QUERY_WAIT, consistent: true }).await {
                 Ok((false, _)) => return,
@@ -223,7 +228,8 @@ impl<'a> Lock<'a> {
     }
 
     async fn release(&self) -> Result<(), LockError> {
-        let (api, options) = (self.api, self.options);
+        let api = self.api;
+        let options = self.options;
         let released = async {
             match self.single() {
                 true => mutex::release(api, &self.key, &self.session).await,
@@ -253,6 +259,7 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
         n => options.print_verbose(&format!("Setting up semaphore (limit {n}) at prefix: {}", options.prefix)),
     }
     options.print_verbose("Attempting lock acquisition");
+
     let lock = match Lock::prepare(api, options).await {
         Ok(lock) => lock,
         Err(e) => return fail(&format!("Lock acquisition failed: failed to create session: {e}")),
@@ -275,6 +282,7 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
             });
         }
     }
+
     let failed = {
         let lost = async {
             tokio::select! {
@@ -285,6 +293,7 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
         tokio::pin!(lost);
         run_child(options, &mut signals, &mut lost).await
     };
+
     if let Err(e) = lock.release().await {
         return fail(&format!("Lock release failed: {e}"));
     }
@@ -310,6 +319,7 @@ async fn run_child(
             return true;
         }
     };
+
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     if options.pass_stdin {
         options.print_verbose("Stdin passed to handler process");
@@ -319,6 +329,7 @@ async fn run_child(
         // In its own process group, to kill its descendants, too.
         command.stdin(Stdio::null()).process_group(0);
     }
+
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(e) => {
@@ -327,6 +338,7 @@ async fn run_child(
         }
     };
     let target = Target::of(&child, !options.pass_stdin);
+
     tokio::select! {
         ended = child.wait() => {
             let failure = match ended {

@@ -173,6 +173,7 @@ fn jobs(input: &Input) -> ExitCode {
             print_out(&format!("{found:#}\n"));
             return Ok(ExitCode::SUCCESS);
         }
+
         let mut rows =
             vec![["Job", "State", "Runs", "Failures", "Last run", "Queue", "Last error"].map(str::to_owned).to_vec()];
         for job in document::<Vec<Job>>(&found)? {

@@ -126,6 +126,7 @@ fn check_json(check: &CheckDefinition) -> Value {
     f.put("CheckID", check.id.as_str());
     f.put("Name", check.name.as_str());
     f.put("Notes", check.notes.as_str());
+
     match &check.kind {
         CheckKind::Ttl | CheckKind::Maintenance => {}
         CheckKind::Script(script) => f.put("Args", args(script)),
@@ -166,6 +167,7 @@ fn check_json(check: &CheckDefinition) -> Value {
             f.put("AliasService", service.as_str());
         }
     }
+
     f.time("Interval", check.interval);
     f.time("Timeout", check.timeout);
     f.time("TTL", check.ttl);
@@ -243,6 +245,7 @@ fn register(input: &Input) -> ExitCode {
     if input.value("name").is_some() && !input.operands.is_empty() {
         return fail("Service registration requires arguments or -id, not both.");
     }
+
     let services = match input.value("name") {
         Some(name) => match from_flags(input, name) {
             Ok(service) => vec![service],
@@ -256,6 +259,7 @@ fn register(input: &Input) -> ExitCode {
             Err(e) => return fail(&format!("Error: {e}")),
         },
     };
+
     client::run(input, "Error connecting to Consul agent", |api| {
         for service in &services {
             let name = text(service, "Name");
@@ -294,11 +298,13 @@ fn deregister(input: &Input) -> ExitCode {
 }
 
 fn maint(input: &Input) -> ExitCode {
-    let (enable, disable) = (input.bool("enable"), input.bool("disable"));
+    let enable = input.bool("enable");
+    let disable = input.bool("disable");
     if enable && disable {
         eprintln!("Only one of -enable or -disable may be provided");
         return ExitCode::FAILURE;
     }
+
     let failed = match (enable, disable, input.value("service").is_some_and(|s| !s.is_empty())) {
         (true, _, true) => "Error enabling service maintenance",
         (true, _, false) => "Error enabling node maintenance",
@@ -323,6 +329,7 @@ fn maint(input: &Input) -> ExitCode {
             }
             return Ok(ExitCode::SUCCESS);
         }
+
         let reason = escape(input.value("reason").unwrap_or_default(), false);
         let path = match input.value("service") {
             Some(id) => format!("/v1/agent/service/maintenance/{}?enable={enable}&reason={reason}", escape(id, false)),

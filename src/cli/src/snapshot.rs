@@ -120,6 +120,7 @@ fn inspect(input: &Input) -> ExitCode {
         Ok(opened) => opened,
         Err(error) => return fail(&unopened(path, &error)),
     };
+
     match archive::unpack(opened) {
         Ok((meta, state)) => {
             let rows = [

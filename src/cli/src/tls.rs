@@ -112,6 +112,7 @@ fn cert_create(input: &Input) -> ExitCode {
         let kind =
             certs_tls::kind(input.bool("server"), input.bool("client"), input.bool("cli"), input.bool("gateway"))?;
         let defaults = CertOptions::new(kind);
+
         let mut ips = Vec::new();
         for text in input.values("additional-ipaddress") {
             let ip = text
@@ -119,6 +120,7 @@ fn cert_create(input: &Input) -> ExitCode {
                 .map_err(|_| TlsError::Usage(format!("-additional-ipaddress {text:?} is no IP address")))?;
             ips.push(ip);
         }
+
         Ok(CertOptions {
             datacenter: input.value("dc").map_or_else(|| defaults.datacenter.clone(), str::to_owned),
             domain: input.value("domain").map_or_else(|| defaults.domain.clone(), str::to_owned),

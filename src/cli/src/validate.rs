@@ -25,6 +25,7 @@ fn run(input: &Input) -> ExitCode {
         eprintln!("Must specify at least one config file or directory");
         return ExitCode::FAILURE;
     }
+
     let paths: Vec<PathBuf> = input.operands.iter().map(PathBuf::from).collect();
     // `data_dir` is often set by a flag.
     let outcome =
@@ -34,6 +35,7 @@ fn run(input: &Input) -> ExitCode {
         warnings.extend(causeway_node::check_machine(&mut plan)?);
         Ok(warnings)
     });
+
     match outcome {
         Ok(warnings) => {
             if !input.bool("quiet") {

@@ -48,6 +48,7 @@ fn run(input: &Input) -> ExitCode {
         eprintln!("{text}");
         ExitCode::FAILURE
     };
+
     if input.value("type").is_none_or(str::is_empty) {
         return fail(&format!("Watch type must be specified\n\n{}", help(&COMMAND)));
     }
@@ -56,6 +57,7 @@ fn run(input: &Input) -> ExitCode {
         Err(PlanError::Connect(name)) => return fail(&format!("Type {name} is not supported in the CLI tool")),
         Err(PlanError::Invalid(text)) => return fail(&text),
     };
+
     let api = match Api::new(input) {
         Ok(api) => api,
         Err(e) => return fail(&format!("Error connecting to Consul agent: {e}")),
@@ -63,6 +65,7 @@ fn run(input: &Input) -> ExitCode {
     if let Err(e) = api.get("/v1/agent/self") {
         return fail(&format!("Error querying Consul agent: {e}"));
     }
+
     api.block_on(async {
         match Signals::listen() {
             Ok(signals) => follow(&api, &watch, input, signals).await,
@@ -95,8 +98,10 @@ fn watch(input: &Input) -> Result<Watch, PlanError> {
 async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -> ExitCode {
     let mut progress = Progress::default();
     loop {
-        let (began, before) = (tokio::time::Instant::now(), progress.index());
+        let began = tokio::time::Instant::now();
+        let before = progress.index();
         let path = watch.path(before, MAX_QUERY_WAIT);
+
         let answer = tokio::select! {
             _ = signals.next() => return ExitCode::SUCCESS,
             answer = api.request_async("GET", &path, "") => answer,
@@ -105,6 +110,7 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
             let data = watch.data(a.code, &a.body).map_err(ApiError::Unreadable)?;
             Ok((a.index, data))
         });
+
         let wait = match data {
             Ok((index, data)) => match progress.answered(watch, index.max(1), data) {
                 Some(data) if input.operands.is_empty() => {
@@ -140,8 +146,10 @@ async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signal
     let shell = input.value("shell").is_none() || input.bool("shell");
     let mut command = child::command(&input.operands, shell).map_err(|e| format!("Error executing handler: {e}"))?;
     command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
+
     let mut child = command.spawn().map_err(|e| format!("Error starting handler: {e}"))?;
     let target = Target::of(&child, false);
+
     let stdin = child.stdin.take();
     let text = format!("{data}\n");
     let run = async {
@@ -152,6 +160,7 @@ async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signal
         child.wait().await
     };
     tokio::pin!(run);
+
     let mut was_signalled = false;
     let status = loop {
         tokio::select! {
@@ -165,6 +174,7 @@ async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signal
             }
         }
     };
+
     match child::failure(status) {
         _ if was_signalled => Ok(false),
         None => Ok(true),

@@ -135,8 +135,10 @@ impl Consul {
             timeout += wait + wait / 16;
         }
         uri.push_str(&query.0);
+
         let from = neighbour(meta.from.as_deref().unwrap_or_default());
         let (head, body, reserved) = self.exchange(http::Request::get(uri), Bytes::new(), timeout, from).await?;
+
         let number = |name: &str| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
         match head.status {
             StatusCode::OK => {
@@ -174,14 +176,18 @@ impl Consul {
             request = request.header(TOKEN, token);
         }
         let request = request.body(Full::new(body)).map_err(|e| Reason::Invalid.status(e.to_string()))?;
+
         let lost = |reason: String| {
             Reason::Unreachable.status(format!("the Consul agent of {} at {}: {reason}", self.datacenter, self.base))
         };
         let from = from.to_owned();
+
         let exchange = async {
             let (head, body) = self.client.request(request).await.map_err(|e| lost(e.to_string()))?.into_parts();
             let mut body = Limited::new(body, MAX_MESSAGE_BYTES);
-            let (mut chunks, mut size, mut reserved) = (Vec::new(), 0, None);
+            let mut chunks = Vec::new();
+            let mut size = 0;
+            let mut reserved = None;
             while let Some(frame) = body.frame().await {
                 let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else { continue };
                 size += data.len();

@@ -70,7 +70,8 @@ fn registered_fields(service: &catalog::Service, address: &str, port: i32) -> ca
 
 /// The entry for an instance, with its addresses for other datacenters; `None`: it is unhealthy.
 fn entry(datacenter: &str, instance: &ServiceHealth) -> Option<((String, String), Entry)> {
-    let (node, service) = (instance.node.as_ref()?, instance.service.as_ref()?);
+    let node = instance.node.as_ref()?;
+    let service = instance.service.as_ref()?;
     if !matches_query(instance, &ServiceQuery::default()) {
         return None;
     }
@@ -102,6 +103,7 @@ fn changes(current: &Entries, desired: &Entries) -> Vec<(&'static str, Value)> {
     let nodes: BTreeSet<&str> = desired.keys().map(|(node, _)| node.as_str()).collect();
     let mut gone = BTreeSet::new();
     let mut changes = Vec::new();
+
     for (key, entry) in desired.iter().filter(|(key, entry)| current.get(*key) != Some(*entry)) {
         let Some(service) = &entry.service else { continue };
         let weights = service.weights.unwrap_or_default();
@@ -116,6 +118,7 @@ fn changes(current: &Entries, desired: &Entries) -> Vec<(&'static str, Value)> {
         });
         changes.push(("/v1/catalog/register", body));
     }
+
     for (node, id) in current.keys().filter(|key| !desired.contains_key(*key)) {
         if !nodes.contains(node.as_str()) {
             // Removes the node with all its services.

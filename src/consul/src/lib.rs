@@ -69,6 +69,7 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
 pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channel {
     let consul = Arc::new(consul);
     let service = service::Service(Arc::clone(&consul));
+
     macro_rules! limited {
         ($server:ident) => {
             $server::new(service.clone())
@@ -84,22 +85,28 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
         .with(limited!(StatusServer))
         .with(limited!(ViewsServer));
     let answered = guard(Channel::new(services));
+
     let calls: Arc<Quotas<String>> = Arc::default();
     let requests: Arc<RequestBytes<String>> = Arc::default();
+
     Channel::from_fn(move |request: Request| {
         let is_answered = SUPPORTED_METHODS.iter().any(|family| request.uri().path().starts_with(family));
         let requests = Arc::clone(&requests);
-        let (answered, consul) = (answered.clone(), Arc::clone(&consul));
+        let answered = answered.clone();
+        let consul = Arc::clone(&consul);
         let from = Meta::read(request.headers()).from.unwrap_or_default();
         let from = neighbour(&from).to_owned();
         let slot = calls.take(from.clone(), 1, MAX_CALLS_PER_DATACENTER, MAX_CALLS);
+
         async move {
             if !is_answered {
                 return Ok(refused(&consul.datacenter).into_http::<Body>());
             }
             let Some(slot) = slot else { return Ok(over_limit(&from, "consul").into_http()) };
             let (head, mut body) = request.into_parts();
-            let (mut chunks, mut size, mut counted) = (Vec::new(), 0, None);
+            let mut chunks = Vec::new();
+            let mut size = 0;
+            let mut counted = None;
             while let Some(frame) = body.frame().await {
                 let frame = match frame {
                     Ok(frame) => frame,

@@ -75,7 +75,8 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ListNodesRequest>,
     ) -> Result<Response<catalog::NodesReply>, Status> {
-        let (meta, params) = (meta(&request), request.get_ref());
+        let meta = meta(&request);
+        let params = request.get_ref();
         let query = node_meta(Query::default().add_nonempty("near", &params.near), &params.node_meta);
         let answer: ConsulResponse<Vec<Node>> = self.0.get("/v1/catalog/nodes", query, &meta).await?;
         Ok(answer.response(|nodes| catalog::NodesReply { nodes: all(nodes) }))
@@ -85,7 +86,8 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ListServicesRequest>,
     ) -> Result<Response<catalog::ServicesReply>, Status> {
-        let (meta, params) = (meta(&request), request.get_ref());
+        let meta = meta(&request);
+        let params = request.get_ref();
         let query = node_meta(Query::default(), &params.node_meta);
         let answer: ConsulResponse<HashMap<String, Option<Vec<String>>>> =
             self.0.get("/v1/catalog/services", query, &meta).await?;
@@ -103,7 +105,8 @@ impl Catalog for Service {
         &self,
         request: Request<catalog::ServiceNodesRequest>,
     ) -> Result<Response<catalog::ServiceNodesReply>, Status> {
-        let (meta, params) = (meta(&request), request.get_ref());
+        let meta = meta(&request);
+        let params = request.get_ref();
         let query =
             Query::default().add_nonempty("near", &params.near).add_each("tag", params.tags.iter().map(String::as_str));
         let query = node_meta(query, &params.node_meta);
@@ -173,7 +176,8 @@ impl Health for Service {
         &self,
         request: Request<ServiceHealthRequest>,
     ) -> Result<Response<ServiceHealthReply>, Status> {
-        let (meta, params) = (meta(&request), request.get_ref());
+        let meta = meta(&request);
+        let params = request.get_ref();
         let query =
             Query::default().add_nonempty("near", &params.near).add_each("tag", params.tags.iter().map(String::as_str));
         let query = node_meta(query, &params.node_meta);

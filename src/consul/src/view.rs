@@ -77,7 +77,9 @@ impl Topic {
 }
 
 fn health_chunks(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> {
-    let (mut chunks, mut chunk, mut size) = (Vec::new(), ServiceHealthChange::default(), 0);
+    let mut chunks = Vec::new();
+    let mut chunk = ServiceHealthChange::default();
+    let mut size = 0;
     for instance in instances {
         let more = instance.encoded_len() + 8;
         if size > 0 && size + more > MAX_EVENT_BYTES {
@@ -147,6 +149,7 @@ impl Follower {
             if let Some(event) = self.due.pop_front() {
                 return Ok(event);
             }
+
             self.reserved = Reserved::default();
             tokio::select! {
                 biased;
@@ -182,6 +185,7 @@ pub(super) fn follow(
     let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     heartbeat.reset();
+
     let follower = Follower {
         pending: blocking_query(Arc::clone(&consul), topic.path.clone(), 0, from.clone()),
         consul,

@@ -154,15 +154,26 @@ pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, Dec
     f.understood(CHECK_FIELDS)?;
     let number = |name| f.int(name).map(|n| u32::try_from(n).unwrap_or(0));
     let first = |a: String, b: String| if a.is_empty() { b } else { a };
+
     let mut args = f.texts("Args")?;
     if args.is_empty() {
         args = f.texts("ScriptArgs")?;
     }
-    let (http, tcp, udp, grpc) = (f.text("HTTP")?, f.text("TCP")?, f.text("UDP")?, f.text("GRPC")?);
-    let (alias_node, alias_service) = (f.text("AliasNode")?, f.text("AliasService")?);
-    let (h2ping, unit, container) = (f.text("H2PING")?, f.text("OSService")?, f.text("DockerContainerID")?);
-    let (tls_skip_verify, tls_server_name) = (f.flag("TLSSkipVerify")?, f.text("TLSServerName")?);
+
+    let http = f.text("HTTP")?;
+    let tcp = f.text("TCP")?;
+    let udp = f.text("UDP")?;
+    let grpc = f.text("GRPC")?;
+    let alias_node = f.text("AliasNode")?;
+    let alias_service = f.text("AliasService")?;
+    let h2ping = f.text("H2PING")?;
+    let unit = f.text("OSService")?;
+    let container = f.text("DockerContainerID")?;
+
+    let tls_skip_verify = f.flag("TLSSkipVerify")?;
+    let tls_server_name = f.text("TLSServerName")?;
     let tls = |on| CheckTls { on, skip_verify: tls_skip_verify, server_name: tls_server_name.clone() };
+
     let kind = if !args.is_empty() && !container.is_empty() {
         CheckKind::Docker { container, shell: f.text("Shell")?, script: ScriptCheck::Args(args) }
     } else if !args.is_empty() {
@@ -194,6 +205,7 @@ pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, Dec
     } else {
         CheckKind::Ttl
     };
+
     Ok(CheckDefinition {
         id: first(f.text("CheckID")?, f.text("ID")?),
         name: f.text("Name")?,
@@ -232,6 +244,7 @@ fn service_check(value: &Value) -> Result<Option<CheckDefinition>, DecodeError> 
 pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
     let f = Fields::of(value, true)?;
     f.understood(SERVICE_FIELDS)?;
+
     let checks = f
         .get("Check")
         .into_iter()
@@ -239,6 +252,7 @@ pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
         .filter(|value| !value.is_null())
         .filter_map(|value| service_check(value).transpose())
         .collect::<Result<Vec<_>, _>>()?;
+
     Ok(ServiceDefinition {
         id: f.text("ID")?,
         name: f.text("Name")?,
@@ -290,11 +304,13 @@ pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
         "SocketPath",
         "Locality",
     ])?;
+
     let name = f.text("Service")?;
     let id = f.text("ID")?;
     let (passing, warning) = f.weights()?.filter(|(passing, _)| *passing != 0).unwrap_or((1, 1));
     let ports = f.ports()?;
     let port = service_ports::default_port(f.int("Port")?, &ports).map_err(DecodeError)?;
+
     Ok(Service {
         id: if id.is_empty() { name.clone() } else { id },
         name,
@@ -337,6 +353,7 @@ pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
         "Interval",
         "Timeout",
     ])?;
+
     let definition = f
         .object("Definition")?
         .map(|d| {
@@ -360,6 +377,7 @@ pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
             }))
         })
         .transpose()?;
+
     let mut kind = f.text("Type")?;
     if kind.is_empty() {
         kind = match &definition {
@@ -369,6 +387,7 @@ pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
         }
         .to_owned();
     }
+
     let name = f.text("Name")?;
     let id = f.text("CheckID")?;
     Ok(catalog::Check {

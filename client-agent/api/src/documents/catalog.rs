@@ -404,6 +404,7 @@ impl From<ServiceNode> for catalog::ServiceNode {
             meta: entry.node_meta,
             ..Node::default()
         };
+
         let service = Service {
             kind: entry.service_kind,
             id: entry.service_id,
@@ -421,6 +422,7 @@ impl From<ServiceNode> for catalog::ServiceNode {
             modify_index: entry.modify_index,
             modify_time: entry.modify_time,
         };
+
         Self { node: Some(node.into()), service: Some(service.into()) }
     }
 }
@@ -453,7 +455,8 @@ mod tests {
                 "Definition": {}, "CreateIndex": 5, "ModifyIndex": 5}]
         }"#;
         let instance: catalog::ServiceHealth = serde_json::from_str::<ServiceHealth>(text).unwrap().into();
-        let (node, service) = (instance.node.unwrap(), instance.service.unwrap());
+        let node = instance.node.unwrap();
+        let service = instance.service.unwrap();
         assert_eq!((node.name.as_str(), node.address.as_str(), node.modify_index), ("n1", "10.0.0.1", 6));
         assert_eq!((service.name.as_str(), service.port, service.modify_index), ("web", 80, 8));
         assert_eq!(service.weights, Some(catalog::Weights { passing: 2, warning: 1 }));

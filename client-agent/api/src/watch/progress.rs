@@ -34,11 +34,13 @@ impl Progress {
         if self.index == Some(index) {
             return None;
         }
+
         let first = self.index.is_none();
         // A lower index means that the state was restored from a snapshot: the next request does not block. Indexes of events have no
         // order.
         let back = self.index.is_some_and(|before| index < before) && !matches!(watch.kind, Kind::Event(_));
         self.index = Some(if back { 0 } else { index });
+
         if let (Kind::Event(_), Value::Array(events)) = (&watch.kind, &mut data) {
             let id = |event: &Value| event.get("ID").and_then(Value::as_str).unwrap_or_default().to_owned();
             if let Some(at) = events.iter().rposition(|event| id(event) == self.event) {
@@ -50,6 +52,7 @@ impl Progress {
                 None => {}
             }
         }
+
         if !first && self.last == data {
             return None;
         }

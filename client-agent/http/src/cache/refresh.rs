@@ -166,11 +166,15 @@ mod tests {
     #[tokio::test]
     async fn what_is_kept_is_what_there_is() {
         let (change, now) = watch::channel(1_u64);
-        let (reads, broken) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let reads = Arc::new(AtomicUsize::new(0));
+        let broken = Arc::new(AtomicBool::new(false));
         let fetch: Fetch<u64> = {
-            let (reads, broken) = (Arc::clone(&reads), Arc::clone(&broken));
+            let reads = Arc::clone(&reads);
+            let broken = Arc::clone(&broken);
             Arc::new(move |index| {
-                let (mut now, reads, broken) = (now.clone(), Arc::clone(&reads), Arc::clone(&broken));
+                let mut now = now.clone();
+                let reads = Arc::clone(&reads);
+                let broken = Arc::clone(&broken);
                 Box::pin(async move {
                     reads.fetch_add(1, Ordering::SeqCst);
                     let found = now.wait_for(|now| *now > index).await.map(|now| *now);

@@ -44,6 +44,7 @@ pub(crate) async fn service(
     // Views are read with the agent's token. A client with another token may have other rights, so the servers answer.
     let own = || call.ctx.tokens.as_ref().and_then(|port| port.tokens.dns());
     let fits = fits && (call.ctx.acls.is_none() || meta.token.as_deref() == own().as_deref());
+
     let Some(views) = call.ctx.views.as_ref().filter(|_| fits) else {
         return Ok(None);
     };
@@ -54,12 +55,14 @@ pub(crate) async fn service(
             Err(status) if !options.cached && Reason::of(&status) != Reason::Unreachable => return Ok(None),
             Err(status) => return Err(Failure::from_status(&status, options.remote())),
         };
+
     if waits && found.age.is_none() {
         return Ok(None);
     }
     if !options.cached && options.max_stale.is_some_and(|most| found.age.is_some_and(|age| age > most)) {
         return Ok(None);
     }
+
     if !tags.is_empty() || !node_meta.is_empty() {
         found.instances.retain(|entry| matches(entry, tags, node_meta));
     }

@@ -38,10 +38,12 @@ impl Browsers {
         if !has_marks(headers) {
             return Ok(());
         }
+
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let host = text(HOST);
         let origin = text(ORIGIN);
         let allowed = self.origin.as_deref().is_some_and(|allowed| allowed == "*" || allowed == origin);
+
         let foreign = match origin {
             // The browser's own statement comes first: a proxy may have changed `Host`.
             _ if text(FETCH_SITE) == "same-origin" => false,
@@ -61,6 +63,7 @@ impl Browsers {
                 ),
             ));
         }
+
         if is_browser(headers) && !self.is_ours(host) {
             return Err(Failure::new(
                 StatusCode::FORBIDDEN,
@@ -178,7 +181,8 @@ mod tests {
     #[test]
     fn programs_may_use_any_name() {
         const POWERSHELL: &str = "Mozilla/5.0 (Windows NT; Windows NT 10.0; en-US) WindowsPowerShell/5.1";
-        let (any, zipped) = (("accept", "*/*"), ("accept-encoding", "gzip, deflate"));
+        let any = ("accept", "*/*");
+        let zipped = ("accept-encoding", "gzip, deflate");
         for program in [
             &[("user-agent", "curl/7.88.1"), any][..],
             &[("user-agent", "python-requests/2.34.2"), zipped, any, ("connection", "keep-alive")],

@@ -130,7 +130,8 @@ mod tests {
         let mut entry = entry();
         entry["Node"]["Node"] = json!(text);
         for pattern in ["(a+)+$", "(a|aa)+$", "(a*)*b", "^(([a-z])+.)+[A-Z]([a-z])+$", "(.*)*(.*)*(.*)*x"] {
-            let (began, before) = (std::time::Instant::now(), used());
+            let began = std::time::Instant::now();
+            let before = used();
             let filter = Filter::parse(&format!("Node.Node matches `{pattern}`")).unwrap();
             assert!(!filter.matches(&entry), "{pattern}");
             let took = used().zip(before).map_or_else(|| began.elapsed(), |(now, before)| now - before);

@@ -211,7 +211,8 @@ pub(crate) fn meta(params: &Params, headers: &HeaderMap, own_datacenter: &str) -
 
 /// Index and timeout of a blocking query. `rules`: the configured timeouts.
 pub(crate) fn blocking(params: &Params, rules: &Reads) -> Result<(u64, Option<Duration>), Failure> {
-    let (mut index, mut wait) = (0, None);
+    let mut index = 0;
+    let mut wait = None;
     if !params.get("wait").is_empty() {
         let requested = duration::parse(params.get("wait")).map_err(|_| Failure::bad("Invalid wait time"))?;
         wait = Some(requested).filter(|wait| !wait.is_zero());
@@ -250,6 +251,7 @@ pub(crate) fn options(
     let mut meta = meta(params, headers, own_datacenter)?;
     (meta.min_index, meta.wait) = blocking(params, rules)?;
     meta.await_higher = meta.min_index > 0;
+
     let cached = rules.use_cache && params.has("cached");
     let mut stale = params.has("stale");
     let consistent = params.has("consistent");
@@ -264,17 +266,20 @@ pub(crate) fn options(
     if max_stale.is_some_and(|d| !d.is_zero()) && !consistent {
         stale = true;
     }
+
     if stale && consistent {
         return Err(Failure::bad("Cannot specify ?stale with ?consistent, conflicting semantics."));
     }
     if cached && consistent {
         return Err(Failure::bad("Cannot specify ?cached with ?consistent, conflicting semantics."));
     }
+
     // The client chose no mode, so the configured one applies.
     let unsaid = !stale && !consistent && !cached && max_stale.is_none() && !params.has("leader");
     if discovery && unsaid && !rules.discovery_max_stale.is_zero() {
         (stale, max_stale) = (true, Some(rules.discovery_max_stale));
     }
+
     meta.consistency = match (stale, consistent) {
         (true, _) => Consistency::Stale,
         (_, true) => Consistency::Consistent,

@@ -62,7 +62,9 @@ pub(crate) fn gzip(body: &[u8], level: Compression) -> io::Result<Bytes> {
 impl Reply {
     /// 200 without a body.
     pub(crate) fn empty() -> Self {
-        let (status, headers, body) = (StatusCode::OK, HeaderMap::with_capacity(HEADER_CAPACITY), Bytes::new());
+        let status = StatusCode::OK;
+        let headers = HeaderMap::with_capacity(HEADER_CAPACITY);
+        let body = Bytes::new();
         Self { status, headers, body, lines: None, until: None, compressed: None }
     }
 

@@ -81,17 +81,20 @@ impl Api {
     pub async fn answer<B: RequestBody>(&self, request: Request<B>) -> Response<ResponseBody> {
         let now = Instant::now();
         let (parts, body) = request.into_parts();
-        let (path, from) = (parts.uri.path(), self.from);
+        let path = parts.uri.path();
+        let from = self.from;
         let found = endpoints::find(path);
         let trace = trace(&parts.headers);
         let head = |trace| Head { parts: &parts, found, from, now, trace };
+
         let refused = |failure: Failure| {
             debug!(code = failure.code.as_u16(), text = %failure.text, "request refused");
             Reply::from(failure)
         };
         let reply = if tracing::enabled!(tracing::Level::DEBUG) {
             let trace = trace.child(rand::random());
-            let (id, own) = (trace.id(), trace.span());
+            let id = trace.id();
+            let own = trace.span();
             // The query is left out, since it may carry a token.
             let span = tracing::debug_span!("http", trace = %id, span = %own, method = %parts.method, path);
             let answer = dispatch::answer(&self.shared, head(trace), body).instrument(span.clone()).await;
@@ -103,6 +106,7 @@ impl Api {
         } else {
             dispatch::answer(&self.shared, head(trace), body).await.unwrap_or_else(refused)
         };
+
         self.meters.count(found.map(|found| found.row), &parts.method, reply.status, now.elapsed());
         self.reserve(response::of(&self.shared.context, &parts.headers, reply).await)
     }

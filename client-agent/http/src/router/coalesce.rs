@@ -49,7 +49,8 @@ impl QueryKey {
             0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
             _ => meta.wait?,
         };
-        let (rest, params) = (call.rest.clone(), call.params.without(&["wait"]));
+        let rest = call.rest.clone();
+        let params = call.params.without(&["wait"]);
         let virtual_addresses = call.tunnel().is_some();
         Some((Self { endpoint, rest, params, token: meta.token, index: meta.min_index, virtual_addresses }, wait))
     }
@@ -66,7 +67,9 @@ impl QueryKey {
             Consistency::Default | Consistency::Consistent => Duration::ZERO,
         };
         let params = call.params.without(&["consistent", "index", "leader", "max_stale", "stale", "wait"]);
-        let (rest, token, virtual_addresses) = (call.rest.clone(), options.meta.token, call.tunnel().is_some());
+        let rest = call.rest.clone();
+        let token = options.meta.token;
+        let virtual_addresses = call.tunnel().is_some();
         Some((Self { endpoint, rest, params, token, index: 0, virtual_addresses }, oldest))
     }
 
@@ -129,7 +132,8 @@ mod tests {
     #[tokio::test]
     async fn other_machines_get_no_response_with_virtual_addresses() {
         let (mut context, _) = context(&Servers::new());
-        let (here, elsewhere) = ([127, 0, 0, 1], [192, 0, 2, 1]);
+        let here = [127, 0, 0, 1];
+        let elsewhere = [192, 0, 2, 1];
         assert_eq!(keys(&context, here), keys(&context, elsewhere), "there are none");
 
         let stop = CancellationToken::new();
@@ -143,7 +147,8 @@ mod tests {
             local_ports: Arc::new(LocalPorts::new),
         };
         context.reach = Some(Reach::start(parts, stop.clone()));
-        let (local, remote) = (keys(&context, here), keys(&context, elsewhere));
+        let local = keys(&context, here);
+        let remote = keys(&context, elsewhere);
         assert!(local.iter().zip(&remote).all(|(local, remote)| local != remote), "{local:?} {remote:?}");
         stop.cancel();
     }

@@ -58,7 +58,10 @@ pub(super) struct Head<'a> {
 /// Answers a request. The body is read last, after every check that can refuse the request.
 pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body: B) -> Result<Reply, Failure> {
     let Head { parts, found, from, now, trace } = head;
-    let (ctx, method, headers, path) = (&*shared.context, &parts.method, &parts.headers, parts.uri.path());
+    let ctx = &*shared.context;
+    let method = &parts.method;
+    let headers = &parts.headers;
+    let path = parts.uri.path();
 
     ctx.access.admit(method, path, from)?;
     ctx.access.browsers.admit(method, headers)?;
@@ -75,7 +78,9 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
         return Ok(reply);
     }
 
-    let (rest, body_to_come, discovery) = (String::new(), Bytes::new(), endpoint.discovery());
+    let rest = String::new();
+    let body_to_come = Bytes::new();
+    let discovery = endpoint.discovery();
     let mut call = Call {
         ctx,
         method,
@@ -142,6 +147,7 @@ async fn admit(call: &mut Call<'_>, found: EndpointMatch<'_>) -> Result<(), Fail
 /// Resolves the client's token, and checks the right that the endpoint needs.
 async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(), Failure> {
     let access = if *call.method == Method::GET { Access::Read } else { Access::Write };
+
     let by_servers = match right {
         Right::Open | Right::Servers => true,
         Right::Snapshot => access == Access::Read,
@@ -150,6 +156,7 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
     if by_servers {
         return Ok(());
     }
+
     let meta = call.meta()?;
     // Another datacenter has tokens of its own, and checks them itself.
     if right == Right::Snapshot && meta.datacenter.is_some() {
@@ -161,6 +168,7 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
         Err(AclError::Unanswered(..)) if right == Right::Doctor && allows_anybody() => return Ok(()),
         Err(error) => return Err(acl_failure(error)),
     };
+
     let node = &call.ctx.info.node_name;
     match right {
         Right::Open | Right::Servers | Right::Known => Ok(()),

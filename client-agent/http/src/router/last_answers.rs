@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn an_answer_is_for_the_same_rights_and_not_for_ever() {
-        let (mut answers, t) = (Answers::default(), Instant::now());
+        let mut answers = Answers::default();
+        let t = Instant::now();
         let permissions = |accessor: &str| {
             let token = Arc::new(ResolvedToken::new(ResolveReply {
                 accessor_id: accessor.to_owned(),
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_is_evicted() {
-        let (mut answers, mut now) = (Answers::default(), Instant::now());
+        let mut answers = Answers::default();
+        let mut now = Instant::now();
         let size = MAX_BYTES / 8;
         for n in 0..8 {
             now += Duration::from_secs(1);

@@ -55,7 +55,8 @@ fn line(row: &Endpoint) -> String {
         BlockingMode::Hash => "hash",
     };
     let codes = list(row.codes.iter().map(u16::to_string).collect());
-    let (modes, spaced) = (if row.modes { "all" } else { "" }, if row.spaced { "refused" } else { "" });
+    let modes = if row.modes { "all" } else { "" };
+    let spaced = if row.spaced { "refused" } else { "" };
     format!("| {methods} | `{}` | {params} | {modes} | {waits} | {spaced} | {codes} | {} |\n", row.path, row.doc)
 }
 

@@ -29,6 +29,7 @@ const POLICIES: [&str; 2] = ["allow", "deny"];
 pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> Response<ResponseBody> {
     let Reply { status, mut headers, mut body, lines, until, compressed: shared } = reply;
     headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+
     let is_archive = || headers.get(header::CONTENT_TYPE).is_some_and(|t| t == "application/x-gzip");
     // If compression fails, as it does while the runtime shuts down, the body is sent uncompressed.
     if body.len() > MIN_COMPRESS_BYTES
@@ -39,6 +40,7 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
         body = compressed;
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
+
     if let Some(notice) = &*context.notice.load() {
         headers.entry(NOTICE).or_insert_with(|| HeaderValue::clone(notice));
     }
@@ -53,6 +55,7 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
     for (name, value) in &context.response_headers {
         headers.insert(name.clone(), value.clone());
     }
+
     let body = lines.map_or_else(|| ResponseBody::whole(body), |lines| ResponseBody::lines(lines, until));
     let mut response = Response::new(body);
     *response.status_mut() = status;

@@ -151,6 +151,7 @@ impl Timeouts {
         if self.progress.serving.load(Ordering::Acquire) && !full {
             return Poll::Pending;
         }
+
         let steps = self.progress.steps.load(Ordering::Acquire);
         // The timeout for the first head begins with the connection.
         let head = steps == 0 || self.progress.head.load(Ordering::Acquire);
@@ -158,6 +159,7 @@ impl Timeouts {
             self.seen = (steps, head, full);
             self.until = None;
         }
+
         let limit = match (full, head) {
             (true, _) => self.limits.answer_timeout,
             (false, true) => self.limits.header_timeout,
@@ -167,6 +169,7 @@ impl Timeouts {
         if self.timer.deadline() > until {
             self.timer.as_mut().reset(until);
         }
+
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= until {
                 return Poll::Ready(());
@@ -204,8 +207,10 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
     let progress = Arc::new(Progress::default());
     let mut timeouts = Timeouts::new(Arc::clone(&progress), Arc::clone(&limits));
     let noted = TrackedIo { io, progress: Arc::clone(&progress) };
+
     // Borrowed, since clones would contend for the same reference counts on all connections.
-    let (api, stopping) = (&api, &stop);
+    let api = &api;
+    let stopping = &stop;
     let service = service_fn(move |mut request: Request<hyper::body::Incoming>| {
         if request.uri().query().is_some_and(|query| query.contains("index=")) {
             copy_head(&mut request);
@@ -216,6 +221,7 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
             Ok::<_, Infallible>(answer.map(|body| body.on_connection(under_way, stopping)))
         }
     });
+
     // `Timeouts` covers heads.
     let connection = http1::Builder::new()
         .header_read_timeout(None)
@@ -224,6 +230,7 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
         .max_buf_size(limits.head_bytes())
         .serve_connection(TokioIo::new(noted), service);
     tokio::pin!(connection);
+
     let ended = tokio::select! {
         // In this order: what the connection did decides whether the client is late.
         biased;
@@ -318,7 +325,10 @@ async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: Cancell
             dropped_at_limit(name, limit, ip);
         }
 
-        let (api, limits, streams, stop) = (api.of(ip), Arc::clone(&limits), streams.clone(), stop.clone());
+        let api = api.of(ip);
+        let limits = Arc::clone(&limits);
+        let streams = streams.clone();
+        let stop = stop.clone();
         connections.spawn(async move {
             match (stream, slot) {
                 (Stream::Tcp(stream), None) => refuse(stream, refusal).await,
@@ -408,7 +418,8 @@ mod tests {
     fn slots_are_counted_and_given_back() {
         let limits = Limits { max_connections_per_client: 2.into(), max_connections: 3, ..Limits::default() };
         let slots: Arc<Slots> = Arc::default();
-        let (a, b) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let a = IpAddr::from([10, 0, 0, 1]);
+        let b = IpAddr::from([10, 0, 0, 2]);
         let one = admit(&slots, Some(a), &limits).unwrap();
         let _two = admit(&slots, Some(a), &limits).unwrap();
         assert!(admit(&slots, Some(a), &limits).is_none());

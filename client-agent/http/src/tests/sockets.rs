@@ -72,7 +72,8 @@ async fn stopping_ends_blocked_reads() {
 /// Between requests the idle timeout applies, not the one for heads.
 #[tokio::test]
 async fn idle_connections_end() {
-    let (header_timeout, idle_timeout) = (Duration::from_millis(500), Duration::from_millis(1500));
+    let header_timeout = Duration::from_millis(500);
+    let idle_timeout = Duration::from_millis(1500);
     let served = served(Limits { header_timeout, idle_timeout, ..Limits::default() }).await;
     let mut stream = TcpStream::connect(served.addr).await.unwrap();
     let started = std::time::Instant::now();

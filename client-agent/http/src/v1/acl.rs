@@ -67,6 +67,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.ctx.acls.is_none() {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
     }
+
     let Some((route, _)) = path::find(&call.rest) else { return Err(Failure::not_found("")) };
     access::no_namespace(&call.params, call.headers)?;
     let route = match route {
@@ -76,6 +77,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         route => route,
     };
+
     match (route, call.method.as_str()) {
         (AclRequest::Bootstrap, _) => bootstrap(call).await,
         (AclRequest::Replication, _) => replication(call).await,
@@ -253,7 +255,9 @@ async fn clone(call: &Call<'_>, id: &str) -> Result<Reply, Failure> {
         return Err(Failure::internal("Cannot clone a token created from an auth method"));
     }
     let description = if description.is_empty() { old.description } else { description };
-    let (accessor_id, secret_id, origin) = (String::new(), String::new(), String::new());
+    let accessor_id = String::new();
+    let secret_id = String::new();
+    let origin = String::new();
     let token = Token { accessor_id, secret_id, description, origin, ..old };
     set(call, Item { item: Some(Of::Token(token)) }, true).await
 }
@@ -328,6 +332,7 @@ async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
 
 async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
     let mut options = call.options()?;
+
     let is_set = |name: &&str| !call.params.get(name).is_empty();
     if kind == Kind::Token
         && ["authmethod", "policy", "role", "servicename"].iter().filter(|name| is_set(name)).count() > 1
@@ -337,6 +342,7 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
         let text = format!("can only filter by one of policy, role, {service}or methodName at a time");
         return Err(Failure::internal(text));
     }
+
     let request = ListRequest {
         kind: kind.into(),
         policy: call.params.get("policy").to_owned(),
@@ -345,6 +351,7 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
         ..ListRequest::default()
     };
     let (reply, answer) = read!(call, &mut options, AclClient<_>, list, request)?;
+
     let service = call.params.get("servicename");
     let of_service = |item: &&Of| match item {
         Of::Token(token) => {
@@ -355,6 +362,7 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
         _ => true,
     };
     let items = reply.items.iter().filter_map(|item| item.item.as_ref()).filter(of_service);
+
     let shown = match kind {
         Kind::Token => call.json(&Seq(items.filter_map(|item| match item {
             Of::Token(token) => Some(token_document(token, TokenDetail::Listed)),
@@ -407,7 +415,8 @@ struct ReplicationJson<'a> {
 /// Moves the role of the primary to another datacenter. Consul has no such endpoint.
 async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (to, force) = (call.params.get("to").to_owned(), call.params.flag("force")?);
+    let to = call.params.get("to").to_owned();
+    let force = call.params.flag("force")?;
     let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
     let primary = reply.seat.unwrap_or_default();
     call.json(&PrimaryMove { datacenter: primary.datacenter, term: primary.term, done: reply.done })
@@ -466,6 +475,7 @@ const MAX_AUTHORIZE_REQUESTS: usize = 64;
 /// Answers which permissions the client's token has.
 pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(identity) = &call.identity else { return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED)) };
+
     let bad = |e: DecodeError| Failure::bad(format!("Failed to decode request body: {e}"));
     let value = decode::parse(&call.body).map_err(bad)?;
     let Value::Array(requests) = &value else {
@@ -475,14 +485,13 @@ pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
         let text = format!("Refusing to process more than {MAX_AUTHORIZE_REQUESTS} authorizations at once");
         return Err(Failure::bad(text));
     }
+
     let mut questions = Vec::new();
     for question in requests {
         let fields = Fields::of(question, false).map_err(bad)?;
-        let (resource, segment, access) = (
-            fields.text("Resource").map_err(bad)?,
-            fields.text("Segment").map_err(bad)?,
-            fields.text("Access").map_err(bad)?,
-        );
+        let resource = fields.text("Resource").map_err(bad)?;
+        let segment = fields.text("Segment").map_err(bad)?;
+        let access = fields.text("Access").map_err(bad)?;
         let level = match access.as_str() {
             "read" => Some(Access::Read),
             "list" if resource == "key" => Some(Access::List),
@@ -495,6 +504,7 @@ pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
         })?;
         questions.push((resource, segment, access, allow));
     }
+
     call.json(&Seq(questions.iter().map(|(resource, segment, access, allow)| AuthorizationJson {
         resource,
         segment,

@@ -55,8 +55,10 @@ pub(crate) fn registration(fields: &Fields<'_>) -> Result<RegisterRequest, Decod
         "SkipNodeUpdate",
         "Token",
     ])?;
+
     let node = decode::catalog_node(fields, "NodeMeta")?;
     let service = fields.object("Service")?.map(|f| decode::catalog_service(&f)).transpose()?;
+
     let mut checks = Vec::new();
     if let Some(check) = fields.object("Check")? {
         checks.push(decode::catalog_check(&check)?);
@@ -76,6 +78,7 @@ pub(crate) fn registration(fields: &Fields<'_>) -> Result<RegisterRequest, Decod
             check.service_tags.clone_from(&service.tags);
         }
     }
+
     Ok(RegisterRequest { node: Some(node), service, checks, skip_node_update: fields.flag("SkipNodeUpdate")? })
 }
 
@@ -92,8 +95,10 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         _ => {}
     }
+
     let notice = fields.get("Service").and_then(no_effect::of_service);
     let name = request.service.as_ref().filter(|_| notice.is_some()).map(|service| service.name.clone());
+
     // A server in this process writes if it can, else any other one.
     let written = async |request: RegisterRequest| {
         if let Some(memory) = &call.ctx.memory
@@ -106,6 +111,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let write = |request| once(&meta, written(request));
     let (_, left_out) = call.register(&meta, request, registration::as_first, write).await?;
+
     let reply = call.json(&true)?;
     let reply = match left_out {
         Some(text) => reply.header(NOTICE, &text),
@@ -159,7 +165,8 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn services_by_instance(call: &Call<'_>, mut options: Options, filter: &Filter) -> Result<Reply, Failure> {
     let request = InventoryRequest { node: String::new(), counts: false };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
-    let (rendering, node_meta) = (call.rendering(&options.meta), call.params.node_meta());
+    let rendering = call.rendering(&options.meta);
+    let node_meta = call.params.node_meta();
     let mut found: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for row in &reply.nodes {
         let has = |node: &Node| node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value));
@@ -179,6 +186,7 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let request = ListServicesRequest { node_meta: call.params.node_meta() };
     let mut filter = options.filter.take();
+
     // A filter by name is applied here. Consul 1.8 does not filter this list, and its clients send the filter for `health/service`, which
     // they read next: such a filter is ignored.
     if let Some(filter) = filter.take_if(|filter| filter.check(&filter_fields::SERVICE_NAME).is_err()) {
@@ -193,6 +201,7 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
         let services = reply.services.iter().filter(|(name, _)| matches_filter(name));
         call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
     };
+
     // A cached response outlives the right to read it, so with access control the servers answer.
     if options.cached && options.meta.min_index == 0 && call.ctx.acls.is_none() {
         // Refreshes do not belong to the trace of this request.

@@ -73,6 +73,7 @@ impl Serialize for ChangeJson<'_> {
         let mut out = s.serialize_struct("Change", 11)?;
         out.serialize_field("Index", &change.index)?;
         time(&mut out, "Time", change.time_ms)?;
+
         let mut fields = |kind: &str, fields: &[(&'static str, &str)]| {
             out.serialize_field("Kind", kind)?;
             fields.iter().try_for_each(|(name, value)| out.serialize_field(name, value))
@@ -131,11 +132,13 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
     may_read_links(call).await?;
     let max_changes = if limit == 0 { MAX_LINKS } else { limit.min(MAX_LINKS) };
     let meta = call.options()?.meta;
+
     // A datacenter without a gateway has no links.
     let has_none = |result: &Result<_, Failure>| {
         let no_path = result.as_ref().is_err_and(|failure| failure.reason == Some(Reason::NoPath.as_str()));
         no_path && meta.datacenter.is_none()
     };
+
     let mut result = link_status::query_gateway(call, max_changes).await;
     if has_none(&result) && meta.min_index > 0 {
         let gateway = tokio::time::timeout(meta.wait_time(0.0), gateway(call));
@@ -149,8 +152,10 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
         }
     }
     let (reply, answer) = if has_none(&result) { Default::default() } else { result? };
+
     // The client's rights may have changed during a blocking query.
     may_read_links(call).await?;
+
     let newer = reply.changes.iter().filter(|change| index(change) > after);
     let journal = Journal {
         complete_after: reply.changes_since_ms.saturating_sub(1),

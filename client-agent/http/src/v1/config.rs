@@ -29,7 +29,8 @@ pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     let meta = call.meta()?;
-    let (name, notice) = (format!("{}/{}", entry.kind, entry.name), no_effect::of_config_entry(&entry));
+    let name = format!("{}/{}", entry.kind, entry.name);
+    let notice = no_effect::of_config_entry(&entry);
     let request =
         ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index: cas.unwrap_or_default(), handed_on: false };
     let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
@@ -51,7 +52,9 @@ fn headed(reply: Reply, answer: &AnswerMeta, found: &EntriesReply) -> Reply {
 /// `/v1/config/KIND` and `/v1/config/KIND/NAME`.
 pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     let (kind, name) = call.rest.split_once('/').unwrap_or((&call.rest, ""));
-    let (kind, name) = (kind.to_owned(), name.to_owned());
+    let kind = kind.to_owned();
+    let name = name.to_owned();
+
     if call.method == Method::DELETE {
         if kind.is_empty() || name.is_empty() {
             return Err(Failure::not_found("Must provide both a kind and name to delete"));
@@ -65,12 +68,14 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
         return if cas.is_some() { call.json(&reply.done) } else { call.json(&serde_json::json!({})) };
     }
+
     if kind.is_empty() {
         return Err(Failure::not_found("Must provide either a kind or both kind and name"));
     }
     let mut options = call.options()?;
     let request = ListRequest { kind: kind.clone(), name: name.clone(), ..ListRequest::default() };
     let (reply, answer) = read!(call, &mut options, ConfigClient<_>, list, request)?;
+
     if name.is_empty() {
         return Ok(headed(call.json(&Seq(reply.entries.iter().map(render)))?, &answer, &reply));
     }

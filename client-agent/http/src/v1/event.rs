@@ -73,6 +73,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let (index, wait) = params::blocking(&call.params, &call.ctx.reads)?;
     let wait = wait.filter(|w| !w.is_zero()).unwrap_or(MAX_WAIT);
     let name = call.params.get("name");
+
     let mut ring = call.ctx.events.watch();
     let another = async {
         loop {
@@ -87,10 +88,12 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let (found, identity) = call.while_allowed(tokio::time::timeout(wait, another), |_| Ok(())).await?;
     let (events, index) = found.unwrap_or_else(|_| call.ctx.events.watch().borrow().list(name));
+
     let seen =
         |event: &Event| identity.as_ref().is_none_or(|identity| identity.authorizer.event(&event.name, Access::Read));
     let left_out = events.iter().any(|event| !seen(event));
     let events: Vec<_> = events.into_iter().filter(|event| seen(event)).collect();
+
     let mut reply = call.json(&Seq(events.iter().map(|event| EventJson::from(&**event))))?;
     reply.headers.insert(INDEX, HeaderValue::from(index));
     Ok(reply.filtered(left_out))

@@ -112,15 +112,18 @@ fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure>
 
 pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
     let port = gateway(call)?;
+
     let malformed = |e: decode::DecodeError| Failure::bad(format!("Request decode failed: {e}"));
     let none = Value::Object(serde_json::Map::new());
     let body = if call.body.is_empty() { none } else { decode::parse(&call.body).map_err(malformed)? };
     let fields = Fields::of(&body, false).map_err(malformed)?;
+
     let datacenter = fields.text("Datacenter").map_err(malformed)?;
     if datacenter.is_empty() {
         return Err(Failure::bad("Missing Datacenter: the name that the new datacenter will have"));
     }
     admission::must_certify(call, &datacenter).await?;
+
     let lifetime = match fields.text("Expires").map_err(malformed)?.as_str() {
         "" => None,
         text => Some(duration::parse(text).map_err(|e| Failure::bad(format!("Expires {text:?}: {e}")))?),
@@ -132,12 +135,14 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
         "renewal" => TokenPurpose::Renewal,
         other => return Err(Failure::bad(format!("For {other:?}: a token is for a \"gateway\" or a \"renewal\""))),
     };
+
     let tokens = fields.texts("Tokens").map_err(malformed)?;
     if tokens.len() > MAX_TOKENS || !tokens.iter().all(|token| uuid::is_valid(token)) {
         return Err(Failure::bad(format!("Tokens: {MAX_TOKENS} secrets of tokens at most, each a UUID")));
     }
     let tokens = tokens.into_iter().map(Secret).collect();
     let forgotten = fields.flag("Forgotten").map_err(malformed)?;
+
     let made = port.create_token(TokenRequest { datacenter, purpose, forgotten, lifetime, addresses, tokens }).await?;
     call.json(&JoinToken {
         token: made.token,
@@ -174,6 +179,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let listed = call.ctx.reach.as_ref().map(causeway_agent::tunnel::Reach::list).unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let connections = connections::findings(own, &listed, selected.as_deref());
+
     let look = async {
         match &call.ctx.federation {
             Some(port) => Ok(port.doctor(selected.clone()).await?),
@@ -190,6 +196,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = Meta { datacenter: None, ..call.meta()? };
     // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
     let renewal = async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.sites).await) };
+
     let (looked, here, there, replicas, renewal) = tokio::join!(
         look,
         replication(call, None),
@@ -197,6 +204,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         Box::pin(replicas::findings(call, &meta)),
         Box::pin(renewal)
     );
+
     let silent = here.as_ref().err().filter(|status| servers::are_silent(status));
     let mut findings = match looked {
         // The servers would have forwarded the request to a gateway. What this machine knows itself is still reported.
@@ -208,6 +216,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     // If the link is down, other checks report it.
     findings.extend(other.zip(there).and_then(|(name, reply)| servers::replication(name, &reply)));
     findings.extend(replicas.into_iter().chain(renewal).chain(connections));
+
     // A gateway checks only its own certificate. One in this process has found what the agent would report.
     let is_own = |f: &Finding| f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own;
     let is_found = call.ctx.federation.is_some() && findings.iter().any(is_own);
@@ -224,6 +233,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
             advice: notice.to_owned(),
         });
     }
+
     call.json(&Seq(findings.iter()))
 }
 

@@ -194,6 +194,7 @@ async fn query_with_failover(
     let mut tags: Vec<String> = query.tags.iter().map(|tag| tag.to_lowercase()).collect();
     tags.sort();
     let failover_query = FailoverQuery { name: &lower, tags: &tags, strict: query.only_passing, any };
+
     let own = match call.ctx.acls.is_some() && failover.applies_to(failover_query) {
         // Boxed to keep the future of other requests small.
         true => Box::pin(client_failover(call, failover, Some(&query.name))).await,
@@ -202,6 +203,7 @@ async fn query_with_failover(
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let fit: &(dyn Fn(&ServiceHealth) -> bool + Sync) =
         &|instance: &ServiceHealth| failover.is_suitable(failover_query, instance);
+
     options.meta.datacenter = None;
     let mut pick = failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await;
     let min_index = options.meta.min_index;
@@ -210,6 +212,7 @@ async fn query_with_failover(
     let end = failover.deadline(wait.min(TAKEOVER_TIMEOUT));
     // A client that has followed a failover keeps getting indexes with a turn, so that they do not fall when the service comes back.
     let has_turn = (1..TURN_COUNT).contains(&(min_index >> INDEX_BITS));
+
     for _ in 0..MAX_FAILOVERS {
         let blocking = options.meta.min_index > 0;
         // Without a turn, either no failover is configured, or no datacenter has the service yet. Only the former has a guard.
@@ -227,6 +230,7 @@ async fn query_with_failover(
                 there_options.cached = call.ctx.views.is_some();
             }
         }
+
         let reply = tokio::select! {
             reply = query_datacenter(call, query, there_options, may_move.then_some(fit)) => reply,
             () = failover.moved(failover_query, &pick), if blocking => {
@@ -235,6 +239,7 @@ async fn query_with_failover(
                 continue;
             }
         };
+
         let gone_at = match &reply {
             Ok((reply, false)) => Some(reply.index().unwrap_or_default()),
             _ => None,
@@ -248,6 +253,7 @@ async fn query_with_failover(
             None if pick.turn.is_some() => failover.decide(failover_query, failover.deadline(CHOICE_TIMEOUT)).await,
             None => return reply.map(|(reply, _)| reply),
         };
+
         if next.turn.is_some() && next.site != pick.site {
             pick = next;
             options.meta.min_index = 0;
@@ -260,6 +266,7 @@ async fn query_with_failover(
             options.meta.min_index = 0;
             continue;
         }
+
         let Some(turn) = pick.turn else { return reply.map(|(reply, _)| reply) };
         if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
             // The index is from another agent, or from before a restart. A client that keeps its highest index must not spin.

@@ -116,6 +116,7 @@ async fn put(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let key = call.named("Missing key name")?.to_owned();
     exclusive(call, &["acquire", "cas", "release"])?;
+
     let flags = call.params.number("flags")?.unwrap_or(0);
     let cas = call.params.number("cas")?;
     let (verb, session) = if cas.is_some() {
@@ -127,6 +128,7 @@ async fn put(call: &Call<'_>) -> Result<Reply, Failure> {
     } else {
         (Verb::Set, "")
     };
+
     let warning = portability_warning(&key);
     let request = ApplyRequest {
         verb: verb.into(),
@@ -136,6 +138,7 @@ async fn put(call: &Call<'_>) -> Result<Reply, Failure> {
         index: cas.unwrap_or(0),
         session: session.to_owned(),
     };
+
     let reply = apply(call, &meta, request).await?;
     Ok(match warning {
         Some(text) => reply.header(WARNING, &text),

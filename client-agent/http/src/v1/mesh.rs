@@ -118,6 +118,7 @@ pub(crate) async fn chain(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let service = call.named("Missing chain name")?;
     call.must_read_service(service)?;
+
     let datacenter = match call.params.get("compile-dc") {
         "" => call.rendering(&meta).datacenter,
         named => named,
@@ -126,6 +127,7 @@ pub(crate) async fn chain(call: &Call<'_>) -> Result<Reply, Failure> {
     let target = format!("{service}.default.{datacenter}");
     let node = format!("resolver:{target}");
     let sni = format!("{target}.internal.{trust}.consul");
+
     unchanging(
         call,
         &json!({ "Chain": {

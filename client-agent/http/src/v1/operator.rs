@@ -42,7 +42,8 @@ pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure
 
 /// `/v1/operator/raft/peer`: removes a server from the Raft configuration.
 pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
-    let (has_id, has_address) = (call.params.has("id"), call.params.has("address"));
+    let has_id = call.params.has("id");
+    let has_address = call.params.has("address");
     if !has_id && !has_address {
         return Err(Failure::bad(
             "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
@@ -51,7 +52,8 @@ pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
     if has_id && has_address {
         return Err(Failure::bad("Bad request: Must specify only one of ?id or ?address"));
     }
-    let (id, address) = (call.params.get("id").to_owned(), call.params.get("address").to_owned());
+    let id = call.params.get("id").to_owned();
+    let address = call.params.get("address").to_owned();
     if id.is_empty() && address.is_empty() {
         let what = if has_id { "id" } else { "address" };
         return Err(Failure::internal(format!("{what} \"\" was not found in the Raft configuration")));
@@ -95,7 +97,10 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
             })
             .collect();
     }
-    let (mut usage, mut index, mut known_leader) = (BTreeMap::new(), 0, true);
+
+    let mut usage = BTreeMap::new();
+    let mut index = 0;
+    let mut known_leader = true;
     for meta in metas {
         let (reply, answer) = call_once!(call, meta, OperatorClient<_>, usage, UsageRequest {})?;
         index = index.max(answer.index);
@@ -109,6 +114,7 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
         };
         usage.insert(reply.datacenter, counts);
     }
+
     call.json(&Usage {
         usage,
         index,

@@ -180,6 +180,7 @@ pub(crate) fn shown(query: &PreparedQuery) -> QueryJson<'_> {
     let template = query.template.as_ref();
     let service = query.service.as_ref();
     let failover = service.and_then(|s| s.failover.as_ref());
+
     QueryJson {
         id: &query.id,
         name: &query.name,
@@ -310,6 +311,7 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
             ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {} not allowed", call.method))
         }),
     };
+
     if let Some(name) = call.rest.strip_suffix("/execute") {
         only_get()?;
         return execute(call, name).await;
@@ -318,17 +320,20 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         only_get()?;
         return explain(call, name).await;
     }
+
     let id = call.rest.clone();
     let verb = match call.method.as_str() {
         "PUT" => Verb::Update,
         "DELETE" => Verb::Delete,
         _ => return get(call, id).await,
     };
+
     let mut query = PreparedQuery::default();
     if verb == Verb::Update && !call.body.is_empty() {
         query = decode_body(&call.body).map_err(malformed)?;
     }
     query.id = id;
+
     let meta = call.meta()?;
     call_once!(call, meta, QueriesClient<_>, apply, ApplyRequest { verb: verb.into(), query: Some(query) })?;
     Ok(Reply::empty())
@@ -351,6 +356,7 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
             .parse::<i64>()
             .map_err(|_| Failure::internal(format!("Bad limit: strconv.Atoi: parsing {text:?}: invalid syntax")))?,
     };
+
     let request = ExecuteRequest {
         id_or_name: name.to_owned(),
         limit,
@@ -359,9 +365,11 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         ip: call.client().map(|ip| ip.to_string()).unwrap_or_default(),
     };
     let (reply, answer) = read!(call, &mut options, QueriesClient<_>, execute, request)?;
+
     let own = &call.ctx.info.datacenter;
     let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
     let rendering = Rendering { datacenter: &reply.datacenter, translate, virtual_address: None };
+
     let shown = call.json(&ExecuteJson {
         service: &reply.service,
         nodes: reply.instances.iter().filter_map(|entry| InstanceJson::new(entry, rendering)).collect(),

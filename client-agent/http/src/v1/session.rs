@@ -54,6 +54,7 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
     let none = Value::Object(serde_json::Map::new());
     let value = if body.is_empty() { none } else { decode::parse(body).map_err(malformed)? };
     let fields = Fields::of(&value, false).map_err(malformed)?;
+
     let mut lock_delay = match fields.get("LockDelay") {
         None => DEFAULT_LOCK_DELAY,
         Some(_) => fields.duration("LockDelay").map_err(malformed)?,
@@ -61,6 +62,7 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
     if lock_delay < LOCK_DELAY_IN_SECONDS {
         lock_delay = Duration::from_secs(u64::try_from(lock_delay.as_nanos()).unwrap_or(0));
     }
+
     let ttl = fields.text("TTL").map_err(malformed)?;
     let ttl_ms = match ttl.as_str() {
         "" => 0,
@@ -68,6 +70,7 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
             millis(duration::parse(text).map_err(|e| Failure::internal(format!("Session TTL '{text}' invalid: {e}")))?)
         }
     };
+
     let node_checks = match (fields.get("NodeChecks"), fields.get("Checks")) {
         (Some(_), None) => fields.texts("NodeChecks"),
         // The older name. If both are there, an empty list here wins.
@@ -77,6 +80,7 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
         (None, None) => Ok(vec![NODE_CHECK.to_owned()]),
     };
     let or = |text: String, default: &str| if text.is_empty() { default.to_owned() } else { text };
+
     Ok(Session {
         name: fields.text("Name").map_err(malformed)?,
         node: or(fields.text("Node").map_err(malformed)?, own_node),

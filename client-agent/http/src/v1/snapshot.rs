@@ -31,7 +31,10 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut client = SnapshotsClient::new(call.channel());
     let (mut chunks, answer) = once(&options.meta, client.save(options.meta.request(SaveRequest {}))).await?;
     let remote = options.meta.datacenter.is_some();
-    let (mut state, mut at, mut whole) = (Vec::new(), SavedAt::default(), false);
+
+    let mut state = Vec::new();
+    let mut at = SavedAt::default();
+    let mut whole = false;
     loop {
         // The timeout applies to each piece.
         let chunk = once(&options.meta, async { chunks.message().await.map(tonic::Response::new) }).await;
@@ -43,14 +46,17 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
             return Err(Failure::internal("the state is larger than a snapshot may be (1 GiB)"));
         }
     }
+
     if !whole {
         let cut = Reason::Unreachable.status("the server's response is incomplete; retry");
         return Err(Failure::from_status(&cut, remote));
     }
+
     let meta = Meta::new(at.index, at.term, state.len() as u64);
     let packed = tokio::task::spawn_blocking(move || archive::pack(&meta, &state)).await;
     let failed = |reason: String| Failure::internal(format!("the snapshot could not be packed: {reason}"));
     let body = packed.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
+
     let mut reply = Reply { body: body.into(), ..Reply::empty() }.meta(&answer);
     reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-gzip"));
     Ok(reply)
@@ -58,6 +64,7 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
 
 async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
+
     // The archive is verified before anything is sent.
     let body = call.body.clone();
     let unpacked = tokio::task::spawn_blocking(move || archive::unpack_ours(&body[..])).await;
@@ -72,12 +79,16 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
             return Err(Failure::internal(error.to_string()));
         }
     };
+
     if let Some(datacenter) = &meta.datacenter {
         check_secrets(call, datacenter, &state).await?;
     }
-    let (id, count) = (call.trace_id(), state.len().div_ceil(RESTORE_CHUNK_BYTES));
+
+    let id = call.trace_id();
+    let count = state.len().div_ceil(RESTORE_CHUNK_BYTES);
     for (i, bytes) in state.chunks(RESTORE_CHUNK_BYTES).enumerate() {
-        let (offset, last) = ((i * RESTORE_CHUNK_BYTES) as u64, i + 1 == count);
+        let offset = (i * RESTORE_CHUNK_BYTES) as u64;
+        let last = i + 1 == count;
         let request = RestoreRequest { id: id.clone(), offset, bytes: bytes.to_vec(), last };
         call_once!(call, meta, SnapshotsClient<_>, restore, request)?;
     }
@@ -91,6 +102,7 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
 async fn check_secrets(call: &Call<'_>, to: &str, mut state: &[u8]) -> Result<(), Failure> {
     let own = &call.ctx.info.datacenter;
     let mut origin = String::new();
+
     // The servers report a damaged record.
     while let Ok(SnapshotRecord { record: Some(record) }) = SnapshotRecord::decode_length_delimited(&mut state) {
         let is_secret = match record {

@@ -45,6 +45,7 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         };
         return Ok(Some((op::Op::Kv(KvOp { verb, entry: Some(entry) }), writes)));
     }
+
     let writes = |verb: &str| verb != "get";
     if let Some(f) = fields.object("Node")? {
         f.only(&["Verb", "Node"])?;
@@ -55,6 +56,7 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         let writes = writes(&verb);
         return Ok(Some((op::Op::Node(NodeOp { verb, node: Some(node) }), writes)));
     }
+
     if let Some(f) = fields.object("Service")? {
         f.only(&["Verb", "Node", "Service"])?;
         let verb = f.text("Verb")?;
@@ -63,6 +65,7 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         let op = ServiceOp { verb, node: f.text("Node")?, service: Some(service) };
         return Ok(Some((op::Op::Service(op), writes)));
     }
+
     if let Some(f) = fields.object("Check")? {
         f.only(&["Verb", "Check"])?;
         let verb = f.text("Verb")?;
@@ -70,6 +73,7 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         let writes = writes(&verb);
         return Ok(Some((op::Op::Check(CheckOp { verb, check: Some(check) }), writes)));
     }
+
     if let Some(f) = fields.object("Session")? {
         let op = SessionOp { verb: f.text("Verb")?, id: inner(&f, "Session")?.text("ID")? };
         return Ok(Some((op::Op::Session(op), true)));
@@ -95,6 +99,7 @@ pub(crate) fn decode_body(body: &[u8], max_value: usize) -> Result<(TxnRequest, 
             list.len()
         )));
     }
+
     let mut request = TxnRequest::default();
     let mut writes = false;
     for value in list {
@@ -194,6 +199,7 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
         let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&options.meta), read })?;
         (reply.errors.is_empty(), body.contact(&answer))
     };
+
     Ok(match reply {
         (true, body) => body,
         (false, body) => body.status(StatusCode::CONFLICT),

@@ -183,6 +183,7 @@ fn method_create(input: &Input) -> ExitCode {
     if nonempty_flag(input, "name").is_none() {
         return fail("Missing required '-name' flag");
     }
+
     let config = match config(input) {
         Ok(config) => config,
         Err(e) => return fail(&e),
@@ -197,9 +198,11 @@ fn method_create(input: &Input) -> ExitCode {
     if let Err(e) = set_cluster(&mut config, input) {
         return fail(&e);
     }
+
     let mut body = json!({ "Config": config });
     set(&mut body, input, &[("name", "Name"), ("type", "Type")]);
     set(&mut body, input, METHOD_FIELDS);
+
     client::run(input, "Failed to create new auth method", |api| {
         put::<AuthMethod>(input, api, "/v1/acl/auth-method", &body)
     })
@@ -375,6 +378,7 @@ fn login(input: &Input) -> ExitCode {
     }
     let [method, into, from] =
         ["method", "token-sink-file", "bearer-token-file"].map(|name| nonempty_flag(input, name).unwrap_or_default());
+
     let mut meta = Map::new();
     for pair in input.values("meta") {
         let Some((key, value)) = pair.split_once('=') else {
@@ -382,6 +386,7 @@ fn login(input: &Input) -> ExitCode {
         };
         meta.insert(key.to_owned(), json!(value));
     }
+
     let jwt = match std::fs::read_to_string(from) {
         Ok(text) => text.trim().to_owned(),
         Err(e) => return fail(&unread(from, &e)),
@@ -389,6 +394,7 @@ fn login(input: &Input) -> ExitCode {
     if jwt.is_empty() {
         return fail(&format!("No bearer token found in {from}"));
     }
+
     let mut body = json!({ "AuthMethod": method, "BearerToken": jwt });
     if !meta.is_empty() {
         body["Meta"] = Value::Object(meta);

@@ -72,7 +72,10 @@ pub(crate) fn legacy_rules(text: &str) -> Result<String, LegacyError> {
 /// Appends `_prefix` to the names of blocks, in HCL or JSON.
 fn translated(text: &str) -> String {
     let is_json = text.trim_start().starts_with('{');
-    let (mut out, mut rest, mut depth) = (String::new(), text, 0_usize);
+    let mut out = String::new();
+    let mut rest = text;
+    let mut depth = 0_usize;
+
     while let Some(first) = rest.chars().next() {
         let length = match first {
             '"' => string(rest),
@@ -91,6 +94,7 @@ fn translated(text: &str) -> String {
                 c.len_utf8()
             }
         };
+
         let (token, after) = rest.split_at(length);
         if is_json && depth == 1 && KINDS.contains(&token.trim_matches('"')) {
             out.push_str(&format!("\"{}_prefix\"", token.trim_matches('"')));

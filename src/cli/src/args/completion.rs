@@ -163,6 +163,7 @@ fn all(us: &Program, home: &Path, config: &Path, on: bool) -> Result<(), Complet
     if on && bash.is_none() && zsh.is_none() && fish.is_none() {
         return Err(CompletionError::NoShell);
     }
+
     for (file, line) in [(bash, us.bash()), (zsh, us.zsh())] {
         let Some(file) = file else { continue };
         let failed = |e| CompletionError::Disk(file.clone(), e);
@@ -171,6 +172,7 @@ fn all(us: &Program, home: &Path, config: &Path, on: bool) -> Result<(), Complet
             replace(&file, &text).map_err(failed)?;
         }
     }
+
     let Some(fish) = fish else { return Ok(()) };
     let file = fish.join("completions").join(format!("{}.fish", us.name));
     let failed = |e| CompletionError::Disk(file.clone(), e);
@@ -179,6 +181,7 @@ fn all(us: &Program, home: &Path, config: &Path, on: bool) -> Result<(), Complet
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => return Err(failed(e)),
     };
+
     match (there, on) {
         (Some(text), _) if !text.starts_with(MARK) => {
             if on {
@@ -251,7 +254,8 @@ mod tests {
     fn files_of_three_shells() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
-        let (home, fish) = (dir.join("home"), dir.join("config/fish"));
+        let home = dir.join("home");
+        let fish = dir.join("config/fish");
         fs::create_dir_all(&home).unwrap();
         let us = Program { name: "consul".into(), path: "/usr/bin/causeway".into() };
         assert!(matches!(all(&us, &home, &dir.join("config"), true), Err(CompletionError::NoShell)));

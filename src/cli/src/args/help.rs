@@ -42,6 +42,7 @@ pub fn help(command: &Command) -> String {
             out.push_str(&format!("  {line}\n"));
         }
     }
+
     let mut section = |title: &str, flags: Vec<(String, String)>| {
         if !flags.is_empty() {
             out.push_str(&format!("\n{title}\n\n"));
@@ -54,6 +55,7 @@ pub fn help(command: &Command) -> String {
         let name = if f.value.is_empty() { format!("-{}", f.name) } else { format!("-{}=<{}>", f.name, f.value) };
         (name, f.doc.to_owned())
     };
+
     section("Command options", command.flags.iter().map(show).collect());
     if command.takes_options() {
         section("Configuration options (each has a key in the files, too)", options::help());

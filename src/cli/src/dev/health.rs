@@ -11,7 +11,9 @@ use super::progress::print_progress;
 /// Watches the checks of a datacenter until cancelled.
 pub async fn health(datacenter: String, port: u16, began: Instant) {
     let mut known: BTreeMap<String, String> = BTreeMap::new();
-    let (mut index, mut first) = (0u64, true);
+    let mut index = 0u64;
+    let mut first = true;
+
     loop {
         let path = format!("/v1/health/state/any?stale&index={index}&wait=30s");
         let Ok(answer) = request(port, "GET", &path, String::new(), Duration::from_secs(40)).await else {
@@ -22,6 +24,7 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
             tokio::time::sleep(Duration::from_millis(500)).await;
             continue;
         }
+
         index = if answer.index < index { 0 } else { answer.index };
         let mut now = BTreeMap::new();
         for check in answer.document::<Vec<Check>>() {
@@ -31,6 +34,7 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
             };
             now.insert(format!("{what}, check {:?}", check.name), check.status);
         }
+
         if !first {
             for (what, status) in &now {
                 match known.get(what) {

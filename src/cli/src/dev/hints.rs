@@ -7,9 +7,14 @@ use super::layout::Layout;
 /// What to try. `web`: the port of an instance of `web` in the last datacenter.
 pub fn examples(layout: &Layout, web: u16) -> String {
     let dcs = layout.names();
-    let (other, last) = (dcs.get(1).unwrap_or(&dcs[0]), dcs.last().unwrap_or(&dcs[0]));
+    let other = dcs.get(1).unwrap_or(&dcs[0]);
+    let last = dcs.last().unwrap_or(&dcs[0]);
     let first = layout.datacenters[0].agent();
-    let (http, dns, tls, https, causeway) = (first.http, first.dns, first.dns_tls, first.dns_https, program());
+    let http = first.http;
+    let dns = first.dns;
+    let tls = first.dns_tls;
+    let https = first.dns_https;
+    let causeway = program();
     format!(
         "
 See it: http://127.0.0.1:{http}/ui/

@@ -80,6 +80,7 @@ impl Layout {
         if last_port > usize::from(u16::MAX) {
             return Err(format!("flag -port-base {port_base} leaves no room for {count} datacenters"));
         }
+
         let datacenter = |i: usize| {
             let i = u16::try_from(i).unwrap_or(0);
             let name = format!("dc{}", i + 1);
@@ -88,6 +89,7 @@ impl Layout {
                 next += 1;
                 next - 1
             };
+
             let mut nodes = Vec::new();
             for (role, label) in [
                 (Role::Server, "server-1"),
@@ -97,7 +99,8 @@ impl Layout {
                 (Role::Agent, "agent"),
             ] {
                 let node_name = format!("{name}-{label}");
-                let (is_agent, is_gateway) = (role == Role::Agent, role == Role::Gateway);
+                let is_agent = role == Role::Agent;
+                let is_gateway = role == Role::Gateway;
                 nodes.push(Node {
                     dir: dir.join(&name).join(&node_name),
                     name: node_name,
@@ -138,6 +141,7 @@ impl Layout {
             .filter(|n| !certs.join(format!("{n}-client-consul-0.pem")).exists())
             .collect();
         let made = issue_for_dev(&certs, "consul", &missing).map_err(|e| e.to_string())?;
+
         for datacenter in &self.datacenters {
             let dc_dir = self.dir.join(&datacenter.name);
             std::fs::create_dir_all(&dc_dir).map_err(|e| format!("{}: {e}", dc_dir.display()))?;
@@ -151,6 +155,7 @@ impl Layout {
                     key
                 }
             };
+
             let files = made.iter().find(|f| f.datacenter == datacenter.name);
             for node in &datacenter.nodes {
                 std::fs::create_dir_all(&node.dir).map_err(|e| format!("{}: {e}", node.dir.display()))?;
@@ -170,9 +175,11 @@ impl Layout {
             Role::Gateway => "gateway",
             Role::Agent => "client",
         };
+
         let file =
             |end: &str| certs.join(format!("{}-{kind}-consul-0{end}.pem", datacenter.name)).display().to_string();
-        let (mut cert, mut key_file) = (file(""), file("-key"));
+        let mut cert = file("");
+        let mut key_file = file("-key");
         if let Some(made) = made {
             let files = match node.role {
                 Role::Server => &made.server,
@@ -183,6 +190,7 @@ impl Layout {
                 (cert, key_file) = (c.display().to_string(), k.display().to_string());
             }
         }
+
         let port = |p: u16| if p == 0 { json!(-1) } else { json!(p) };
         let join: Vec<String> =
             datacenter.nodes.iter().filter(|n| n.name != node.name).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
@@ -203,6 +211,7 @@ impl Layout {
             "telemetry": {"prometheus_retention_time": "60s"},
             "ports": {"serf_lan": node.serf, "http": port(node.http), "dns": port(node.dns), "server": if node.rpc == 0 { json!(8300) } else { json!(node.rpc) }},
         });
+
         match node.role {
             Role::Server => {
                 config["server"] = json!(true);

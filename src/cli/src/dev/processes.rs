@@ -163,6 +163,7 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
     let mut lead = vec![false; layout.datacenters.len()];
     let mut joined = lead.clone();
     let mut linked = lead.clone();
+
     while !linked.iter().all(|done| *done) {
         if began.elapsed() > START_TIMEOUT {
             return Err(format!(
@@ -177,6 +178,7 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
                 return Err(format!("{} ended at its start ({status}): {last}", r.node.name));
             }
         }
+
         for (i, datacenter) in layout.datacenters.iter().enumerate() {
             let agent = datacenter.agent().http;
             if !lead[i]

@@ -24,7 +24,9 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the listeners, which run as long as the runtime, and registers them.
 pub async fn register(layout: &Layout) -> Result<Samples, String> {
-    let (mut count, mut web) = (0, 0);
+    let mut count = 0;
+    let mut web = 0;
+
     for datacenter in &layout.datacenters {
         (count, web) = (0, 0);
         for (id, name, tags, http) in [

@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn a_datacenter_that_never_had_tokens_of_a_join_is_given_none() {
         for (policy, is_known) in [("dc3-servers", true), ("dc33-servers", false), ("global-management", false)] {
-            let (datacenter, policies) = ("dc3".to_owned(), document(&json!([{ "Name": policy }])).unwrap());
+            let datacenter = "dc3".to_owned();
+            let policies = document(&json!([{ "Name": policy }])).unwrap();
             let plan = TokenPlan { datacenter, gateway: false, tokens: Tokens::new(), policies };
             assert_eq!(plan.is_known(), is_known, "{policy}");
         }

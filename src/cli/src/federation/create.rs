@@ -102,6 +102,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
     if datacenters.is_empty() {
         return Err(usage("name the datacenters".to_owned()));
     }
+
     if let Some(dir) = input.value("dir") {
         if !is_plain(dir) {
             return Err(FederationError::Usage(format!(
@@ -118,6 +119,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
             _ => return Err(usage(format!("-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"))),
         }
     }
+
     let offline = input.bool("offline-ca");
     federate(&mut datacenters, offline);
     for (at, datacenter) in datacenters.iter().enumerate() {
@@ -131,6 +133,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
             )));
         }
     }
+
     let made = |e: TlsError| FederationError::Usage(e.to_string());
     match create_ca(Path::new("."), &CaOptions::default()) {
         // Reuses an existing authority.
@@ -140,6 +143,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
     let ca = std::fs::read_to_string(CA).map_err(super::disk(Path::new(CA)))?;
     let ca_key = std::fs::read_to_string(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
     let secrets = datacenters.iter().map(|_| Secrets::new(Some(Tokens::new()))).collect::<Result<Vec<_>, _>>()?;
+
     let mut text = String::new();
     for ((datacenter, own), config) in datacenters.iter().zip(&secrets).zip(servers(&datacenters, &secrets)) {
         let dir = Path::new(&datacenter.name);
@@ -159,13 +163,17 @@ fn created(input: &Input) -> Result<String, FederationError> {
             write(&dir.join(datacenter.ca_key()), &ca_key)?;
         }
         datacenter.write(dir, &ca, own, &config)?;
+
         let hosts: Vec<&str> = datacenter.machines.iter().map(|(host, _)| host.as_str()).collect();
-        let (name, hosts, dir) = (&datacenter.name, hosts.join(", "), &datacenter.dir);
+        let name = &datacenter.name;
+        let hosts = hosts.join(", ");
+        let dir = &datacenter.dir;
         let to = if dir.is_empty() { String::new() } else { format!(" as {dir}{name}") };
         text.push_str(&format!(
             "==> {name}: copy the folder {name} to {hosts}{to}, and there: causeway agent -config-dir {dir}{name}\n"
         ));
     }
+
     let first = &datacenters[0].name;
     text.push_str(&if offline {
         format!(
@@ -245,7 +253,8 @@ mod tests {
         // Gateways that can renew certificates.
         let has_key = |server: &Value| server["gateway"]["ca_key_file"].is_string();
         assert_eq!(servers.iter().map(has_key).collect::<Vec<_>>(), [true, false, false]);
-        let (one, three) = (&servers[0], &servers[2]);
+        let one = &servers[0];
+        let three = &servers[2];
         // Only the first datacenter has all tokens; the others only their own.
         for (at, own) in secrets.iter().enumerate() {
             let own = own.tokens.as_ref().unwrap();

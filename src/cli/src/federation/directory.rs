@@ -112,6 +112,7 @@ impl Datacenter {
                 "peers": self.peers, "cert_file": beside(&gateway), "key_file": beside(&gateway_key),
             },
         });
+
         if let Some(Access { primary, default_policy }) = &self.access {
             let tokens = own.tokens.as_ref();
             let secret = |of: fn(&Tokens) -> &String| tokens.map(of).cloned().unwrap_or_default();
@@ -123,6 +124,7 @@ impl Datacenter {
                 "tokens": { "agent": secret(|own| &own.agent), "replication": secret(|own| &own.replication) },
             });
         }
+
         if self.domain != "consul" {
             config["domain"] = json!(self.domain);
         }
@@ -132,6 +134,7 @@ impl Datacenter {
         if let Some(proxy) = &self.proxy {
             config["gateway"]["proxy"] = json!(proxy);
         }
+
         if let Some(ip) = self.loopback() {
             (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
         }
@@ -170,6 +173,7 @@ impl Datacenter {
         for special in ["\\", "\"", "$", "`"] {
             place = place.replace(special, &format!("\\{special}"));
         }
+
         let mut locate = String::new();
         if self.dir.is_empty() {
             // bash and zsh tell a file that is sourced where it lies; other shells look in the working directory.
@@ -180,6 +184,7 @@ impl Datacenter {
             );
             place = "$causeway_dir".to_owned();
         }
+
         let file = |of: &str| format!("\"{place}/{of}\"");
         let (ca, [cert, key]) = (file(&self.ca()), self.pair("cli").map(|of| file(&of)));
         let token = if self.access.is_some() {

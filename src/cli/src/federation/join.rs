@@ -105,6 +105,7 @@ impl<'a> Machine<'a> {
         };
         let token = Token::parse(text).map_err(JoinError::from)?;
         let name = input.value("datacenter").unwrap_or(&token.datacenter).to_ascii_lowercase();
+
         let listen = input.value("listen").unwrap_or("none");
         if listen != "none" && listen.parse::<std::net::SocketAddr>().is_err() {
             return Err(FederationError::Usage(format!("-listen {listen:?}: write it as 0.0.0.0:443, or none")));
@@ -118,6 +119,7 @@ impl<'a> Machine<'a> {
                 ));
             }
         };
+
         let data_dir = input.value("data-dir").map(PathBuf::from);
         let out = match (input.value("out"), &data_dir) {
             (Some(out), _) => PathBuf::from(out),
@@ -127,7 +129,9 @@ impl<'a> Machine<'a> {
             (None, None) => PathBuf::from(format!("federation-{name}")),
         };
         let out = std::path::absolute(&out).map_err(disk(&out))?;
-        let (proxy, servers) = (input.value("proxy"), input.value("servers"));
+
+        let proxy = input.value("proxy");
+        let servers = input.value("servers");
         Ok(Self { token, name, listen, public, data_dir, out, proxy, through: through(proxy)?, servers })
     }
 

@@ -58,6 +58,7 @@ fn run(input: &Input) -> ExitCode {
         Ok(Err(_)) => return misuse("-timeout must not be negative"),
         Err(error) => return misuse(&error),
     };
+
     client::run(input, "Error rotating", |api| {
         // Fails at once if the agent is not running.
         if let Err(error @ ApiError::Unreachable { .. }) = api.get("/v1/status/leader") {

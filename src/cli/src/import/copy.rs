@@ -107,7 +107,8 @@ impl<'a> Import<'a> {
             eprintln!("Imported permissions are valid only in {} (-valid-datacenter).", valid.join(", "));
         }
         let has_read_only = self.existing[&Kind::Policy].values().any(|policy| policy.id == GLOBAL_READ_ONLY_ID);
-        let (source, destination) = (self.source.datacenter.as_str(), self.destination.datacenter.as_str());
+        let source = self.source.datacenter.as_str();
+        let destination = self.destination.datacenter.as_str();
         let remarks = adapt(&mut desired, &Scope { source, destination, valid, has_read_only });
         for note in &remarks.notes {
             eprintln!("{}", cell(note));
@@ -244,7 +245,8 @@ impl<'a> Import<'a> {
             return false;
         }
 
-        let (written, returned) = (self.record.get(kind, key), self.returned.get(kind, key));
+        let written = self.record.get(kind, key);
+        let returned = self.returned.get(kind, key);
         let is_anonymous = kind == Kind::Token && key == ANONYMOUS;
         let missing = item.references().into_iter().find(|reference| self.failed.contains(reference));
         let reason = match (decide(item, replaces, written, returned, self.may_overwrite(kind)), missing) {

@@ -81,7 +81,9 @@ mod tests {
     fn no_change_at_the_destination_is_ever_undone() {
         for seed in 0..200 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut source, mut destination, mut written) = (item(1), None::<Item>, None::<Entry>);
+            let mut source = item(1);
+            let mut destination = None::<Item>;
+            let mut written = None::<Entry>;
             let mut is_touched = false;
             for value in 2..30 {
                 match random.random_range(0..12) {
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn an_adapted_item_is_not_copied_back_until_it_changes() {
-        let (original, adapted) = (item(1), item(2));
+        let original = item(1);
+        let adapted = item(2);
         let returned = Entry { source: original.version.clone(), ..entry(&adapted) };
         let back = |desired: &Item| decide(desired, Some(&original), None, Some(&returned), false);
         assert_eq!(back(&adapted), Decision::Same);

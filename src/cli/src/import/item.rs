@@ -122,7 +122,8 @@ pub(super) fn by_name(kind: Kind, mut all: Vec<Item>) -> Items {
     let mut items = Items::new();
     for item in all {
         let name = kind.key(&item.name);
-        let (mut key, mut number) = (name.clone(), 1);
+        let mut key = name.clone();
+        let mut number = 1;
         while items.contains_key(&key) {
             number += 1;
             key = format!("{name} #{number}");
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn items_of_one_name_get_the_same_keys_in_any_order() {
-        let (one, other) = (item(json!(1)), item(json!(2)));
+        let one = item(json!(1));
+        let other = item(json!(2));
         let items = by_name(Kind::BindingRule, vec![one.clone(), other.clone(), one.clone()]);
         assert_eq!(items.len(), 3);
         assert_eq!(items, by_name(Kind::BindingRule, vec![other, one.clone(), one]));

@@ -38,7 +38,8 @@ fn is_built_in(policy: &Value) -> bool {
 fn policies(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let mut all = Vec::new();
     for listed in at.list("/v1/acl/policies")? {
-        let (name, id) = (text(&listed, "Name"), text(&listed, "ID"));
+        let name = text(&listed, "Name");
+        let id = text(&listed, "ID");
         if is_built_in(&listed) {
             all.push(Item { protected: Some("a built-in policy has that name"), ..Item::new(name, id, json!({})) });
             continue;

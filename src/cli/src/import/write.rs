@@ -60,7 +60,8 @@ pub(super) fn write_keys(to: &Api, writes: &[Write<'_>]) -> Result<bool, ApiErro
     }
 
     let operation = |write: &Write<'_>| {
-        let (item, index) = (write.item, write.replaces.map_or(0, |old| old.index));
+        let item = write.item;
+        let index = write.replaces.map_or(0, |old| old.index);
         let value = text(&item.body, "Value");
         json!({"KV": {"Verb": "cas", "Key": item.id, "Value": value, "Flags": flags(item), "Index": index}})
     };
@@ -70,7 +71,8 @@ pub(super) fn write_keys(to: &Api, writes: &[Write<'_>]) -> Result<bool, ApiErro
 
 /// Writes one item. `secret`: that of a token that is created.
 pub(super) fn write(to: &Api, kind: Kind, write: &Write<'_>, secret: Option<&str>) -> Result<(), ApiError> {
-    let (item, mut body) = (write.item, write.item.body.clone());
+    let item = write.item;
+    let mut body = write.item.body.clone();
     if let Some(secret) = secret {
         body["SecretID"] = secret.into();
     }
@@ -114,6 +116,7 @@ fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError
     let ids = |item: &Item, list: &str, id: &str| -> BTreeSet<String> {
         item.body[list].as_array().into_iter().flatten().map(|one| text(one, id)).collect()
     };
+
     // Services and checks that were removed at the source.
     for (list, id, field) in [("Checks", "CheckID", "CheckID"), ("Services", "ID", "ServiceID")] {
         let there = before.map(|before| ids(before, list, id)).unwrap_or_default();
@@ -121,12 +124,14 @@ fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError
             deregister(to, &json!({"Node": item.id, field: gone}))?;
         }
     }
+
     let mut node = item.body["Node"].clone();
     if let Some(fields) = node.as_object_mut()
         && let Some(meta) = fields.remove("Meta")
     {
         fields.insert("NodeMeta".to_owned(), meta);
     }
+
     let services = item.body["Services"].as_array().into_iter().flatten().map(|service| ("Service", service.clone()));
     let checks = Some(item.body["Checks"].clone()).filter(|checks| !checks.as_array().is_none_or(Vec::is_empty));
     let mut calls: Vec<_> = services.chain(checks.map(|checks| ("Checks", checks))).collect();
@@ -134,6 +139,7 @@ fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError
         // The node itself.
         calls.push(("Checks", Value::Null));
     }
+
     for (field, value) in calls {
         let mut request = node.clone();
         request[field] = value;

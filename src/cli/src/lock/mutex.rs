@@ -17,6 +17,7 @@ const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn acquire(api: &Api, key: &str, session: &str, options: &LockOptions) -> Result<Option<()>, LockError> {
     let began = Instant::now();
     let mut index = 0;
+
     for attempt in 0_u64.. {
         let Some(wait) = options.wait(attempt, began.elapsed()) else { return Ok(None) };
         let when = BlockingOptions { index, wait, consistent: false };
@@ -30,10 +31,12 @@ pub async fn acquire(api: &Api, key: &str, session: &str, options: &LockOptions)
                 continue;
             }
         }
+
         let got = store::put(api, key, FLAGS, Condition::Acquire(session), Vec::new()).await;
         if got.map_err(|e| LockError::Api("acquire lock", e))? {
             return Ok(Some(()));
         }
+
         // Another session acquired it first, or the lock delay is in effect.
         let (pair, now) =
             store::get(api, key, BlockingOptions::default()).await.map_err(|e| LockError::Api("read lock", e))?;

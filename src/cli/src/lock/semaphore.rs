@@ -85,6 +85,7 @@ pub async fn acquire(
         Ok(false) => return Err(LockError::NoEntry),
         Err(e) => return Err(LockError::Api("make contender entry", e)),
     }
+
     let mut index = 0;
     for attempt in 0_u64.. {
         let Some(wait) = options.wait(attempt, began.elapsed()) else { return Ok(None) };

@@ -57,6 +57,7 @@ async fn sync_once(
         Some(known) => known,
         None => (Instant::now(), read(consul).await?),
     };
+
     let mut entries = Entries::new();
     for Remote { service, datacenter } in services {
         match views.service(Some(datacenter), service, Instant::now() + FIRST_VIEW_TIMEOUT).await {
@@ -72,6 +73,7 @@ async fn sync_once(
             }
         }
     }
+
     for (path, body) in changes(&current, &entries) {
         consul.put(path, &body).await?;
         tracing::info!(path, node = %body["Node"], "changed an external service in Consul's catalog");

@@ -101,7 +101,8 @@ impl Coalescer {
                     leadership: tokio::sync::Mutex::default(),
                     response: watch::Sender::new((0, None)),
                 };
-                let (key, in_flight) = (Arc::new(key), Arc::new(in_flight));
+                let key = Arc::new(key);
+                let in_flight = Arc::new(in_flight);
                 coalescer.insert(Arc::clone(&key), Arc::clone(&in_flight));
                 (key, in_flight)
             }
@@ -214,7 +215,8 @@ mod tests {
         let coalescer = Coalescer::default();
         let first = coalescer.join(key(5), LONG_TIMEOUT);
         let asks = turn(&first).await;
-        let (second, third) = (coalescer.join(key(5), LONG_TIMEOUT), coalescer.join(key(5), LONG_TIMEOUT));
+        let second = coalescer.join(key(5), LONG_TIMEOUT);
+        let third = coalescer.join(key(5), LONG_TIMEOUT);
         // The response may be older than what these clients know.
         asks.publish(&answer(6));
         let asks = turn(&second).await;

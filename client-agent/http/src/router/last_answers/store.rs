@@ -26,6 +26,7 @@ impl LastAnswers {
     ) -> Result<Reply, Failure> {
         let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else { return answer };
         let answers = || self.0.lock();
+
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
             Ok(reply) => {

@@ -91,13 +91,16 @@ pub(super) async fn serve(
     streams: StreamLimits,
     stop: CancellationToken,
 ) {
-    let (activity, progress) = (Arc::new(Activity::default()), Arc::new(Progress::default()));
-    let (counted, stopping) = (Arc::clone(&activity), stop.clone());
+    let activity = Arc::new(Activity::default());
+    let progress = Arc::new(Progress::default());
+    let counted = Arc::clone(&activity);
+    let stopping = stop.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         counted.requests.fetch_add(1, Ordering::Relaxed);
         let slot = streams.admit(client, request.body().size_hint().exact());
         let admitted = slot.map(|slot| InFlight::begin(Arc::clone(&counted), slot));
-        let (api, stopping) = (api.clone(), stopping.clone());
+        let api = api.clone();
+        let stopping = stopping.clone();
         async move {
             Ok::<_, Infallible>(match admitted {
                 Ok(in_flight) => answer(&api, request, in_flight, &stopping).await,
@@ -162,8 +165,10 @@ fn refuse(limit: &'static str, client: Option<IpAddr>) -> Response<ResponseBody>
 /// Completes when the client has exceeded a timeout: for its first request, between requests, or for reading a response.
 async fn overdue(activity: &Activity, progress: &Progress, limits: &Limits) {
     let interval = limits.header_timeout.min(limits.answer_timeout).min(limits.idle_timeout) / 4;
-    let (mut requests, mut writes) = (0, 0);
-    let (mut idle_since, mut stalled_since) = (Instant::now(), Instant::now());
+    let mut requests = 0;
+    let mut writes = 0;
+    let mut idle_since = Instant::now();
+    let mut stalled_since = Instant::now();
     loop {
         sleep(interval).await;
         let now = Instant::now();
@@ -216,7 +221,8 @@ mod tests {
 
     #[tokio::test]
     async fn idle_clients_and_those_that_do_not_read_are_disconnected() {
-        let (short, long) = (Duration::from_millis(100), Duration::from_secs(3600));
+        let short = Duration::from_millis(100);
+        let long = Duration::from_secs(3600);
         let patient = Limits { header_timeout: long, idle_timeout: long, answer_timeout: long, ..Limits::default() };
         closes(65_535, Limits { idle_timeout: short, ..patient.clone() }).await;
         closes(1, Limits { answer_timeout: short, ..patient }).await;

@@ -152,7 +152,8 @@ fn read_nodes(fields: &Fields<'_>) -> Result<Vec<NodeIdentity>, DecodeError> {
 
 fn read_templated(fields: &Fields<'_>) -> Result<Vec<TemplatedPolicy>, DecodeError> {
     each(fields, "TemplatedPolicies", &["TemplateName", "TemplateID", "TemplateVariables", "Datacenters"], |f| {
-        let (name, id) = (f.text("TemplateName")?, f.text("TemplateID")?);
+        let name = f.text("TemplateName")?;
+        let id = f.text("TemplateID")?;
         Ok(TemplatedPolicy {
             template: if name.is_empty() { id } else { name },
             name: read_variable(f, "TemplateVariables")?,
@@ -187,12 +188,14 @@ pub(super) fn token(value: &Value) -> Result<Token, DecodeError> {
         "ExpirationTime",
         "ExpirationTTL",
     ])?;
+
     let at = fields.text("ExpirationTime")?;
     let bad = || DecodeError(format!("parsing time {at:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse it"));
     let expiration_time_ms = match at.as_str() {
         "" | "0001-01-01T00:00:00Z" => 0,
         at => (time::parse(at).ok_or_else(bad)? / 1_000_000).max(1),
     };
+
     Ok(Token {
         name: fields.text("Name")?,
         accessor_id: fields.text("AccessorID")?,

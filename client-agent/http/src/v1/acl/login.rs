@@ -92,6 +92,7 @@ pub(super) fn method(value: &Value) -> Result<AuthMethod, DecodeError> {
             "ModifyIndex",
         ],
     )?;
+
     let config = match fields.get("Config") {
         None => "{}".to_owned(),
         Some(config @ Value::Object(_)) => sorted(config).to_string(),

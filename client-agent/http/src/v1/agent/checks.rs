@@ -59,6 +59,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     if check.name.is_empty() {
         return Err(Failure::bad("Missing check name"));
     }
+
     let local = call.ctx.registry.snapshot();
     let service = local.services.get(check.service_id.as_str()).map(|local| local.service.name.as_str());
     // If the service does not exist, the registry refuses the check.
@@ -68,6 +69,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         may_change(call, id)?;
     }
     drop(local);
+
     if check.token.get().is_none() {
         check.token = token;
     }

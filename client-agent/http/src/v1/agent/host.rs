@@ -127,11 +127,14 @@ fn memory(text: &str) -> Option<Memory> {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
+
     let bytes = |name| kib(name).unwrap_or(0) * 1024;
     let total = kib("MemTotal")? * 1024;
-    let (free, buffers) = (bytes("MemFree"), bytes("Buffers"));
+    let free = bytes("MemFree");
+    let buffers = bytes("Buffers");
     let cached = bytes("Cached") + bytes("SReclaimable");
     let used = total.saturating_sub(free + buffers + cached);
+
     Some(Memory {
         total,
         available: bytes("MemAvailable"),
@@ -208,6 +211,7 @@ impl Machine {
         let family = release(&self.release, "ID_LIKE").split(' ').next().unwrap_or_default();
         let platform = release(&self.release, "ID");
         let cpus = cpus(&self.cpus);
+
         Host {
             memory: memory(&self.memory),
             cpu: Some(cpus).filter(|cpus| !cpus.is_empty()),

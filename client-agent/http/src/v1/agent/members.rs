@@ -88,6 +88,7 @@ fn wan_members(reply: &SitesReply) -> Vec<WanMember> {
             });
         }
     }
+
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all
 }
@@ -206,7 +207,8 @@ mod tests {
         };
         let members = wan_members(&reply);
         let shown: Vec<_> = members.iter().map(|m| (m.name.as_str(), m.port, m.status)).collect();
-        let (alive, failed) = (MemberStatus::Alive, MemberStatus::Failed);
+        let alive = MemberStatus::Alive;
+        let failed = MemberStatus::Failed;
         assert_eq!(shown, [("s1.dc1", 8300, alive), ("s1.dc2", 8300, failed), ("s1.dc3", 8300, alive)]);
         let skews: Vec<_> =
             members.iter().map(|m| wan_tags(m, "0", "1.8.7:", "1").get("clock_skew_ms").copied()).collect();

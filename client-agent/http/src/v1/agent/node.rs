@@ -35,7 +35,8 @@ struct SelfJson<'a, D> {
 
 /// Statistics of a server, and the leader's address; empty if none answers in time.
 async fn server_stats(call: &Call<'_>, meta: &Meta) -> (StatsReply, String) {
-    let (mut stats, mut leader) = (StatusClient::new(call.channel()), StatusClient::new(call.channel()));
+    let mut stats = StatusClient::new(call.channel());
+    let mut leader = StatusClient::new(call.channel());
     let both = futures::future::join(
         stats.stats(meta.request(StatsRequest {})),
         leader.leader(meta.request(LeaderRequest {})),
@@ -81,10 +82,12 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut node_meta = info.meta.read().unwrap_or_else(PoisonError::into_inner).clone();
     node_meta.entry("consul-network-segment".to_owned()).or_default();
     node_meta.insert(VERSION_META.to_owned(), info.version.clone());
+
     let local = call.ctx.registry.snapshot();
     let members = call.ctx.members.members();
     let own = members.iter().find(|member| member.name == info.node_name);
     let addr = own.map(|member| member.ip().to_string()).unwrap_or_default();
+
     let (server, leader) = server_stats(call, &meta).await;
     let acl = if call.ctx.acls.is_some() { "enabled" } else { "disabled" };
     let mut consul = texts([("server", info.server.to_string()), ("acl", acl.to_owned())]);
@@ -101,6 +104,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         let known = members.iter().filter(|m| m.is_server() && m.is_alive()).count();
         consul.extend(texts([("known_servers", known.to_string())]));
     }
+
     let of_kind = |kinds: &[&str]| {
         local.checks.values().filter(|local| kinds.contains(&local.check.r#type.as_str())).count().to_string()
     };
@@ -111,6 +115,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         // Clocks and queues of Serf, which this gossip does not have. Tools that parse them find a number.
         lan.entry(missing.to_owned()).or_insert_with(|| "0".to_owned());
     }
+
     let mut stats = BTreeMap::from([
         (
             "agent",
@@ -144,6 +149,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         ),
         ("serf_lan", lan),
     ]);
+
     if info.server {
         let mut raft = server.raft;
         for (name, value) in [
@@ -157,6 +163,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
             raft.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
         stats.insert("raft", raft);
+
         // There is no gossip between datacenters. Tools find a WAN pool with this server as its only member.
         let none = ["coordinate_resets", "event_queue", "event_time", "failed", "health_score", "intent_queue", "left"];
         let rest = ["member_time", "query_queue", "query_time"];
@@ -165,6 +172,7 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
         wan.extend(texts([("encrypted", "false".to_owned()), ("members", "1".to_owned())]));
         stats.insert("serf_wan", wan);
     }
+
     call.json(&SelfJson {
         config: AgentConfig {
             build_date: info.build_date.clone(),

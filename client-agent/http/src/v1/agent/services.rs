@@ -53,6 +53,7 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let known = call.params.get("hash");
     let wait = Meta { wait: options.meta.wait, ..Meta::default() }.wait_time(0.0).min(MAX_WAIT);
+
     let look = async {
         loop {
             // Subscribe before reading, so that no change is missed.
@@ -64,6 +65,7 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
             changed.await;
         }
     };
+
     let registry = &call.ctx.registry;
     let read =
         |authorizer: &Authorizer, name: &str| allowed(authorizer, Permission::Of(Kind::Service, name, Access::Read));
@@ -74,8 +76,10 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     if let Some(identity) = &call.identity {
         seen(&identity.authorizer)?;
     }
+
     let (found, identity) = call.while_allowed(tokio::time::timeout(wait, look), seen).await?;
     let (service, hash) = found.unwrap_or_else(|_| hashed(call));
+
     match service {
         Some(local) => {
             let service = &local.service;
@@ -130,16 +134,19 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
             }
             text => Failure::bad(format!("Request decode failed: {text}")),
         })?;
+
     if service.name.is_empty() {
         return Err(Failure::bad("Missing service name"));
     }
     if service.address.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(Failure::bad("Invalid service address"));
     }
+
     tag_addresses(&mut service);
     if service.token.get().is_none() {
         service.token = token;
     }
+
     let id = if service.id.is_empty() { &service.name } else { &service.id };
     call.must_write_service(&service.name)?;
     // The ID may belong to another service, which the client must be allowed to change, too.
@@ -150,6 +157,7 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     for id in replaced_checks(&call.ctx.registry.snapshot(), service.clone()) {
         super::checks::may_change(call, &id)?;
     }
+
     let replace = call.params.flag("replace-existing-checks")?;
     let name = service.name.clone();
     call.ctx.registry.add_service(service, replace).await?;

@@ -50,7 +50,8 @@ pub(super) async fn must_certify(call: &Call<'_>, datacenter: &str) -> Result<()
 
 /// Whether a token may write ACLs in another datacenter.
 fn writes_acls_in(datacenter: &str, token: &ResolveReply) -> bool {
-    let (services, nodes) = (&token.service_identities, &token.node_identities);
+    let services = &token.service_identities;
+    let nodes = &token.node_identities;
     let rights = compile(datacenter, &token.policies, services, nodes, DefaultPolicy::Deny);
     !token.local && rights.is_ok_and(|rights| rights.acl(Access::Write))
 }

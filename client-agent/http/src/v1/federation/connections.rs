@@ -14,6 +14,7 @@ pub(super) fn findings(own: &str, listed: &[ListenerStatus], selected: Option<&s
     {
         datacenters.entry(&of.host.datacenter).or_default().push(of);
     }
+
     let finding = |verdict, subject: &str, found, advice: &str| Finding {
         at: own.to_owned(),
         verdict,
@@ -22,6 +23,7 @@ pub(super) fn findings(own: &str, listed: &[ListenerStatus], selected: Option<&s
         found,
         advice: advice.to_owned(),
     };
+
     let mut findings = Vec::new();
     for (datacenter, of) in datacenters {
         let failed = of.iter().flat_map(|of| &of.failed).map(|(_, reason)| reason.as_str()).collect::<Vec<_>>();

@@ -64,7 +64,8 @@ async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
 fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
     let with =
         |has_key| answers.iter().filter(|(_, key)| *key == has_key).map(|(name, _)| name.as_str()).collect::<Vec<_>>();
-    let (holders, silent) = (with(CaKey::Present), with(CaKey::Unknown));
+    let holders = with(CaKey::Present);
+    let silent = with(CaKey::Unknown);
 
     let (verdict, found, advice) = match (holders.first(), silent.is_empty()) {
         (Some(holder), _) => ("PASS", format!("a gateway of {holder} has the CA key and renews certificates"), ""),
@@ -79,6 +80,7 @@ fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
             "restore the link to the datacenter that has the CA key before certificates are due for renewal",
         ),
     };
-    let (at, subject) = (own.to_owned(), own.to_owned());
+    let at = own.to_owned();
+    let subject = own.to_owned();
     Finding { at, verdict, check: "renewal".to_owned(), subject, found, advice: advice.to_owned() }
 }

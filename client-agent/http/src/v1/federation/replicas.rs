@@ -15,7 +15,8 @@ use crate::call::backend::Finding;
 /// Asks the leader with the caller's token. If it does not answer, the finding `servers` says so.
 pub(super) async fn findings(call: &Call<'_>, meta: &Meta) -> Vec<Finding> {
     let own = &call.ctx.info.datacenter;
-    let (mut config, mut status) = (ConfigClient::new(call.channel()), StatusClient::new(call.channel()));
+    let mut config = ConfigClient::new(call.channel());
+    let mut status = StatusClient::new(call.channel());
     let default_rule = ListRequest { kind: "service-resolver".to_owned(), name: "*".to_owned(), known: None };
     let (entries, prefixes) = tokio::join!(
         timeout(SERVERS_TIMEOUT, config.list(meta.request(default_rule))),

@@ -33,6 +33,7 @@ pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding>
     if !reply.enabled {
         return None;
     }
+
     let source = &reply.source;
     let (verdict, found) = match (reply.refused, reply.error.as_str(), reply.running) {
         (true, error, _) => ("FAIL", format!("{source} refuses the replication token of {at}: {error}")),
@@ -43,6 +44,7 @@ pub(super) fn replication(at: &str, reply: &ReplicationReply) -> Option<Finding>
             ("FAIL", format!("changed or deleted tokens and policies of {source} do not arrive: {error}"))
         }
     };
+
     let advice = format!(
         "set the tokens described {at}-servers and {at}-replication as \"agent\" and \"replication\" of \"acl.tokens\" in the settings of the servers of {at}, and run `causeway reload` there. In {source}, `causeway acl token list` names them, and `causeway acl token read -id ACCESSOR` shows their secrets"
     );

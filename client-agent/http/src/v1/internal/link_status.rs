@@ -174,7 +174,8 @@ mod tests {
         };
         let json = serde_json::to_value(with_links(&status).unwrap()).unwrap();
         assert_eq!(json["Datacenter"], "dc2");
-        let (tcp, quic) = (&json["Links"][0], &json["Links"][1]);
+        let tcp = &json["Links"][0];
+        let quic = &json["Links"][1];
         for key in ["RttUs", "LostPackets", "MtuBytes", "Migrations", "ClockSkewMs", "Via", "LastError"] {
             assert!(tcp.get(key).is_none(), "{key}: {tcp}");
         }

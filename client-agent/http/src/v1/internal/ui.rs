@@ -309,7 +309,8 @@ mod tests {
     use super::*;
 
     fn check(node: &str, service: &str, status: &str) -> Check {
-        let (node, service_id) = (node.into(), service.into());
+        let node = node.into();
+        let service_id = service.into();
         Check { node, service_id, name: "c".into(), status: status.into(), ..Check::default() }
     }
 

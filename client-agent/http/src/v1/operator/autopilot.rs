@@ -40,6 +40,7 @@ pub(crate) fn decode_body(body: &[u8]) -> Result<Autopilot, DecodeError> {
         "CreateIndex",
         "ModifyIndex",
     ])?;
+
     let time = |name| Ok::<_, DecodeError>(u64::try_from(f.duration(name)?.as_nanos()).unwrap_or(u64::MAX));
     Ok(Autopilot {
         cleanup_dead_servers: f.flag("CleanupDeadServers")?,
@@ -69,6 +70,7 @@ pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
         let (reply, _) = call_once!(call, meta, OperatorClient<_>, set_autopilot, request)?;
         return Ok(no_effect::report(call.json(&reply.done)?, "autopilot", notice.filter(|_| reply.done)));
     }
+
     let mut options = call.options()?;
     let (config, _) = read!(call, &mut options, OperatorClient<_>, get_autopilot, GetAutopilotRequest {})?;
     call.json(&AutopilotConfig {
@@ -209,6 +211,7 @@ pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
         };
         (s.id.clone(), shown)
     });
+
     call.json(&AutopilotState {
         healthy: reply.healthy && !reply.servers.is_empty(),
         failure_tolerance: reply.failure_tolerance,

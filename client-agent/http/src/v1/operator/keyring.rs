@@ -98,6 +98,7 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
     let malformed = |error| Failure::bad(format!("Bad request: Request decode failed: {error}"));
     let key = if verb == Verb::List { String::new() } else { key(&call.body).map_err(malformed)? };
     let relay_factor = relay_factor(&call.params)?;
+
     let requested = call.meta()?;
     let own = Meta { datacenter: None, ..requested.clone() };
     // A request that names a datacenter covers only that one, and reports a refusal.
@@ -108,9 +109,11 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
         let others = all.datacenters.into_iter().filter(|dc| *dc != call.ctx.info.datacenter);
         metas.extend(others.map(|dc| Meta { datacenter: Some(dc), ..own.clone() }));
     }
+
     let request = OperateRequest { verb: verb.into(), key, relay_factor, authority: None };
     let pending = metas.into_iter().map(|meta| of_datacenter(call, meta, request.clone(), named));
     let replies: Vec<_> = futures::future::join_all(pending).await.into_iter().flatten().collect();
+
     let nothing = replies.iter().all(|reply| reply.keys.is_empty());
     if let Some(text) = errors(&replies).filter(|_| verb != Verb::List || nothing) {
         return Err(Failure::internal(text));
@@ -118,6 +121,7 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
     if verb != Verb::List {
         return Ok(Reply::empty());
     }
+
     let pools: Vec<_> = replies
         .iter()
         .map(|reply| Keyring {

@@ -50,11 +50,13 @@ fn failed(reply: &OperateReply) -> Failure {
 pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let mut client = KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+
     let mut is_earlier = false;
     let mut note_release = |reply: Result<Response<OperateReply>, Status>| {
         is_earlier = reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
         reply
     };
+
     let result = match call.rest.as_str() {
         "gossip" => {
             let request = meta.request(RotateRequest { relay_factor: RELAY_FACTOR });
@@ -79,6 +81,7 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
         }
         _ => return Err(Failure::new(StatusCode::NOT_FOUND, "rotate gossip, secrets or authority")),
     };
+
     if is_earlier {
         let text = "its servers or gateways run an earlier release, which cannot take part: upgrade them";
         return Err(Failure::new(StatusCode::CONFLICT, text));

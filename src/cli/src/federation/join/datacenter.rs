@@ -18,14 +18,17 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     if config.exists() {
         return Err(FederationError::Exists(config));
     }
+
     let (keys, granted) = machine.redeem()?;
     let secrets = Secrets::new(tokens(&granted))?;
     own_folder(&machine.datacenter(servers, &granted), machine, &keys, &granted, &secrets)?;
     settle(machine, &keys, &granted, &secrets.gossip)?;
+
     let name = &machine.name;
     let access = granted.access.as_ref().filter(|_| secrets.tokens.is_none());
     let access = access.map(|access| token_instructions(name, access)).unwrap_or_default();
-    let (out, issuer) = (machine.out.display(), &machine.token.issuer);
+    let out = machine.out.display();
+    let issuer = &machine.token.issuer;
     let done = format!(
         "{name} has joined the federation of {issuer}. Start it, and use the command line there:\n\n\
          \x20 causeway agent -config-dir {out}/{name}\n\
@@ -116,6 +119,7 @@ fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str)
         write(&dir.join("ca.pem"), &granted.authorities)?;
         write(&dir.join(&private), &key.key_pem)?;
         write(&dir.join(&certificate), cert)?;
+
         let mut config = json!({
             "datacenter": name, "ca_file": beside("ca.pem"), "cert_file": beside(&certificate), "key_file": beside(&private),
             "verify_incoming_rpc": true, "encrypt": gossip,
@@ -127,6 +131,7 @@ fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str)
             config["primary_datacenter"] = json!(primary);
             config["acl"] = json!({ "enabled": true, "default_policy": default_policy });
         }
+
         if *kind == Kind::Gateway {
             config["gateway"] = json!({
                 "listen": listen, "peers": granted.peers, "cert_file": config["cert_file"], "key_file": config["key_file"],

@@ -65,6 +65,7 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
     if let Some(there) = there {
         return Err(FederationError::Exists(there));
     }
+
     let (keys, granted) = machine.redeem()?;
     let datacenter = machine.datacenter(Vec::new(), &granted);
     let mut pairs: Vec<[String; 2]> = Vec::new();
@@ -80,11 +81,13 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
         write(&dir.join(&pair[1]), &key.key_pem)?;
         pairs.push(pair.map(|file| beside(&file)));
     }
+
     write(&dir.join(datacenter.ca()), &granted.authorities)?;
     if let Some(unit) = datacenter.unit() {
         let path = dir.join("causeway.service");
         files::replace(&path, unit, files::PUBLIC).map_err(disk(&path))?;
     }
+
     let data = match &machine.data_dir {
         Some(dir) => std::path::absolute(dir).map_err(disk(dir))?.display().to_string(),
         None => beside("data"),
@@ -99,7 +102,9 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
     }
     let file = dir.join("gateway.json");
     write(&file, &format!("{config:#}\n"))?;
-    let (name, servers) = (&machine.name, neighbour.servers.join(", "));
+
+    let name = &machine.name;
+    let servers = neighbour.servers.join(", ");
     let access =
         if granted.access.is_some() && token.is_empty() { token_instructions(name, &file) } else { String::new() };
     let done = format!(

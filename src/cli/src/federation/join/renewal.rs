@@ -51,10 +51,12 @@ fn write_command_line(dir: &Path, datacenter: &Datacenter, pair: [&str; 2]) -> R
 
 /// Replaces certificates, and returns the text to print.
 pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), FederationError> {
-    let (out, name) = (&machine.out, &machine.name);
+    let out = &machine.out;
+    let name = &machine.name;
     let (keys, granted) = machine.redeem()?;
     let datacenter = machine.datacenter(Vec::new(), &granted);
     trust(out, &datacenter, &granted.authorities)?;
+
     let mut replaced = Vec::new();
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
         for [cert, private] in places(out, &datacenter, *kind).into_iter().filter(|[cert, _]| cert.exists()) {
@@ -63,12 +65,14 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
             replaced.push(format!("  {} and {}\n", cert.display(), private.display()));
         }
     }
+
     let cli = command_line(&keys, &granted);
     // Directories of release 0.2.0 have none for the command line yet, and get one beside that of the servers.
     let needs_cli = |dir: &PathBuf| ["cli", "server"].iter().any(|kind| dir.join(&datacenter.pair(kind)[0]).exists());
     for dir in [out.join(name), out.clone()].into_iter().filter(needs_cli) {
         replaced.extend(cli.map(|pair| write_command_line(&dir, &datacenter, pair)).transpose()?);
     }
+
     let loaded = "Running agents load them within 10 s, without a restart";
     if !replaced.is_empty() {
         let files: String = replaced.concat();
@@ -77,6 +81,7 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
         );
         return Ok((done, granted));
     }
+
     let dir = out.join(name);
     write(&dir.join(datacenter.ca()), &granted.authorities)?;
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
@@ -87,6 +92,7 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     if let Some(pair) = cli {
         write_command_line(&dir, &datacenter, pair)?;
     }
+
     let done = format!(
         "New certificates and keys for {name} are in {}. Copy them to its machines, over the files that \"cert_file\" and \"key_file\" name there:\n\
          \"gateway\" those in the block \"gateway\", \"server\" those of servers, \"client\" those of other agents. \"cli\" is for the command line. {loaded}.\n",

@@ -53,12 +53,15 @@ impl Succession {
         let authority = |cert: &str, key: &str| {
             Authority::from_pem(cert.as_bytes(), key.as_bytes()).map_err(|e| settings(&file, e))
         };
+
         if file.exists() {
             let stored: Value = serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
             let [old_pem, old_key, new, new_key] = ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
-            let (old, new) = (authority(&old_pem, &old_key)?, authority(&new, &new_key)?);
+            let old = authority(&old_pem, &old_key)?;
+            let new = authority(&new, &new_key)?;
             return Ok(Self { old, old_pem, old_key, new, file });
         }
+
         let trusted = read(ca)?;
         let old_key = read(key).map_err(|e| {
             ApiError::Settings(format!(
@@ -67,6 +70,7 @@ impl Succession {
         })?;
         let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes()).map_err(|e| settings(ca, e))?;
         let old_pem = succession::part(&trusted, &old.der().into()).unwrap_or_default().to_owned();
+
         let permitted = old.permitted().map_err(|e| settings(ca, e))?;
         let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now()).map_err(|e| settings(key, e))?;
         let stored = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
@@ -76,7 +80,8 @@ impl Succession {
 
     /// A signed step for a datacenter, in the API's format.
     fn step(&self, step: Step, datacenter: &str) -> Result<String, ApiError> {
-        let (old, new) = (self.old_pem.as_bytes(), self.new.cert_pem().as_bytes());
+        let old = self.old_pem.as_bytes();
+        let new = self.new.cert_pem().as_bytes();
         let made = succession::sign(&self.old, step.into(), old, new).map_err(|e| settings(&self.file, e))?;
         let change = AuthorityChange {
             step: step.into(),
@@ -173,12 +178,14 @@ pub(super) fn rotate(
     if !input.values("datacenter").is_empty() {
         return Err(ApiError::Settings("all datacenters have one authority: leave out -datacenter".to_owned()));
     }
+
     let (ca, key) = named(input)?;
     // The agent's own datacenter is last, since it may refuse this command's certificate afterwards.
     let own = retries.retry("the own datacenter", is_transient, || api.agent_config())?.datacenter;
     let mut datacenters = datacenters.to_vec();
     datacenters.sort_by_key(|datacenter| *datacenter == own);
     let datacenters = datacenters.as_slice();
+
     let both = Succession::begin(&ca, &key)?;
     let missing = || {
         eprintln!(
@@ -187,6 +194,7 @@ pub(super) fn rotate(
         );
         Ok(false)
     };
+
     print_out("==> Announcing the new authority...\n");
     if everywhere(api, retries, datacenters, &both, Step::Trust, "trust the new authority, too") != Outcome::Done {
         return missing();
@@ -194,6 +202,7 @@ pub(super) fn rotate(
     // This command's copy of the file, if no agent uses it.
     change(&ca, |text| succession::add(text, &both.old.der().into(), &both.new.der().into(), both.new.cert_pem()))?;
     api.reload_certificates();
+
     let secrets = sealed(&both.old_key, both.new.key_pem())
         .ok_or_else(|| settings(&both.file, "holds no private key that can be replaced"))?;
     let failed = retries.everywhere(std::slice::from_ref(&own), &|own| {
@@ -205,6 +214,7 @@ pub(super) fn rotate(
     }
     let old = both.old_key.trim();
     change(&key, |text| text.contains(old).then(|| text.replace(old, both.new.key_pem().trim())))?;
+
     print_out("==> Renewing all certificates...\n");
     match everywhere(api, retries, datacenters, &both, Step::Renew, "have certificates of the new authority") {
         Outcome::Done => {}
@@ -221,12 +231,14 @@ pub(super) fn rotate(
             return missing();
         }
     }
+
     print_out("==> Retiring the old authority...\n");
     if everywhere(api, retries, datacenters, &both, Step::Retire, "trust the new authority alone") != Outcome::Done {
         return missing();
     }
     change(&ca, |text| succession::remove(text, &both.old.der().into()))?;
     std::fs::remove_file(&both.file).map_err(|e| settings(&both.file, e))?;
+
     print_out(&format!(
         "The new authority is in {} and {}. Copy the first to other machines that use the command line or HTTPS, and make their certificates anew\n",
         ca.display(),
@@ -245,7 +257,8 @@ mod tests {
     fn whoever_could_read_the_authorities_still_can() {
         let dir = std::env::temp_dir().join(format!("causeway-authorities-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
-        let (file, link) = (dir.join("ca.pem"), dir.join("link.pem"));
+        let file = dir.join("ca.pem");
+        let link = dir.join("link.pem");
         std::fs::write(&file, "old").unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
         symlink(&file, &link).unwrap();

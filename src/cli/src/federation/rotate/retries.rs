@@ -85,7 +85,9 @@ impl<'a> Retries<'a> {
         part: &dyn Fn(&str) -> Result<String, RotationError>,
     ) -> Vec<(String, RotationError)> {
         let end = Instant::now() + self.time;
-        let (mut waiting, mut failed) = (datacenters.to_vec(), Vec::new());
+        let mut waiting = datacenters.to_vec();
+        let mut failed = Vec::new();
+
         loop {
             let mut later = Vec::new();
             for datacenter in waiting {
@@ -128,7 +130,8 @@ mod tests {
     #[test]
     fn what_passes_soon_is_not_told_and_what_lasts_is_told_once() {
         let api = Api::new(&Input::default()).unwrap();
-        let (time, second) = (Duration::from_secs(300), Duration::from_secs(1));
+        let time = Duration::from_secs(300);
+        let second = Duration::from_secs(1);
         let retries = Retries::new(&api, time);
         let progress_message =
             |reason: &str, after: u32| retries.progress_message("dc2", &reason, time - second * after);

@@ -107,14 +107,16 @@ fn succeed(api: &Api, token: &Value, name: &str) -> Result<String, ApiError> {
 /// Creates successors for the tokens with these descriptions, or continues an earlier attempt. `own`: secret used by this command, whose
 /// token is deleted last.
 fn successors(api: &Api, own: &str, tokens: &[Value], names: &[String]) -> Result<Successors, ApiError> {
-    let (mut all, mut last) = (Successors::default(), None);
+    let mut all = Successors::default();
+    let mut last = None;
     for name in names {
         let found = matching(tokens, name);
         let begun = found.replaced.into_iter().map(|[old, new]| Ok::<_, ApiError>((old, secret(api, new)?)));
         let made = found.current.into_iter().map(|old| Ok((old, succeed(api, old, name)?)));
         for pair in begun.chain(made) {
             let (old, new): (&Value, String) = pair?;
-            let (known, accessor) = (secret(api, old)?, text(old, "AccessorID"));
+            let known = secret(api, old)?;
+            let accessor = text(old, "AccessorID");
             if known == own {
                 last = Some(accessor);
             } else {
@@ -181,12 +183,14 @@ fn replace(
     if datacenter == primary {
         names.push(FIRST.to_owned());
     }
+
     let own = api.token().unwrap_or_default();
     let tokens = api.get("/v1/acl/tokens?dc=")?;
     let found = successors(api, own, tokens.as_array().map_or(&[][..], Vec::as_slice), &names)?;
     if found.old.is_empty() {
         return Ok("has no token that `federation create` or `join` made".to_owned());
     }
+
     let body = json!({ "Secrets": found.secrets }).to_string();
     let valid = |reason: RotationError| reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"));
     let servers = request_rotation(api, "secrets", datacenter, body.clone()).map_err(valid)?;
@@ -197,6 +201,7 @@ fn replace(
     } else {
         update_token_file(input, &found)?;
     }
+
     let deleted = delete(api, retries, own, &found).map_err(RotationError::from);
     deleted.map_err(|reason| reason.with(|reason| format!("the old tokens are still valid: {reason}")))?;
     Ok(format!("{servers} servers and gateways use new tokens; the old ones are deleted"))

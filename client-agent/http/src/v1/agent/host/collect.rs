@@ -22,10 +22,12 @@ fn read() -> Machine {
     let id = Some(file("/sys/class/dmi/id/product_uuid", false))
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| file("/etc/machine-id", false));
+
     let is_process = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|e| e.file_name().to_string_lossy().bytes().all(|b| b.is_ascii_digit()))
     };
     let processes = std::fs::read_dir("/proc").map_or(0, |all| all.filter_map(|e| is_process(e).then_some(())).count());
+
     let disk = match rustix::fs::statvfs("/") {
         Ok(s) => Some([s.f_frsize, s.f_blocks, s.f_bfree, s.f_bavail, s.f_files, s.f_ffree]),
         Err(e) => {
@@ -34,6 +36,7 @@ fn read() -> Machine {
         }
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+
     Machine {
         memory,
         cpus,
