@@ -187,7 +187,7 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
     for (name, found) in [(META, &meta), (STATE, &state)] {
         let recorded_sum =
             sums.lines().find_map(|line| line.split_once("  ").filter(|(_, n)| *n == name)).map(|(sum, _)| sum);
-        if told != Some(found.sum.as_str()) {
+        if recorded_sum != Some(found.sum.as_str()) {
             return Err(ArchiveError::Altered(name));
         }
     }

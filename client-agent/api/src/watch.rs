@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked() {
+    fn paths_of_blocking_queries() {
         for (value, expected) in [
             (json!({"type":"key","key":"a/b c","stale":true}), "/v1/kv/a/b%20c?stale&"),
             (json!({"type":"keyprefix","prefix":"a/","datacenter":"dc2"}), "/v1/kv/a/?recurse&dc=dc2&"),

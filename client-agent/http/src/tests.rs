@@ -599,7 +599,7 @@ async fn the_table_is_true_of_modes_and_namespaces() {
 /// A datacenter without a gateway has no history of links, so a blocking query waits for a gateway. Its retries are bounded by the real
 /// clock, which the paused clock of this test does not advance: so `wait` is short.
 #[tokio::test(start_paused = true)]
-async fn who_follows_links_waits_for_a_gateway() {
+async fn a_blocking_query_for_links_waits_for_a_gateway() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
     let members = Arc::new(FakeMembers::new(true));
@@ -720,14 +720,15 @@ async fn a_peer_is_a_datacenter() {
 #[tokio::test]
 async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
     let agent = Agent::new();
-    let ask = async |query: &str| agent.request("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
-    assert_eq!(ask("&index=57").await.code.as_u16(), 500, "whoever asks has seen it");
-    assert_eq!(ask("").await.text(), "[]");
+    let read_peer =
+        async |query: &str| agent.request("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
+    assert_eq!(read_peer("&index=57").await.code.as_u16(), 500, "whoever asks has seen it");
+    assert_eq!(read_peer("").await.text(), "[]");
     agent.servers.linked.store(true, Ordering::SeqCst);
-    assert_eq!(ask("").await.code, StatusCode::OK);
+    assert_eq!(read_peer("").await.code, StatusCode::OK);
     agent.servers.linked.store(false, Ordering::SeqCst);
-    assert_eq!(ask("").await.code.as_u16(), 500);
-    assert_eq!(ask("&index=1").await.code.as_u16(), 500);
+    assert_eq!(read_peer("").await.code.as_u16(), 500);
+    assert_eq!(read_peer("&index=1").await.code.as_u16(), 500);
 }
 
 #[tokio::test]
@@ -791,7 +792,7 @@ async fn registrations_are_reduced_where_the_leader_refuses_them() {
 
 /// Any number of equal blocking queries cost the servers one call, and one more after the change.
 #[tokio::test]
-async fn who_waits_for_the_same_waits_together() {
+async fn identical_blocking_queries_are_coalesced() {
     let agent = Arc::new(Agent::new());
     let readers: Vec<_> = (0..300)
         .map(|n| {

@@ -209,7 +209,7 @@ mod tests {
 
     /// A datacenter without a gateway has no history of links, and no index.
     #[test]
-    fn who_keeps_no_changes_is_asked_ever_less_often() {
+    fn polls_back_off_while_there_is_no_history() {
         let seconds = |index, next, none, took| poll_delay(index, next, none, Duration::from_secs(took)).as_secs();
         assert_eq!([1, 2, 3, 9].map(|none| seconds(0, 0, none, 0)), [1, 2, 4, 15]);
         assert_eq!([seconds(7, 7, 0, 0), seconds(7, 8, 0, 0), seconds(0, 8, 0, 0)], [1, 0, 0]);

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_look_is_free_and_the_rest_is_counted() {
+    fn the_first_query_ignores_the_timeout() {
         let lock = options(&[("timeout", "2s")], &["k", "true"]).ok().unwrap();
         let ms = Duration::from_millis;
         assert_eq!(lock.wait(0, ms(5000)), Some(ms(1)));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn only_servers_and_the_network_are_given_another_chance() {
+    fn only_server_and_network_errors_are_transient() {
         let refused = |code| LockError::Api("read lock", ApiError::Refused { code, body: String::new() });
         assert!(refused(500).is_transient() && refused(503).is_transient() && !refused(403).is_transient());
         assert!(!LockError::NoLock.is_transient());

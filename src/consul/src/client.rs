@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_told_without_their_way() {
+    fn refusals_lose_the_prefixes_of_forwarding() {
         let body = b"rpc error making call: rpc error making call: Permission denied\n";
         let refusal = refusal(StatusCode::FORBIDDEN, body);
         assert_eq!((Reason::of(&refusal), refusal.message()), (Reason::Denied, "Permission denied"));

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_services_come_in_pieces() {
+    fn large_services_are_split_into_chunks() {
         let instance = |n: usize| ServiceHealth {
             service: Some(Service { id: format!("{n}{}", "x".repeat(200_000)), ..Service::default() }),
             ..ServiceHealth::default()

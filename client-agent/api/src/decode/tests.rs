@@ -85,7 +85,7 @@ fn refusals() {
 
 /// Go's current client sends these with each registration, or if its user did not set them.
 #[test]
-fn what_changes_nothing_is_taken() {
+fn fields_without_effect_are_accepted() {
     let text = r#"{"Name":"x","Connect":{"Native":true},"Proxy":null,"Locality":{"Region":"a"},"Ports":[],"Namespace":"default",
         "Partition":"","Check":{"TTL":"5s","ExposedPort":0}}"#;
     let service = service_of(text).unwrap();

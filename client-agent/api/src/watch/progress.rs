@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_asked_again_later_and_later() {
+    fn backoff_grows_with_failures() {
         let mut progress = Progress::default();
         let waits: Vec<u64> = (0..7).map(|_| progress.failed().as_secs()).collect();
         assert_eq!(waits, [5, 20, 45, 80, 125, 180, 180]);

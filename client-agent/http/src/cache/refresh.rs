@@ -42,14 +42,14 @@ impl<T> Entries<T> {
     }
 
     /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
-    fn get(&self, key: &str, now: Instant, most: Option<Duration>) -> Option<(Arc<(T, AnswerMeta)>, Duration)> {
+    fn get(&self, key: &str, now: Instant, max_age: Option<Duration>) -> Option<(Arc<(T, AnswerMeta)>, Duration)> {
         let mut entries = self.lock();
         let entry = entries.get_mut(key)?;
         entry.last_requested = now;
         let age =
             entry.failing_since.map_or(Duration::ZERO, |failing_since| now.saturating_duration_since(failing_since));
         // `max-age=0` bypasses the cache.
-        most.is_none_or(|most| age < most).then(|| (Arc::clone(&entry.value), age))
+        max_age.is_none_or(|max_age| age < max_age).then(|| (Arc::clone(&entry.value), age))
     }
 
     /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and it is dropped.
@@ -87,15 +87,15 @@ impl<T> Default for Refreshed<T> {
 }
 
 impl<T: Send + Sync + 'static> Refreshed<T> {
-    /// The cached response if it is not older than `most`, with its age; otherwise a response from `fetch`, which is cached and refreshed
+    /// The cached response if it is not older than `max_age`, with its age; otherwise a response from `fetch`, which is cached and refreshed
     /// from then on.
     pub(crate) async fn get(
         &self,
         key: String,
-        most: Option<Duration>,
+        max_age: Option<Duration>,
         fetch: Fetch<T>,
     ) -> Result<(Arc<(T, AnswerMeta)>, Option<Duration>), Failure> {
-        if let Some((value, age)) = self.entries.get(&key, Instant::now(), most) {
+        if let Some((value, age)) = self.entries.get(&key, Instant::now(), max_age) {
             return Ok((value, Some(age)));
         }
         let value = Arc::new(fetch(0).await?);
@@ -186,7 +186,7 @@ mod tests {
             })
         };
         let cache = Refreshed::default();
-        let get = |most| cache.get("k".into(), most, Arc::clone(&fetch));
+        let get = |max_age| cache.get("k".into(), max_age, Arc::clone(&fetch));
         assert!(matches!(get(None).await.unwrap(), (value, None) if value.0 == 1), "the first is no hit");
         assert!(matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero()));
         change.send_replace(2);

@@ -59,7 +59,7 @@ pub(crate) async fn service(
     if waits && found.age.is_none() {
         return Ok(None);
     }
-    if !options.cached && options.max_stale.is_some_and(|most| found.age.is_some_and(|age| age > most)) {
+    if !options.cached && options.max_stale.is_some_and(|max_age| found.age.is_some_and(|age| age > max_age)) {
         return Ok(None);
     }
 

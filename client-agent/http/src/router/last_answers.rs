@@ -65,13 +65,13 @@ impl Answers {
         }
     }
 
-    /// The last response with its age, if it is no older than `most` and was read with the same rights.
+    /// The last response with its age, if it is no older than `max_age` and was read with the same rights.
     fn get(
         &mut self,
         now: Instant,
         read: &QueryKey,
         permissions: Option<&Permissions>,
-        most: Duration,
+        max_age: Duration,
     ) -> Option<(BufferedReply, Duration)> {
         let entry = self.entries.get_mut(read).filter(|entry| match (&entry.permissions, permissions) {
             (Some(then), Some(now)) => then.are_same(now),
@@ -83,7 +83,7 @@ impl Answers {
             self.by_use.insert(self.uses, read);
         }
         entry.used = self.uses;
-        (age <= most).then(|| (entry.answer.clone(), age))
+        (age <= max_age).then(|| (entry.answer.clone(), age))
     }
 }
 
@@ -118,8 +118,8 @@ mod tests {
         };
         answers.keep(t, read("a"), answer(1), Some(permissions("ann")));
         let later = t + Duration::from_secs(60);
-        let mut get = |permissions: Option<&Permissions>, most| {
-            answers.get(later, &read("a"), permissions, Duration::from_secs(most)).map(|(_, age)| age.as_secs())
+        let mut get = |permissions: Option<&Permissions>, max_age| {
+            answers.get(later, &read("a"), permissions, Duration::from_secs(max_age)).map(|(_, age)| age.as_secs())
         };
         assert_eq!(get(Some(&permissions("ann")), 60), Some(60));
         assert_eq!(get(Some(&permissions("ann")), 59), None);

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_head_comes_in_pieces_and_ends() {
+    async fn a_head_arrives_in_chunks_and_ends() {
         let whole = b"PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc";
         let (mut client, mut server) = tokio::io::duplex(1);
         let read = async {

@@ -224,7 +224,7 @@ async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure
 async fn change(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure> {
     let mut item = decode_body(call, kind)?;
     let body_id = id_of(&item);
-    if !body_id.is_empty() && told != id {
+    if !body_id.is_empty() && body_id != id {
         let what = match kind {
             Kind::Token => "Token Accessor ID".to_owned(),
             Kind::AuthMethod => "AuthMethod Name".to_owned(),

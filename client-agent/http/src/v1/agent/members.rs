@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sites_as_wan_members() {
+    fn datacenters_as_wan_members() {
         let record = |dc: &str, state: SiteState, local: bool| SiteStatus {
             site: Some(GatewayRecord {
                 datacenter: dc.into(),

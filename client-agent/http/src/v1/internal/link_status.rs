@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_missing_and_zero_is_told() {
+    fn unknown_values_are_absent_and_zero_is_written() {
         let tcp = LinkStatus {
             id: 3,
             gateway: "g".into(),

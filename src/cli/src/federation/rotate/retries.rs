@@ -118,7 +118,7 @@ mod tests {
     use crate::args::Input;
 
     #[test]
-    fn what_passes_is_told_from_what_does_not() {
+    fn transient_errors_are_recognised() {
         let refused = |code| ApiError::Refused { code, body: String::new() };
         for (code, passes) in [(429, true), (500, true), (503, true), (400, false), (403, false), (409, false)] {
             assert_eq!(is_transient(&refused(code)), passes, "{code}");
@@ -128,7 +128,7 @@ mod tests {
 
     /// Nothing is reported for the second or two in which a healthy rotation renews certificates.
     #[test]
-    fn what_passes_soon_is_not_told_and_what_lasts_is_told_once() {
+    fn only_lasting_errors_are_reported_and_only_once() {
         let api = Api::new(&Input::default()).unwrap();
         let time = Duration::from_secs(300);
         let second = Duration::from_secs(1);
