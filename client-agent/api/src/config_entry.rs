@@ -98,7 +98,7 @@ fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeErr
 }
 
 /// Parses a config entry from JSON, or from HCL that was converted to JSON. Keys may have any case.
-pub fn decode_entry(value: &Value) -> Result<Entry, DecodeError> {
+pub fn config_entry(value: &Value) -> Result<Entry, DecodeError> {
     let f = Fields::of(value, true)?;
     let kind = f.text("Kind")?;
     if kind.is_empty() {
@@ -112,11 +112,6 @@ pub fn decode_entry(value: &Value) -> Result<Entry, DecodeError> {
     }
     let other = resolver_rest(value);
     Ok(Entry { name: f.text("Name")?, resolver: Some(resolver(&f)?), kind, other, ..Entry::default() })
-}
-
-/// Parses a config entry from JSON, or HCL converted to JSON. Keys may have any case. The error is for the user.
-pub fn config_entry(value: &Value) -> Result<Entry, String> {
-    decode_entry(value).map_err(|e| e.to_string())
 }
 
 /// A `service-resolver` that has only fields that Causeway interprets.
@@ -224,7 +219,7 @@ mod tests {
         assert_eq!(serde_json::to_value(render(&entry)).unwrap(), value);
         assert_eq!(entry.resolver.unwrap().failover.unwrap().datacenters, ["dc2", "dc3"]);
         let service = json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Targets": [{"Service": "x"}]}}});
-        assert!(config_entry(&service).unwrap_err().contains("\"Service\""));
+        assert!(config_entry(&service).unwrap_err().0.contains("\"Service\""));
     }
 
     #[test]
@@ -242,7 +237,7 @@ mod tests {
             (json!({"Kind": RESOLVER, "Name": "w", "Failover": []}), "Failover must be an object"),
             (json!([]), "array"),
         ] {
-            let error = config_entry(&value).unwrap_err();
+            let error = config_entry(&value).unwrap_err().to_string();
             assert!(error.contains(text), "{error}");
         }
     }

@@ -57,7 +57,7 @@ impl<T> Entries<T> {
     }
 
     /// The cached response with its age, else the servers' response.
-    async fn get_or_ask<F>(
+    async fn get_or_fetch<F>(
         &self,
         key: String,
         now: Instant,
@@ -114,7 +114,7 @@ impl ResponseCache {
     where
         F: Future<Output = Result<Vec<String>, Failure>>,
     {
-        self.0.datacenters.get_or_ask(String::new(), now, headers, fetch).await
+        self.0.datacenters.get_or_fetch(String::new(), now, headers, fetch).await
     }
 }
 

@@ -58,11 +58,11 @@ pub fn body(data: &[u8]) {
             }
             Err(error) => Some(Failure::bad(error.0)),
         },
-        4 => match config_entry::decode_entry(&value) {
+        4 => match config_entry::config_entry(&value) {
             Ok(entry) => {
                 let shown = serde_json::to_value(config_entry::render(&entry)).expect("an entry can be shown");
                 assert_eq!(
-                    config_entry::decode_entry(&shown),
+                    config_entry::config_entry(&shown),
                     Ok(entry),
                     "an entry that is shown can be sent: {shown}"
                 );

@@ -691,8 +691,8 @@ async fn places_of_nodes_and_services() {
 async fn a_peer_is_a_datacenter() {
     let agent = Agent::new();
     agent.request("GET", "/v1/health/service/web?peer=dc2", "").await;
-    let requests = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
-    assert_eq!(requests.as_deref(), Some("dc2"));
+    let datacenter = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
+    assert_eq!(datacenter.as_deref(), Some("dc2"));
     // An unknown peer exports nothing; an unknown datacenter is an error.
     for (path, text) in [("health/service/web", "[]"), ("catalog/nodes", "[]"), ("catalog/services", "{}")] {
         let empty = agent.request("GET", &format!("/v1/{path}?peer=dc2"), "").await;

@@ -49,6 +49,7 @@ pub struct Token {
     /// The time at which it was created, in RFC 3339.
     pub create_time: String,
     /// A digest of the contents, by which clients notice changes.
+    #[serde(deserialize_with = "nullable")]
     pub hash: String,
     /// The Raft index at which it was created.
     pub create_index: u64,
@@ -104,6 +105,7 @@ pub struct Policy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenters: Option<Option<Vec<String>>>,
     /// A digest of the contents, by which clients notice changes.
+    #[serde(deserialize_with = "nullable")]
     pub hash: String,
     /// The Raft index at which it was created.
     pub create_index: u64,
@@ -142,6 +144,7 @@ pub struct Role {
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub templated_policies: Vec<TemplatedPolicy>,
     /// A digest of the contents, by which clients notice changes.
+    #[serde(deserialize_with = "nullable")]
     pub hash: String,
     /// The Raft index at which it was created.
     pub create_index: u64,

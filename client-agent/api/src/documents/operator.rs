@@ -171,6 +171,7 @@ pub struct AutopilotServer {
     /// Its version.
     pub version: String,
     /// The time since its last contact with the leader, as a duration; `-1ns` if it is unknown.
+    #[serde(deserialize_with = "nullable")]
     pub last_contact: String,
     /// The last term in its log.
     pub last_term: u64,

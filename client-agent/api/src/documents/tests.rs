@@ -142,7 +142,7 @@ fn members_are_read_back() {
 
 #[test]
 fn null_missing_and_unknown_fields_are_tolerated() {
-    let token = json!({"AccessorID": "a", "Policies": null, "Legacy": true});
+    let token = json!({"AccessorID": "a", "Policies": null, "Hash": null, "Legacy": true});
     let expected = acl::Token { accessor_id: "a".into(), ..acl::Token::default() };
     assert_eq!(read_back::<acl::ExpandedToken>(&token).token, expected);
     assert!(read_back::<acl::Policy>(&json!({"Datacenters": null})).datacenters().is_empty());

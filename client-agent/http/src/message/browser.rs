@@ -52,7 +52,7 @@ impl Browsers {
                 let followed = *method == Method::GET && text(FETCH_MODE) == "navigate";
                 text(FETCH_SITE) == "cross-site" && !followed
             }
-            origin => !origin.split_once("://").is_some_and(|(_, request)| request.eq_ignore_ascii_case(host)),
+            origin => !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host)),
         };
         if foreign && !allowed {
             let from = if origin.is_empty() { "another origin" } else { origin };

@@ -1,7 +1,7 @@
 //! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover between datacenters. Those of the
 //! service mesh are stored unchanged, so that tools that write them work.
 
-use causeway_api::config_entry::{decode_entry, render};
+use causeway_api::config_entry::{config_entry, render};
 use causeway_api::decode;
 use causeway_api::decode::DecodeError;
 use causeway_api::render::Seq;
@@ -25,7 +25,7 @@ fn malformed(error: DecodeError) -> Failure {
 /// `/v1/config`.
 pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let value = decode::parse(&call.body).map_err(malformed)?;
-    let entry = decode_entry(&value).map_err(malformed)?;
+    let entry = config_entry(&value).map_err(malformed)?;
     let cas = call.params.number("cas")?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     let meta = call.meta()?;

@@ -93,7 +93,7 @@ fn is_sidecar(name: &str, value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use causeway_api::config_entry::decode_entry;
+    use causeway_api::config_entry::config_entry;
     use serde_json::json;
 
     use super::*;
@@ -124,7 +124,7 @@ mod tests {
             ),
         ] {
             entry["Kind"] = json!("service-resolver");
-            assert_eq!(fields(of_config_entry(&decode_entry(&entry).unwrap())).as_deref(), expected, "{entry}");
+            assert_eq!(fields(of_config_entry(&config_entry(&entry).unwrap())).as_deref(), expected, "{entry}");
         }
     }
 }

@@ -73,8 +73,8 @@ mod tests {
 
     use super::*;
 
-    fn walk(directory_name: &Path, under: &str, found: &mut Vec<String>) {
-        for entry in std::fs::read_dir(directory_name).unwrap() {
+    fn walk(directory: &Path, under: &str, found: &mut Vec<String>) {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let entry = entry.unwrap();
             let name = format!("{under}{}", entry.file_name().to_string_lossy());
             if entry.path().is_dir() {

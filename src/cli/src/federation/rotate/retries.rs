@@ -50,8 +50,8 @@ impl<'a> Retries<'a> {
     }
 
     fn report(&self, what: &str, reason: &dyn Display, left: Duration) {
-        if let Some(progress_message) = self.progress_message(what, reason, left) {
-            eprintln!("{progress_message}");
+        if let Some(message) = self.progress_message(what, reason, left) {
+            eprintln!("{message}");
         }
     }
 
@@ -64,12 +64,12 @@ impl<'a> Retries<'a> {
         &self,
         what: &str,
         passes: impl Fn(&ApiError) -> bool,
-        request_rotation: impl Fn() -> Result<T, ApiError>,
+        attempt: impl Fn() -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let end = Instant::now() + self.time;
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            match request_rotation() {
+            match attempt() {
                 Err(error) if passes(&error) && !left.is_zero() => self.report(what, &error, left),
                 outcome => return outcome,
             }
