@@ -11,8 +11,7 @@ use std::time::Duration;
 use causeway_api::documents::operator::Rotation;
 use retries::{Retries, is_transient};
 
-use super::misuse;
-use crate::args::{Command, Input, Rest, flag, print_out};
+use crate::args::{Command, Input, Rest, fail, flag, print_out};
 use crate::client;
 use crate::client::{Api, ApiError, escape};
 
@@ -45,18 +44,18 @@ pub static ROTATE: Command = Command {
 
 fn run(input: &Input) -> ExitCode {
     let [what] = input.operands.as_slice() else {
-        return misuse("Usage: causeway federation rotate gossip|tokens|authority");
+        return fail("Usage: causeway federation rotate gossip|tokens|authority");
     };
     let body: fn(&Api, &Input, &[String], &Retries<'_>) -> Result<bool, ApiError> = match what.as_str() {
         "gossip" => gossip,
         "tokens" => tokens::rotate,
         "authority" => authority::rotate,
-        other => return misuse(&format!("Cannot rotate {other:?}: write gossip, tokens or authority")),
+        other => return fail(&format!("Cannot rotate {other:?}: write gossip, tokens or authority")),
     };
     let time = match input.duration("timeout", TIMEOUT).map(u64::try_from) {
         Ok(Ok(time)) => Duration::from_nanos(time),
-        Ok(Err(_)) => return misuse("-timeout must not be negative"),
-        Err(error) => return misuse(&error),
+        Ok(Err(_)) => return fail("-timeout must not be negative"),
+        Err(error) => return fail(&error),
     };
 
     client::run(input, "Error rotating", |api| {
