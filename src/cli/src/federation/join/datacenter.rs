@@ -21,7 +21,7 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
 
     let (keys, granted) = machine.redeem()?;
     let secrets = Secrets::new(tokens(&granted))?;
-    own_folder(&machine.datacenter(servers, &granted), machine, &keys, &granted, &secrets)?;
+    write_directory(&machine.datacenter(servers, &granted), machine, &keys, &granted, &secrets)?;
     settle(machine, &keys, &granted, &secrets.gossip)?;
 
     let name = &machine.name;
@@ -49,7 +49,7 @@ fn tokens(granted: &JoinGrant) -> Option<Tokens> {
 }
 
 /// Writes the directory of the datacenter.
-fn own_folder(
+fn write_directory(
     datacenter: &Datacenter,
     machine: &Machine<'_>,
     keys: &Keys,

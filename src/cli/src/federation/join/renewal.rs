@@ -23,10 +23,10 @@ fn places(out: &Path, datacenter: &Datacenter, kind: Kind) -> [[PathBuf; 2]; 3] 
 
 /// Adds the authority to all CA files that lack it, and keeps their other contents.
 fn trust(out: &Path, datacenter: &Datacenter, authorities: &str) -> Result<(), FederationError> {
-    let of_site = [out.join(&datacenter.name), out.join(&datacenter.name).join("agent"), out.to_owned()]
+    let of_datacenter = [out.join(&datacenter.name), out.join(&datacenter.name).join("agent"), out.to_owned()]
         .map(|dir| dir.join(datacenter.ca()));
     let alone = [out.to_owned(), out.join("server"), out.join("agent")].map(|dir| dir.join("ca.pem"));
-    for path in of_site.into_iter().chain(alone).filter(|path| path.exists()) {
+    for path in of_datacenter.into_iter().chain(alone).filter(|path| path.exists()) {
         let there = std::fs::read_to_string(&path).map_err(disk(&path))?;
         if !there.contains(authorities.trim()) {
             let both = format!("{}\n{authorities}", there.trim_end());
